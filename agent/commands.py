@@ -289,7 +289,7 @@ def release_fetch(
     if triton is not None and not watch:
         raise UsageError("--triton needs --watch", remedy="add --watch: Triton must also unload revoked models")
     from agent.downloads.releases import fetch_release, verify_and_log, watch_releases
-    from datavector.commands.models import verify
+    from datavector.commands.inference import verify
 
     settings = _settings(config, parse_assignments(assignments))
     if watch:

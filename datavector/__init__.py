@@ -3,7 +3,7 @@
     import datavector
 
     result = datavector.simulate(["north", "south", "east"])
-    datavector.load_release("simulation/release").predict("image.jpg")
+    datavector.load_release("simulation/release").classify("image.jpg")
 
 The names in `__all__` are the public API; see docs/python.md. Each is imported on first use, so that importing the
 package loads neither NumPy nor PyTorch.
@@ -18,6 +18,7 @@ from datavector.utils.cpu_memory import available_cores
 from datavector.utils.extras import install_remedy
 
 __all__ = [
+    "ClassificationResult",
     "DataVectorError",
     "Estimate",
     "FailedPrediction",
@@ -29,6 +30,7 @@ __all__ = [
     "__version__",
     "apply_vector",
     "compute_vector",
+    "export_release",
     "load_release",
     "merge_checkpoints",
     "merge_vectors",
@@ -48,6 +50,7 @@ os.environ.setdefault("GOMP_SPINCOUNT", "1000")
 
 # The module that defines each lazy name, and the extra that installs its dependencies.
 _LAZY_EXPORTS = {
+    "ClassificationResult": ("datavector.release.result_types", ""),
     "Estimate": ("datavector.simulation.metrics", ""),
     "FailedPrediction": ("datavector.release.prediction_types", ""),
     "MergeResult": ("datavector.merge.checkpoints", "merge"),
@@ -57,6 +60,7 @@ _LAZY_EXPORTS = {
     "SimulationResult": ("datavector.simulation.results", "simulate"),
     "apply_vector": ("datavector.api.vectors", "merge"),
     "compute_vector": ("datavector.api.vectors", "merge"),
+    "export_release": ("datavector.release.standalone_onnx", ""),
     "load_release": ("datavector.api.release", ""),
     "merge_checkpoints": ("datavector.merge.checkpoints", "merge"),
     "merge_vectors": ("datavector.api.vectors", "merge"),
@@ -68,6 +72,8 @@ if TYPE_CHECKING:
     from datavector.api.vectors import apply_vector, compute_vector, merge_vectors
     from datavector.merge.checkpoints import MergeResult, merge_checkpoints
     from datavector.release.prediction_types import FailedPrediction, Prediction
+    from datavector.release.result_types import ClassificationResult
+    from datavector.release.standalone_onnx import export_release
     from datavector.simulation.api import simulate
     from datavector.simulation.metrics import Estimate
     from datavector.simulation.results import Row, SimulationResult

@@ -8,6 +8,7 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -39,6 +40,7 @@ from datavector.release import (
     LOCAL_PROBABILITIES,
     OOD_SCORE,
 )
+from datavector.release.heatmap import compute_heatmap
 from datavector.release.lineage import read_description, results_by_class
 from datavector.release.predict import Model
 from datavector.release.prevalence import Prevalence
@@ -93,6 +95,7 @@ def evaluate(
         points=_operating_points(release, model),
         is_ood=is_ood,
         key_images=key_images,
+        explain=partial(compute_heatmap, model),
     )
     if base:
         comparison = _add_baselines(comparison, base, state, device)

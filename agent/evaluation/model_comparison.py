@@ -8,7 +8,7 @@ The local model is the hospital's own fine-tuned copy of the base model.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from PIL import Image
 
 from agent.evaluation.prevalence_adjusted import (
     LOCAL,
@@ -47,13 +48,15 @@ from datavector.evaluation.patient_ids import PatientIds
 from datavector.evaluation.roc import Estimate, auroc, count_auroc_classes, format_rate, mean_auroc
 from datavector.labels import Classes, Labels, keep_classes, known_labels
 from datavector.release.evaluation import evaluate_reference_set
+from datavector.release.heatmap import Heatmap
 from datavector.release.prevalence import Prevalence
-from datavector.templates import png_data_url, render
+from datavector.templates import confusion_cells, png_data_url, render
 from datavector.utils.console import format_count, format_list
 from datavector.utils.fs import atomic_write
 from datavector.utils.names import display_name
 
 MAX_ERROR_EXAMPLES = 60
+MAX_HEATMAPS = 12
 MASKED_LOGIT = np.float32(-1e9)  # for a class that a model must not predict
 
 
@@ -96,6 +99,7 @@ class ErrorExample(NamedTuple):
     Attributes:
         image_url: the image as a data URL.
         confidence: the probability of the wrong prediction.
+        heatmap_url: the image with the heat map of the predicted class, or of the finding; "" if it has none.
     """
 
     image_url: str
@@ -103,6 +107,7 @@ class ErrorExample(NamedTuple):
     label: str
     prediction: str
     confidence: float
+    heatmap_url: str
 
 
 @dataclass(frozen=True, eq=False)
@@ -125,6 +130,7 @@ class Comparison:
             with only such images gets no prediction.
         key_images: index of the image that influences the release most, shape (cases, classes); None unless the
             labels are case-level.
+        explain: computes the release's heat map for a network input and the index of an output; None omits the maps.
     """
 
     version: str
@@ -137,6 +143,7 @@ class Comparison:
     points: Mapping[str, OperatingPoints] = field(default_factory=dict)
     is_ood: NDArray[np.bool_] | None = None
     key_images: NDArray[np.int64] | None = None
+    explain: Callable[[NDArray[np.uint8], int], Heatmap] | None = None
 
     @property
     def patients(self) -> list[str]:
@@ -382,21 +389,36 @@ class Comparison:
         most_confident = np.argsort(-confidences, kind="stable")[:MAX_ERROR_EXAMPLES]
         sources = [source for record in self.images.records for source in record.image_refs]
         examples = []
-        for index in most_confident:
+        for rank, index in enumerate(most_confident):
             image_index = samples[index]
             if self.key_images is not None:
                 image_index = self.key_images[samples[index], predictions[index]]
             path, frame = sources[image_index]
+            square = self.images.images[int(image_index)].numpy()
             examples.append(
                 ErrorExample(
-                    image_url=png_data_url(self.images.images[int(image_index)].numpy()),
+                    image_url=png_data_url(square),
                     name=f"{display_name(path)}, frame {frame}" if frame else display_name(path),
                     label=self.classes[labels[index]],
                     prediction=self.classes[predictions[index]],
                     confidence=confidences[index],
+                    heatmap_url=self._heatmap_url(square, predictions[index]) if rank < MAX_HEATMAPS else "",
                 )
             )
         return examples
+
+    def _heatmap_url(self, square: NDArray[np.uint8], predicted_class: int) -> str:
+        if self.explain is None:
+            return ""
+        heatmap = self.explain(square, predicted_class // 2 if self.classes.is_multilabel else predicted_class)
+        return png_data_url(heatmap.overlay(Image.fromarray(square.transpose(1, 2, 0))))
+
+    def confusion_matrices(self) -> Iterator[tuple[Sequence[str], list[list[tuple[int, float]]]]]:
+        """Yield the class names and cells of the release's confusion matrix; if multi-label, of each finding's."""
+        confusion = self._count(RELEASE, min_patients=0).confusion
+        for start in range(0, len(self.classes), self.classes.softmax_size):
+            group = slice(start, start + self.classes.softmax_size)
+            yield [*self.classes][group], confusion_cells(confusion[group, group])
 
     def write(self, path: Path) -> None:
         """Write the HTML page, readable only by its owner because it shows patient images."""

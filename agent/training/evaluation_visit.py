@@ -16,7 +16,7 @@ import hashlib
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import ClassVar
 
@@ -51,6 +51,7 @@ from datavector.evaluation.patient_counts import (
     evaluate_logits,
     evaluate_subgroups,
     mask_ood_labels,
+    softmax,
 )
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.evaluation.score_noise import ScoreNoise
@@ -58,6 +59,7 @@ from datavector.head.linear import features_by_label, is_one_vs_rest, one_vs_res
 from datavector.head.nested_statistics import allowed_dimensions, leading_dimensions, pad
 from datavector.head.ridge import FeatureStatistics, compute_row_statistics
 from datavector.labels import UNKNOWN, Classes, encode_labels, keep_classes
+from datavector.release.heatmap import Heatmap, occlude
 from datavector.release.ood import OodDetector
 from datavector.release.prevalence import Prevalence
 from datavector.training.activation_cache import compute_shared_activations
@@ -172,6 +174,7 @@ class Visitor:
         if self.local_heads:
             local_head = self.local_heads.fit(poll.version, network, load_training(), training_outputs)
         report = VisitReport(version=poll.version)
+        sends_statistics = bool(len(projection) and self.vector)
         held_out_images = self.load_images(self.held_out)
         if len(held_out_images):
             # The outputs of the frozen layers are computed once, for the release and for the two baseline models.
@@ -194,12 +197,20 @@ class Visitor:
             if local_head:
                 logits = local_head.sample_logits(outputs.features.numpy(), held_out_images.case_sizes)
                 baselines = {LOCAL_HEAD: logits, **baselines}
-            self._write_local_report(poll.version, held_out_images, outputs, baselines, is_ood)
-        if len(projection) and self.vector:
+            # Heat maps take 300 predictions, which is too much for a version that these statistics will replace.
+            explain = None if sends_statistics else partial(self._compute_heatmap, network)
+            self._write_local_report(poll.version, held_out_images, outputs, baselines, is_ood, explain)
+        if sends_statistics:
             statistics = self._feature_statistics(training_outputs(), load_training(), projection)
             if statistics is not None:
                 report.sums.CopyFrom(to_statistics_message(statistics))  # `sums`: the feature statistics
         return report
+
+    def _compute_heatmap(self, network: torch.nn.Module, square: NDArray[np.uint8], index: int) -> Heatmap:
+        classes = self.base.classes
+        outputs = run_inference(network, self.base, torch.from_numpy(occlude(square)), device=self.device)
+        probabilities = softmax(outputs.image_logits.numpy(), classes.softmax_size)[:, classes.output_slice]
+        return Heatmap.from_probabilities(probabilities, index, is_multilabel=classes.is_multilabel)
 
     def _write_local_report(
         self,
@@ -208,6 +219,7 @@ class Visitor:
         outputs: ModelOutputs,
         baselines: Mapping[str, FloatArray],
         is_ood: NDArray[np.bool_] | None,
+        explain: Callable[[NDArray[np.uint8], int], Heatmap] | None,
     ) -> None:
         """Write the HTML page that compares the release's `outputs` with the logits of the `baselines`."""
         classes = self.base.classes
@@ -226,6 +238,7 @@ class Visitor:
             training_counts=self.announced,
             is_ood=is_ood,
             key_images=key_images,
+            explain=explain,
         )
         comparison.write(self.page)
         write_tables(comparison, self.page)

@@ -6,10 +6,16 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
-from datavector.errors import UsageError
+from PIL.Image import Image
+
+from datavector.errors import DataError, UsageError
+from datavector.release.heatmap import draw_heatmap
 from datavector.release.predict import Model, predict_with_model
 from datavector.release.prediction_types import FailedPrediction, Prediction
 from datavector.release.prevalence import Prevalence
+from datavector.release.result_text import summarize
+from datavector.release.result_types import ClassificationResult
+from datavector.release.results import file_result
 from datavector.utils.fs import user_path
 
 
@@ -30,18 +36,38 @@ class Release:
         """The names of the classes, or of a multi-label model's findings."""
         return tuple(self._model.labels)
 
-    def predict(
-        self, images: str | Path | Iterable[str | Path], *, series: str = ""
-    ) -> list[Prediction | FailedPrediction]:
-        """Classify image files, and return one dictionary per image, as `datavector predict` prints it.
+    def classify(self, images: str | Path | Iterable[str | Path], *, series: str = "") -> list[ClassificationResult]:
+        """Classify image files, and return one dictionary per image, as `predict --format api` prints it.
 
-        A file that cannot be classified raises no error: its dictionary has the keys "image" and "error". For a
-        case-level model, each folder or multi-frame file is a case, and all single-image files together are one.
+        A file that cannot be classified raises no error: its result has the status "failed". For a case-level model,
+        each folder or multi-frame file is a case, and all single-image files together are one.
 
         Args:
             images: one path or several.
             series: the SeriesDescription to select in each case; by default the series with the most images.
         """
+        return [file_result(prediction, self._model) for prediction in self.predict(images, series=series)]
+
+    def heatmap(self, image: str | Path, *, label: str = "", series: str = "") -> Image:
+        """Return an image, or a case's key image, with the regions that support a class in colour.
+
+        Args:
+            label: the class; by default the most probable one.
+
+        Raises:
+            DataVectorError: the class is unknown, or the image is unreadable or out of distribution.
+        """
+        if label and label not in self.labels:
+            raise UsageError(f"the model has no class {label!r}", remedy=f"give one of {', '.join(self.labels)}")
+        (result,) = self.classify(image, series=series)
+        if result["status"] != "classified":
+            raise DataError(f"{image} has no heat map", remedy=summarize(result).text)
+        return draw_heatmap(self._model, result, label)
+
+    def predict(
+        self, images: str | Path | Iterable[str | Path], *, series: str = ""
+    ) -> list[Prediction | FailedPrediction]:
+        """Like `classify`, but return the legacy format, with probabilities even for out-of-distribution images."""
         paths = [user_path(images)] if isinstance(images, str | os.PathLike) else [*map(user_path, images)]
         return list(predict_with_model(self._model, paths, self._prevalence, series))
 
@@ -60,7 +86,7 @@ def load_release(path: str | Path, *, ca: str | Path | None = None, prevalence: 
 
     Example:
         >>> release = datavector.load_release("simulation/release")
-        >>> release.predict("image.png")[0]["label"]
+        >>> release.classify("image.png")[0]["classes"][0]["label"]
         'melanoma'
     """
     folder = user_path(path)

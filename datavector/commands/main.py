@@ -19,6 +19,7 @@ import typer
 
 from datavector.commands import certs as certs
 from datavector.commands import demo as demo
+from datavector.commands import inference as inference
 from datavector.commands import models as models
 from datavector.commands import simulate as simulate
 from datavector.commands.groups import app

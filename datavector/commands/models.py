@@ -1,9 +1,7 @@
-"""The commands `base create`, `base graph`, `merge`, `verify`, `predict` and `results`."""
+"""The commands `base create`, `base graph` and `merge`."""
 
 from __future__ import annotations
 
-import json
-from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -12,7 +10,6 @@ import typer
 from datavector.commands.groups import (
     ANYWHERE_PANEL,
     BlankOption,
-    CaOption,
     DeviceOption,
     ImagesPerCaseOption,
     LabelsOption,
@@ -20,19 +17,14 @@ from datavector.commands.groups import (
     OutputOption,
     PercentilesOption,
     PixelValues,
-    PrevalenceOption,
     UncertainOption,
-    UnsignedOption,
     WindowOption,
     app,
     base_app,
     parse_assignments,
     parse_model_args,
-    resolve_signature_ca,
 )
-from datavector.errors import DataError, ReleaseError, UsageError
-
-ReleaseArgument = Annotated[Path, typer.Argument(help="A release folder.")]
+from datavector.errors import UsageError
 
 
 @base_app.command("create")
@@ -223,85 +215,3 @@ def merge_models(
     if output is None:
         raise UsageError("no output file is given", remedy="give -o FILE, or --compare")
     run_merge(base, models, method, param or [], output, samples or [])
-
-
-@app.command(rich_help_panel=ANYWHERE_PANEL)
-def verify(release: ReleaseArgument, ca: CaOption = None, unsigned: UnsignedOption = False) -> None:
-    """Verify a release: signature, checksums, metadata, and ONNX Runtime's outputs against the stored ones."""
-    from datavector.release.verify import verify_release
-
-    report = verify_release(release, resolve_signature_ca(ca, unsigned))
-    for check in report.checks:
-        typer.echo(f"{'ok  ' if check.ok else 'FAIL'}  {check.name:<12} {check.detail}")
-    if not report.ok:
-        raise ReleaseError(f"{release} does not verify", remedy="fetch or create the release again")
-
-
-@app.command(rich_help_panel=ANYWHERE_PANEL)
-def predict(
-    release: ReleaseArgument,
-    images: Annotated[list[Path], typer.Argument(help="Image files; for a case-level model also study folders.")],
-    ca: CaOption = None,
-    unsigned: UnsignedOption = False,
-    series: Annotated[
-        str, typer.Option(help="SeriesDescription to use in each study. Default: the series with the most images.")
-    ] = "",
-    frequencies: PrevalenceOption = None,
-    dicom: Annotated[
-        Path | None, typer.Option(help="Also write each prediction to this folder, as a DICOM SR and a result page.")
-    ] = None,
-) -> None:
-    """Classify images or studies with a release. Prints one JSON object per line."""
-    from datavector.release.predict import predict as classify
-    from datavector.utils.names import show_file_paths
-
-    if dicom:
-        from datavector.pacs.file_export import export_predictions  # fail before inference if the extra is missing
-    show_file_paths()  # errors may name files, since the output does too
-    failures = 0
-    predictions = []
-    trusted_ca = resolve_signature_ca(ca, unsigned)
-    log = partial(typer.echo, err=True)
-    for result in classify(release, images, trusted_ca, series=series, frequencies=frequencies, on_provider=log):
-        if "error" in result:
-            failures += 1
-        typer.echo(json.dumps(result, ensure_ascii=False))
-        if dicom:
-            predictions.append(result)
-    if dicom:
-        from datavector.artifacts.base_model import Input
-        from datavector.release.lineage import read_description
-
-        written = export_predictions(dicom, predictions, Input.parse(read_description(release)["input"]))
-        typer.echo(f"{dicom}: {len(written)} DICOM files", err=True)
-    if failures:
-        raise DataError(f"{failures} of {len(images)} images could not be read", remedy="see the lines above")
-
-
-@app.command(rich_help_panel=ANYWHERE_PANEL)
-def results(
-    source: Annotated[
-        Path, typer.Argument(help="Settings file of the DICOM listener, or the output folder of `predict --dicom`.")
-    ],
-    version: Annotated[str, typer.Option(help="Only list results of this model version.")] = "",
-    revoke: Annotated[
-        bool, typer.Option("--revoke", help="Mark this version's results as revoked in the PACS.")
-    ] = False,
-) -> None:
-    """List the predictions that were sent to a PACS. Prints one JSON object per line."""
-    from datavector.config import load_settings
-    from datavector.pacs.settings import PACS_ENV_PREFIX, ArchiveSettings
-    from datavector.pacs.study_spool import ResultLog
-
-    if revoke and (source.is_dir() or not version):
-        raise UsageError("--revoke needs the settings file of the DICOM listener, and --version", remedy="give both")
-    settings = None if source.is_dir() else load_settings(ArchiveSettings, source, {}, prefix=PACS_ENV_PREFIX)
-    if revoke and settings:
-        from datavector.pacs.revoke import revoke as revoke_in_pacs
-
-        for message in revoke_in_pacs(settings, version):
-            typer.echo(message)
-        return
-    for record in ResultLog(settings.folder if settings else source).latest_records():
-        if version in ("", record.version):
-            typer.echo(json.dumps(record._asdict()))

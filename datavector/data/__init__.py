@@ -13,6 +13,7 @@ from datavector.data.checks.result import check_dataset as check_dataset
 from datavector.data.checks.result import check_decoded_images as check_decoded_images
 from datavector.data.dataset import DecodedImages as DecodedImages
 from datavector.data.dataset import ImageDataset as ImageDataset
+from datavector.data.display_image import DisplayImage as DisplayImage
 from datavector.data.index.case_grouping import group_paths_by_case as group_paths_by_case
 from datavector.data.index.dicom_headers import find_non_diagnostic_files as find_non_diagnostic_files
 from datavector.data.index.image_folder import is_hidden_or_system_path as is_hidden_or_system_path
@@ -30,6 +31,7 @@ from datavector.data.io.dicom import read_dicom_info as read_dicom_info
 from datavector.data.io.formats import detect_extension as detect_extension
 from datavector.data.io.formats import extension as extension
 from datavector.data.io.formats import lacks_extension as lacks_extension
+from datavector.data.io.resize import to_graph_input as to_graph_input
 from datavector.data.notes import Note as Note
 from datavector.data.records import CellMeaning as CellMeaning
 from datavector.data.records import ImageRecord as ImageRecord

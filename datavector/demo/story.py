@@ -295,8 +295,8 @@ def _print_predictions(release: Release, test: Sequence[ImageRecord]) -> None:
 
 def _find_correctly_classified(release: Release, test: Sequence[ImageRecord]) -> ImageRecord | None:
     for record in test:
-        (prediction,) = release.predict([record.path])
-        if "error" not in prediction and prediction["label"] == record.label:
+        (result,) = release.classify(record.path)
+        if result["status"] == "classified" and result["classes"][0]["label"] == record.label:
             return record
     return None
 
@@ -318,7 +318,7 @@ def _print_outputs(output: Path, agent_state: Path, seconds: float) -> None:
 
 def _print_predict_command(output: Path, example: ImageRecord) -> None:
     paths = (output / "certs" / "ca.crt", output / "release", example.path)
-    command = shlex.join([*_program(), "predict", "--ca", *map(_short_path, paths)])
+    command = shlex.join([*_program(), "predict", "--format", "table", "--ca", *map(_short_path, paths)])
     print_text(f"\nTry the model on a test image that it classifies correctly ({example.label}):\n  {command}")
 
 

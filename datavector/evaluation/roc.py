@@ -27,6 +27,7 @@ BIN_EDGES = 1 / (1 + np.exp(-np.linspace(-16, 8, SCORE_BINS - 1)))
 BIN_CENTRES = np.convolve([0, *BIN_EDGES, 1], [0.5, 0.5], mode="valid")  # the midpoints of adjacent edges
 
 # The targets of the operating points.
+OLD_THRESHOLD_NAMES = {"screening": "sensitivity95", "confirming": "specificity90"}
 TARGET_SENSITIVITY = 0.95
 TARGET_SPECIFICITY = 0.90
 RULE_IN_SPECIFICITY = 0.98  # so high that a positive result confirms ("rules in") the diagnosis
@@ -236,8 +237,7 @@ def operating_points(negatives: ScoreHistograms, positives: ScoreHistograms) -> 
         if len(reaching) and (name == "specificity90" or miss_rate[reaching[0]] < 1):
             indices[name] = reaching[0]
     indices = dict(zip(indices, sorted(indices.values()), strict=True))
-    aliases = {"screening": "sensitivity95", "confirming": "specificity90"}
-    indices |= {name: indices[current] for name, current in aliases.items() if current in indices}
+    indices |= {name: indices[current] for name, current in OLD_THRESHOLD_NAMES.items() if current in indices}
     return {name: at_threshold(negatives, positives, thresholds[index]) for name, index in indices.items()}
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TypeVar
 
+from datavector.evaluation.roc import OLD_THRESHOLD_NAMES
 from datavector.release.schema import Evaluation, Metrics, ReleaseInfo
 
 Value = TypeVar("Value")
@@ -45,5 +46,4 @@ def without_aliases(points: Mapping[str, Value]) -> dict[str, Value]:
     "screening" and "confirming" are older names of "sensitivity95" and "specificity90". They are kept if a release has
     no others.
     """
-    aliases = ("screening", "confirming")
-    return {name: point for name, point in points.items() if name not in aliases} or dict(points)
+    return {name: point for name, point in points.items() if name not in OLD_THRESHOLD_NAMES} or dict(points)

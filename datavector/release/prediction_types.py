@@ -1,4 +1,4 @@
-"""The result of a prediction, as `datavector predict` prints it and the server returns it.
+"""A prediction in the legacy format of `/predict`, from which `datavector.release.results` makes the current one.
 
 The attribute names are released JSON keys, and cannot be renamed.
 """

@@ -1,4 +1,4 @@
-"""The HTTP API: KServe's v2 inference protocol, and /predict for plain image files."""
+"""The HTTP API: KServe's v2 inference protocol, and /api/v1/predict for plain image files."""
 
 from __future__ import annotations
 
@@ -22,13 +22,17 @@ from starlette.routing import BaseRoute, Route
 from starlette.types import ASGIApp
 
 from datavector.artifacts.base_model import Input
+from datavector.data import Note
 from datavector.errors import DataVectorError, NotFound, NotReady
 from datavector.pacs.predictions import SamplePrediction
+from datavector.release.predict import Model
 from datavector.release.prediction_types import Prediction
+from datavector.release.results import to_result
 from datavector.serving.auth import Tokens
 from datavector.serving.memory_budget import MEBIBYTE, in_thread
 from datavector.serving.middleware import JsonLineResponse, RequestGate
 from datavector.serving.model_pool import ModelPool, client_errors
+from datavector.serving.openapi import OPENAPI_PATH, PREDICT_PATH, describe_api
 from datavector.serving.request_files import MAX_FILES_PER_REQUEST, UploadedFile, as_files, unpack
 from datavector.serving.v2_protocol import (
     EXTENSIONS,
@@ -46,6 +50,7 @@ from datavector.utils.extras import install_remedy
 
 GZIP_OR_ZLIB = 32  # added to wbits, makes zlib detect the format
 SEND_IMAGE_HINT = "send an image file, as `curl --data-binary @image.jpg` does"
+PREDICT_METHODS = ["GET", "POST", "PUT"]  # GET only gets a usage hint
 HTTP_STATUSES: dict[type[Exception], int] = {NotFound: 404, NotReady: 503}
 
 
@@ -78,7 +83,9 @@ class ApiHandlers:
         model = "/v2/models/{name}"
         versioned = "/v2/models/{name}/versions/{version}"
         return [
-            *(Route(path, self.predict, methods=["GET", "POST", "PUT"]) for path in ("/predict", "/predict/{name}")),
+            *(Route(PREDICT_PATH + name, self.predict, methods=PREDICT_METHODS) for name in ("", "/{name}")),
+            *(Route(f"/predict{name}", self.predict_legacy, methods=PREDICT_METHODS) for name in ("", "/{name}")),
+            *(Route(path, self.openapi) for path in (OPENAPI_PATH, "/openapi.json")),
             Route("/v2", self.server),
             Route("/v2/health/live", self.live),
             Route("/v2/health/ready", self.ready),
@@ -92,23 +99,29 @@ class ApiHandlers:
             *(Route(f"{path}/infer", self.infer, methods=["POST"]) for path in (model, versioned)),
         ]
 
+    async def openapi(self, _: Request) -> Response:
+        return JsonLineResponse(describe_api())
+
     async def predict(self, request: Request) -> Response:
-        """Classify an image file, or a case (a set of images with one prediction).
+        return await self._classify(request, to_result)
 
-        GET is routed here so that it gets a usage hint.
+    async def predict_legacy(self, request: Request) -> Response:
+        return await self._classify(request, lambda prediction, _: prediction)
 
-        An image-level model takes the first file, and the response's `left_out` says how many others were ignored.
-        """
+    async def _classify(self, request: Request, to_json: Callable[[Prediction, Model], object]) -> Response:
+        """Classify an image file, or a case. An image-level model takes the first file, and notes any others."""
         frame = read_number(request.query_params.get("frame"), "frame is the number of an image in the file, from 1")
         files = await read_files(request, self._max_request_mib)
         name = request.path_params.get("name", "")
         served = self._models.find(name)
         if not served.model.classes.is_case_level:
-            prediction = await self._models.classify(files[0].content, name, frame)
+            prediction = await self._models.classify(files[0].content, served.name, frame)
             if wants_dicom(request):
                 return await in_thread(write_dicom, files[:1], prediction, served.model.input, frame)
-            note = f"{format_count(len(files) - 1, 'file')} left out: this model takes one image."
-            return JsonLineResponse({**prediction, "left_out": [note]} if len(files) > 1 else prediction)
+            if len(files) > 1:
+                note = f"{format_count(len(files) - 1, 'file')} left out: this model takes one image."
+                prediction["left_out"] = [Note(note)]
+            return JsonLineResponse(to_json(prediction, served.model))
         if frame:
             raise HTTPException(400, f"{served.name} classifies a whole case; omit the frame")
         series = request.query_params.get("series", "")
@@ -117,7 +130,7 @@ class ApiHandlers:
             return await in_thread(
                 write_dicom, await in_thread(unpack, files, self._max_request_mib), prediction, served.model.input
             )
-        return JsonLineResponse(prediction)
+        return JsonLineResponse(to_json(prediction, served.model))
 
     async def infer(self, request: Request) -> Response:
         served = self._models.find(**request.path_params)

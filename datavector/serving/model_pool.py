@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import Input
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.data import Case, ImageDataset, ImageRecord, Note, is_dicom
+from datavector.data import DisplayImage, ImageDataset, ImageRecord, Note, is_dicom
 from datavector.data.decode import decode, stored_size
 from datavector.errors import DataError, DataErrorCode, NotFound, NotReady, UnreadableData, UsageError
 from datavector.labels import Classes
@@ -77,12 +77,11 @@ class CaseResult(NamedTuple):
     """A case-level prediction, with what the web UI needs to explain it.
 
     Attributes:
-        shares: each image's pooling weight for each class, shape (images, classes).
+        image_weights: each image's pooling weight for each class, shape (images, classes).
     """
 
     prediction: Prediction
-    case: Case
-    shares: FloatArray
+    image_weights: FloatArray
 
 
 @dataclass(eq=False)
@@ -269,25 +268,34 @@ class ModelPool:
             UnreadableData: the file is not an image that the model accepts.
         """
         served = self.find(name)
-        async with self._open_image(served, image, frame) as path:
-            async with self._decoding:
-                pixels = await in_thread(_decode, path, served.model.input, frame)
-            outputs = await served.infer(pixels[None])
-        return self._add_server_fields(served, served.model.to_prediction(outputs))
-
-    async def load_thumbnail(self, served: ServedModel, image: bytes | bytearray, frame: int = 0) -> Case:
-        """Decode an image file at the model's input size."""
-        async with self._open_image(served, image, frame) as path, self._decoding:
-            return await in_thread(ImageDataset([ImageRecord(path, (), frame=frame)]).load_case, served.model.input)
-
-    @asynccontextmanager
-    async def _open_image(self, served: ServedModel, image: bytes | bytearray, frame: int) -> AsyncIterator[Path]:
-        """Yield an upload as a file, while holding the memory that decoding and inference need."""
         with as_file(image) as path:
             async with self._decoding:  # seeking in some formats decodes the earlier frames
                 width, height = await in_thread(_size, path, frame)
             async with self._memory.reserve(estimate_bytes(1, height, width, served.model.input)):
-                yield path
+                async with self._decoding:
+                    pixels = await in_thread(_decode, path, served.model.input, frame)
+                outputs = await served.infer(pixels[None])
+        return self._add_server_fields(served, served.model.to_prediction(outputs))
+
+    async def load_for_display(
+        self,
+        served: ServedModel,
+        uploads: Sequence[UploadedFile],
+        sources: Sequence[tuple[str, int]],
+        max_request_mib: int,
+    ) -> list[DisplayImage]:
+        """Decode some of the uploaded images, given the file name and frame number of each."""
+        input = served.model.input
+        images = []
+        async with self._opening:
+            with as_files(await in_thread(unpack, uploads, max_request_mib)) as names, client_errors(names):
+                paths = {name: path for path, name in names.items()}
+                for name, frame in sources:
+                    dataset = ImageDataset([ImageRecord(paths[name], (), frame=frame)])
+                    pixel_count = await in_thread(dataset.max_pixel_count, input)
+                    async with self._memory.reserve(DECODE_BYTES_PER_PIXEL * pixel_count), self._decoding:
+                        images.append(await in_thread(DisplayImage.read, paths[name], frame, input))
+        return images
 
     async def classify_case(
         self, served: ServedModel, uploads: Sequence[UploadedFile], max_request_mib: int, series: str = ""
@@ -327,7 +335,7 @@ class ModelPool:
         prediction = model.to_prediction(outputs, [(names[path], frame) for path, frame in case.pictures])
         client_names = {path: name or "the file" for path, name in names.items()}
         prediction["left_out"] = [note.with_file_names(client_names) for note in case.left_out]
-        return CaseResult(self._add_server_fields(served, prediction), case, outputs[IMAGE_WEIGHTS])
+        return CaseResult(self._add_server_fields(served, prediction), outputs[IMAGE_WEIGHTS])
 
     def version_of(self, name: str) -> str:
         """Return the version that is served under a name."""

@@ -1,4 +1,4 @@
-"""The web UI: the served models, the aggregator's status, and a form that classifies an image."""
+"""The routes of the web UI, and the coordinator's page: the served models and the aggregator's status."""
 
 from __future__ import annotations
 
@@ -6,31 +6,26 @@ from asyncio import to_thread
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import FileResponse, HTMLResponse, Response
 from starlette.routing import Route
 
-from datavector.errors import DataVectorError, NotFound, ReleaseError, UnreadableData, UsageError
+from datavector.errors import NotFound, ReleaseError, UsageError
+from datavector.evaluation.classification import format_with_margin
 from datavector.release.leading_auroc import describe_mean_auroc, pooling_warning
 from datavector.release.lineage import RELEASE_2, read_description
 from datavector.release.population import separation_warning
-from datavector.release.prediction_types import Prediction
 from datavector.release.report_summary import describe_failed_detector, headline
-from datavector.serving.http import HTTP_STATUSES, read_form, read_form_files, read_number
+from datavector.release.schema import ReleaseInfo
 from datavector.serving.model_pool import ModelPool
-from datavector.serving.request_files import UploadedFile
+from datavector.serving.prediction_page import HEADERS, PredictionPage
 from datavector.serving.server import RouteFactory, ServerOptions, is_loopback
 from datavector.serving.status_overview import READY, Overview, Version, read_overview
-from datavector.serving.thumbnails import case_thumbnails, image_thumbnails, top_class_index
-from datavector.templates import Script, render
+from datavector.templates import render
 
-SCRIPT = Script.read(Path(__file__).with_name("folder.js"))
-TEMPLATE_DEFAULTS = {"left_out": (), "shares": (), "here": None}  # defaults for the template's optional keys
 MAX_PLOTTED_VERSIONS = 8  # per model; more labels do not fit on a phone
-HEADERS = {"Cache-Control": "no-store", "Content-Security-Policy": "frame-ancestors 'none'"}
 
 
 def make_web_routes(source: Path, options: ServerOptions) -> RouteFactory:
@@ -55,64 +50,18 @@ class WebHandlers:
     def __init__(self, models: ModelPool, source: Path, max_request_mib: int) -> None:
         self._models = models
         self._source = source
-        self._max_request_mib = max_request_mib
+        self._prediction_page = PredictionPage(models, max_request_mib)
 
     def routes(self) -> list[Route]:
         return [
             Route("/", self.show),
-            Route("/", self.predict, methods=["POST"]),
+            Route("/classify", self._prediction_page.show),
+            *(Route(path, self._prediction_page.submit, methods=["POST"]) for path in ("/classify", "/")),
             Route("/releases/{version}/report.html", self.report),
         ]
 
     async def show(self, _: Request) -> Response:
-        return await self._page()
-
-    async def predict(self, request: Request) -> Response:
-        """Classify the files of the submitted form, and render the page with the result."""
-        try:
-            form = await read_form(request, self._max_request_mib)
-            files = await read_form_files(form)
-            name = str(form.get("model", ""))
-            frame = form.get("frame") or None
-            if not any(content for _, content in files):
-                raise HTTPException(400, "Choose an image first.")
-            frame_number = read_number(frame and str(frame), "The frame number must be 1 or more.")
-            if not name and len(self._models.served) > 1:
-                raise HTTPException(400, "Choose a model.")
-            # The checkbox "where" asks for an occlusion map, which shows the regions that the prediction depends on.
-            prediction = await self._classify(files, name, frame_number, with_occlusion=bool(form.get("where")))
-        except HTTPException as error:
-            return await self._page(error.status_code, error_message=error.detail)
-        except UnreadableData as error:  # omit the error's advice, which is written for API clients
-            return await self._page(400, error_message=f"{error.message[:1].upper()}{error.message[1:]}.")
-        except DataVectorError as error:
-            return await self._page(HTTP_STATUSES.get(type(error), 400), error_message=str(error))
-        file = files[0].name if len(files) == 1 else f"{len(files):,} files"
-        return await self._page(prediction={**TEMPLATE_DEFAULTS, **prediction, "file": file})
-
-    async def _classify(
-        self, files: Sequence[UploadedFile], name: str, frame: int, *, with_occlusion: bool
-    ) -> Mapping[str, Any]:
-        """Return the prediction with what the template adds: `thumbnails`, `scores`, and for a case `shares`."""
-        served = self._models.find(name)
-        if served.model.classes.is_case_level:
-            if frame:
-                raise HTTPException(400, f"{served.name} classifies a whole case: leave the frame number empty.")
-            case_result = await self._models.classify_case(served, files, self._max_request_mib)
-            thumbnails = await case_thumbnails(self._models, served, case_result, with_occlusion=with_occlusion)
-            shares = case_result.shares[:, top_class_index(case_result.prediction)].tolist()
-            return {
-                **case_result.prediction,
-                "thumbnails": thumbnails,
-                "shares": shares,
-                "scores": _sorted_scores(case_result.prediction),
-            }
-        if len(files) > 1:
-            raise HTTPException(400, f"{served.name} takes one image: choose one file.")
-        prediction = await self._models.classify(files[0].content, name, frame)
-        case = await self._models.load_thumbnail(served, files[0].content, frame)
-        thumbnails = await image_thumbnails(self._models, served, case, prediction, with_occlusion=with_occlusion)
-        return {**prediction, "thumbnails": thumbnails, "scores": _sorted_scores(prediction)}
+        return HTMLResponse(await to_thread(self._render), headers=HEADERS)
 
     async def report(self, request: Request) -> Response:
         """Serve a version's report, if the page links to it."""
@@ -122,29 +71,22 @@ class WebHandlers:
             raise NotFound(f"there is no report of {version}", remedy="the page / has links to all reports")
         return FileResponse(reports[version], headers=HEADERS)
 
-    async def _page(
-        self, status: int = 200, *, prediction: Mapping[str, Any] | None = None, error_message: str = ""
-    ) -> Response:
-        """Render the page, with either the result of `_classify`, or an error message, or neither."""
-        content = await to_thread(self._render, prediction=prediction, error_message=error_message)
-        return HTMLResponse(content, status, HEADERS)
-
-    def _render(self, **values: object) -> str:
+    def _render(self) -> str:
         overview = read_overview(self._source)
         served = dict(self._models.served)
+        releases = {name: release for name, entry in served.items() if (release := _read_release(entry.folder))}
         return render(
             Path(__file__).with_name("web.html"),
             overview=overview,
             names=sorted({*overview.reasons, *served, *self._models.ended}),
             served={name: entry.version for name, entry in served.items()},
-            is_case_level=[entry.model.classes.is_case_level for entry in served.values()],
             ended=self._models.ended,
             accuracies={version.name: version.reached for version in overview.versions},
             reports=self._reports(overview),
-            summaries={name: _summarize_release(entry.folder) for name, entry in served.items()},
+            summaries={name: _summarize_release(release) for name, release in releases.items()},
+            results={name: release["evaluation"].get("hospitals") for name, release in releases.items()},
+            in_percent=format_with_margin,
             histories=_histories(overview),
-            script=SCRIPT,
-            **values,
         )
 
     def _reports(self, overview: Overview) -> dict[str, Path]:
@@ -156,14 +98,17 @@ class WebHandlers:
         return {name: path for name, folder in folders.items() if (path := folder / "report.html").is_file()}
 
 
-def _summarize_release(release: Path) -> str:
-    """Return a release's AUROC and the headline of its report, with their warnings; "" if it has no report."""
+def _read_release(folder: Path) -> ReleaseInfo | None:
+    """Return a release's description; None if it has no results in today's form."""
     try:
-        description = read_description(release)
+        description = read_description(folder)
     except (OSError, ReleaseError):  # a bare ONNX file, or a release that was just erased
-        return ""
-    if description["format"] == RELEASE_2:
-        return ""
+        return None
+    return None if description["format"] == RELEASE_2 else description
+
+
+def _summarize_release(description: ReleaseInfo) -> str:
+    """Return a release's AUROC and the headline of its report, with their warnings."""
     auroc = f"{describe_mean_auroc(description)} {pooling_warning(description)}"
     warnings = f"{separation_warning(description)} {describe_failed_detector(description)}"
     return f"{auroc} {headline(description).title}. {warnings}"
@@ -204,8 +149,3 @@ def _scores(overview: Overview, versions: Sequence[Version]) -> list[VersionScor
         comparable = [index for index, earlier in enumerate(scores) if test_set and earlier.test_set == test_set]
         scores.append(VersionScore(version.name, version.since, value, margin, test_set, max(comparable, default=None)))
     return scores
-
-
-def _sorted_scores(prediction: Prediction) -> list[tuple[str, float]]:
-    """Return (class, score) pairs, highest score first."""
-    return sorted(prediction["probabilities"].items(), key=lambda entry: -entry[1])

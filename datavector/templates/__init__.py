@@ -59,11 +59,21 @@ def _environment(folder: Path) -> Environment:
     return environment
 
 
-def png_data_url(image: NDArray[np.uint8]) -> str:
-    """Encode an image, uint8 of shape (3, size, size), as a PNG data URL."""
+def png_data_url(image: Image.Image | NDArray[np.uint8]) -> str:
+    """Encode an image, or an array of shape (3, size, size), as a PNG data URL."""
+    if not isinstance(image, Image.Image):
+        image = Image.fromarray(image.transpose(1, 2, 0))
     file = BytesIO()
-    Image.fromarray(np.ascontiguousarray(image.transpose(1, 2, 0))).save(file, "PNG")
+    image.save(file, "PNG")
     return f"data:image/png;base64,{b64encode(file.getvalue()).decode()}"
+
+
+def confusion_cells(confusion: NDArray[np.int64]) -> list[list[tuple[int, float]]]:
+    """Return a confusion matrix for the macro `heat_map`: (count, colour intensity), which is negative for errors."""
+    row_fractions = confusion / np.maximum(confusion.sum(axis=1, keepdims=True), 1)
+    # The square root makes single errors visible.
+    intensities = np.sqrt(row_fractions) * np.where(np.eye(len(confusion)), 1, -1)
+    return [list(zip(*row, strict=True)) for row in zip(confusion.tolist(), intensities.tolist(), strict=True)]
 
 
 def percent(fraction: float) -> str:

@@ -29,13 +29,18 @@ def to_network_input(image: Image.Image | FloatArray, input: Input) -> NDArray[n
         uint8, shape (3, size, size).
     """
     if not isinstance(image, Image.Image):
-        low, high = input.window or _percentile_window(image, input)
-        image = Image.fromarray(apply_window(image, low, high))
+        image = to_grey_levels(image, input)
     pixels: NDArray[Any] = np.asarray(_fit_to_square(image, input))
     if pixels.dtype != np.uint8:
         pixels = np.rint(pixels).astype(np.uint8)
     channels = pixels.transpose(2, 0, 1) if pixels.ndim == 3 else np.broadcast_to(pixels, (3, *pixels.shape))
     return np.ascontiguousarray(channels)
+
+
+def to_grey_levels(values: FloatArray, input: Input) -> Image.Image:
+    """Apply the model's window to raw intensities, which are overwritten."""
+    low, high = input.window or _percentile_window(values, input)
+    return Image.fromarray(apply_window(values, low, high))
 
 
 def to_graph_input(squares: NDArray[np.uint8], input: Input) -> NDArray[Any]:

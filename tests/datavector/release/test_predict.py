@@ -79,19 +79,19 @@ def test_calibrated_probability_is_given_only_for_validated_classes(release_copy
     assert prediction["calibrated"] == {CLASSES[0]: pytest.approx(expected), **dict.fromkeys(CLASSES[1:])}
 
 
-def notice_bright(release: Path, copy: Path) -> Path:
+def notice_bright(release: Path, copy: Path, limit: int = 128) -> Path:
     """Copy a release, and add an OOD output that flags bright images."""
     shutil.copytree(release, copy)
     model = onnx.load(copy / MODEL_FILE)
     nodes = """told (uint8[b,h,w,3] images) => (float[b,1] unfamiliar)
-    <float middle = {128}, int64[2] shape = {-1, 1}> {
+    <float middle = {LIMIT}, int64[2] shape = {-1, 1}> {
         values = Cast <to = 1> (images)
         axes = Constant <value_ints = [1, 2, 3]> ()
         greys = ReduceMean <keepdims = 0> (values, axes)
         brightness = Div (greys, middle)
         unfamiliar = Reshape (brightness, shape)
     }"""
-    graph = onnx.parser.parse_graph(nodes)
+    graph = onnx.parser.parse_graph(nodes.replace("LIMIT", str(limit)))
     model.graph.node.extend(graph.node)
     model.graph.initializer.extend(graph.initializer)
     model.graph.output.extend(graph.output)

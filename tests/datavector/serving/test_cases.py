@@ -190,6 +190,7 @@ def test_case_model_metadata_declares_one_case_per_request(server: Server) -> No
 
 def test_web_page_shows_most_influential_images_of_case(server: Server, study: Path) -> None:
     slices = make_zip(**{path.name: path.read_bytes() for path in study.iterdir()})
+    assert get(server.url, form(image=slices, where="yes"))[0] == 200
     status, page = get(server.url, form(image=slices))
     prediction = server.request("/predict", slices).content
     decisive = prediction["decided_by"][prediction["label"]]
@@ -197,7 +198,7 @@ def test_web_page_shows_most_influential_images_of_case(server: Server, study: P
     assert status == 200
     assert f"The score for {prediction['label']} rests most on" in text
     assert f"{decisive['image']} image " in text
-    assert f"share {100 * decisive['share']:.0f} %" in text
-    assert page.count('<image href="data:image/png;base64,') in range(1, 5)
+    assert f"weight {100 * decisive['share']:.0f} %" in text
+    assert page.count('<img src="data:image/png;base64,') in range(1, 5)
     assert page.count("<rect x=") == 5
     assert "classifies a whole case" in get(server.url, form(image=slices, frame="1"))[1]

@@ -10,8 +10,9 @@ import shutil
 import subprocess
 import sys
 import time
-from base64 import b64encode
+from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator
+from io import BytesIO
 from pathlib import Path
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
@@ -94,7 +95,7 @@ def store(make_release: Callable[[str], Path], tmp_path_factory: pytest.TempPath
     """A store with two versions of `lesions`, of which the older one is served. Its classes differ in thresholds."""
     root = tmp_path_factory.mktemp("store")
     for version in ("lesions-1", "lesions-2"):
-        shutil.copytree(make_release(version), root / "releases" / version)
+        notice_bright(make_release(version), root / "releases" / version, limit=255)
     release = root / "releases" / "lesions-1" / "release.json"
     content = json.loads(release.read_bytes())
     points = [(0, 0), (0, 2), (2, 2)]
@@ -102,6 +103,7 @@ def store(make_release: Callable[[str], Path], tmp_path_factory: pytest.TempPath
         {"points": {"screening": {"threshold": low}, "confirming": {"threshold": high}}} for low, high in points
     ]
     content["evaluation"]["byClass"][0]["calibration"] = {"intercept": -9, "slope": 0, "gap": 0}
+    content["about"] = {"purpose": "Sorts <scans>."}
     release.write_text(json.dumps(content), encoding="utf-8")
     (root / "releases" / "lesions").symlink_to("lesions-1")
     TWO_POLICY_OVERVIEW.write(root)
@@ -218,14 +220,14 @@ def test_prediction_page_explains_scores_and_has_medical_device_disclaimer(web_s
     status, page = get(web_server.url, form(image=image.read_bytes()))
     text = text_of(page)
     assert status == 200
-    assert "patient.png: highest score for" in text
-    meanings = ("positive", "indeterminate", "negative", "too few patients had it")
-    shares = ("0 have it", "unknown", "unknown", "unknown")
+    assert "Result for patient.png" in text
+    assert f"Intended use Sorts <scans>. Classes {', '.join(CLASSES)}." in text
+    meanings = ("positive", "indeterminate", "negative", "none: no thresholds yet")
+    shares = ("0.000", "unknown", "unknown", "unknown")
     for label, meaning, share in zip(CLASSES, meanings, shares, strict=True):
         row = page[page.index(f'<th scope="row">{label}') :]
         assert meaning in row[: row.index("</tr>")]
         assert share in row[: row.index("</tr>")]
-    assert "This model has no out-of-distribution check" in text
     assert "or, for a class that too few of them had, the aggregator's reference set" in text
     assert "This is not a medical device." in text
 
@@ -237,25 +239,26 @@ def test_prediction_page_shows_prevalence_adjusted_label(
     Prevalence("<north>", patients).write(tmp_path / "here.json")
     with serving(make_release("brain-1"), "--web", "--frequencies", str(tmp_path / "here.json")) as server:
         page = get(server.url, form(image=image.read_bytes()))[1]
-    assert f"patient.png: probably {CLASSES[2]}" in text_of(page)
+    assert re.search(rf"{re.escape(CLASSES[2])} none: no thresholds yet \S+ (0.99.|1.000)", text_of(page))
+    assert "This model has no out-of-distribution check" in page
     assert "a patient of &lt;north&gt; (1,000,000,000 patients)" in page
 
 
-def test_prediction_page_shows_image_and_optional_occlusion_map(web_server: Server, image: Path):
-    page = get(web_server.url, form(image=image.read_bytes()))[1]
-    assert page.count('<image href="data:image/png;base64,') == 1
-    page = get(web_server.url, form(image=image.read_bytes(), where="yes"))[1]
-    assert page.count('<image href="data:image/png;base64,') == 2
-    assert re.search("comes from (the bright parts|no single part)", page)
+def test_prediction_page_shows_image_at_its_size_and_optional_heat_map(web_server: Server, image: Path):
+    page = get(f"{web_server.url}/classify", form(image=image.read_bytes()))[1]
+    (encoded,) = re.findall('<img src="data:image/png;base64,(.*?)"', page)
+    assert Image.open(BytesIO(b64decode(encoded))).tobytes() == Image.open(image).tobytes()
+    page = get(f"{web_server.url}/classify", form(image=image.read_bytes(), where="yes"))[1]
+    assert ("Heat map for" in page) != ("comes from no single region" in page)
 
 
-def test_ood_warning_precedes_any_class_name_on_page(make_release: Callable[[str], Path], tmp_path: Path):
+def test_foreign_image_gets_no_class_on_page(make_release: Callable[[str], Path], tmp_path: Path):
     Image.new("RGB", (8, 8), "white").save(tmp_path / "white.png")
     with serving(notice_bright(make_release("brain-1"), tmp_path / "release"), "--web") as server:
         text = text_of(get(server.url, form(image=(tmp_path / "white.png").read_bytes()))[1])
-    before, _, after = text.partition("Out of distribution, unlike the images that the model knows: patient.png")
-    assert "Do not rely on this prediction." in after
-    assert not any(label in before for label in CLASSES)
+    result = text.partition("Result for patient.png")[2]
+    assert "No prediction: out of distribution" in result
+    assert not any(label in result for label in CLASSES)
 
 
 @pytest.mark.parametrize(
@@ -282,7 +285,7 @@ def test_form_requires_frame_number_for_multiframe_file(web_server: Server, imag
         frame.save(tmp_path / "stack.tiff", save_all=True, append_images=[frame])
     stack = (tmp_path / "stack.tiff").read_bytes()
     assert "The image holds 2 frames" in get(web_server.url, form(image=stack))[1]
-    assert "highest score for" in get(web_server.url, form(image=stack, frame="2"))[1]
+    assert "patient.png, frame 2" in get(web_server.url, form(image=stack, frame="2"))[1]
 
 
 def test_form_requires_model_choice_if_several_are_served(store: Path, image: Path, tmp_path: Path):
@@ -302,7 +305,7 @@ def test_form_returns_503_after_model_is_revoked(store: Path, image: Path, tmp_p
             assert time.monotonic() < deadline
         status, page = get(server.url, form(image=image.read_bytes()))
     assert status == 503
-    assert "Nothing is served: lesions-1 was revoked." in text_of(page)
+    assert "No prediction lesions-1 was revoked" in text_of(page)
     assert "No prediction" in page
 
 
@@ -326,9 +329,9 @@ def test_page_escapes_html_in_hospital_and_file_names(store: Path, image: Path, 
     (tmp_path / "evil" / OVERVIEW_FILE).write_text(json.dumps(evil), encoding="utf-8")
     with serving(tmp_path / "evil", "--web") as server:
         page = get(server.url, form(image=image.read_bytes()).replace(b"patient.png", b"<script>alert(1)</script>"))[1]
-    assert page.count("<script") == 1, "only the page's own script"
-    assert "<img" not in page
-    assert page.count("&lt;script&gt;") == 3
+        page += get(server.url)[1]
+    assert page.count("<script") == page.count("<img") == 1, "only the page's own script and image"
+    assert page.count("&lt;script&gt;") == 4
 
 
 @pytest.mark.parametrize(
@@ -380,7 +383,7 @@ def test_multilabel_model_predicts_through_api_and_page(image: Path, tmp_path: P
         page = get(server.url, form(image=image.read_bytes()))[1]
     best = max(prediction["probabilities"], key=prediction["probabilities"].get)
     assert set(prediction["findings"]) <= set(FINDINGS) == set(prediction["probabilities"])
-    assert f"highest score for {best}" in text_of(page)
+    assert f"The highest probability is for {best}" in text_of(page)
 
 
 @pytest.mark.parametrize("listen", ["127.0.0.1:8000", "localhost:8000", "[::1]:8000"])
@@ -436,15 +439,16 @@ def test_waiting_reason_is_legible_without_scrolling(chromium: Browser, web_serv
 
 
 @requires_chromium
-def test_page_fits_phone_width(chromium: Browser, web_server: Server):
-    chromium.open(web_server.url, width=360, height=800)
+@pytest.mark.parametrize("path", ["/", "/classify"])
+def test_page_fits_phone_width(chromium: Browser, web_server: Server, path: str):
+    chromium.open(web_server.url + path, width=360, height=800)
     assert chromium.evaluate("document.documentElement.scrollWidth") == 360
     assert chromium.evaluate(CLIPPED_TABLES) == []
 
 
 @requires_chromium
 def test_form_can_be_submitted_by_keyboard_alone(chromium: Browser, web_server: Server, image: Path):
-    chromium.open(web_server.url, width=1280)
+    chromium.open(f"{web_server.url}/classify", width=1280)
     focused = []
     while "BUTTON" not in focused:
         press(chromium, "Tab", 9)
@@ -457,8 +461,8 @@ def test_form_can_be_submitted_by_keyboard_alone(chromium: Browser, web_server: 
     chromium.events.clear()
     press(chromium, "Enter", 13, "\r")
     chromium.wait_for("Page.loadEventFired")
-    assert "image.png: highest score for" in chromium.evaluate("document.querySelector('#image h3').innerText")
-    assert 0 <= chromium.evaluate("document.querySelector('#image h3').getBoundingClientRect().top") < 900
+    assert "Result for image.png" in chromium.evaluate("document.querySelector('#result h2').innerText")
+    assert 0 <= chromium.evaluate("document.querySelector('#result h2').getBoundingClientRect().top") < 900
 
 
 def press(chromium: Browser, key: str, code: int, text: str = "") -> None:
@@ -472,7 +476,7 @@ def test_dropped_folder_is_submitted_as_one_case(chromium: Browser, case_release
         (tmp_path / "study" / name).parent.mkdir(parents=True, exist_ok=True)
         Image.effect_noise((60, 60), 60).save(tmp_path / "study" / name)
     with serving(case_release, "--web") as server:
-        chromium.open(server.url, width=1280)
+        chromium.open(f"{server.url}/classify", width=1280)
         centre = chromium.evaluate(
             "(() => { const field = document.querySelector('input[type=file]'); field.scrollIntoView();"
             " const box = field.getBoundingClientRect(); return [box.x + box.width / 2, box.y + box.height / 2] })()"
@@ -489,18 +493,18 @@ def test_dropped_folder_is_submitted_as_one_case(chromium: Browser, case_release
         chromium.wait_for("Page.loadEventFired")
         text = chromium.evaluate("document.body.innerText")
     assert names == ["study/a/1.png", "study/a/2.png", "study/b/1.png"]
-    assert "3 files: highest score for" in text
-    assert "of 3, share" in text
+    assert "Result for 3 files" in text
+    assert "of 3, weight" in text
 
 
 @requires_chromium
 def test_oversized_upload_shows_error_page_in_browser(chromium: Browser, web_server: Server, tmp_path: Path):
     (tmp_path / "large.png").write_bytes(b"0" * (20 << 20))
-    chromium.open(web_server.url, width=1280)
+    chromium.open(f"{web_server.url}/classify", width=1280)
     document = chromium.call("DOM.getDocument")["root"]["nodeId"]
     field = chromium.call("DOM.querySelector", nodeId=document, selector="[name=image]")["nodeId"]
     chromium.call("DOM.setFileInputFiles", nodeId=field, files=[str(tmp_path / "large.png")])
     chromium.events.clear()
     chromium.evaluate("document.querySelector('button').click()")
     chromium.wait_for("Page.loadEventFired")
-    assert "The file is too large" in chromium.evaluate("document.querySelector('#image .box').innerText")
+    assert "The file is too large" in chromium.evaluate("document.querySelector('#result .box').innerText")

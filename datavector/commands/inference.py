@@ -1,0 +1,140 @@
+"""The commands that use a release: `verify`, `predict`, `release export` and `results`."""
+
+from __future__ import annotations
+
+import json
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Literal
+
+import typer
+
+from datavector.commands.groups import (
+    ANYWHERE_PANEL,
+    CaOption,
+    PrevalenceOption,
+    UnsignedOption,
+    app,
+    release_app,
+    resolve_signature_ca,
+)
+from datavector.errors import DataError, ReleaseError, UsageError
+
+ReleaseArgument = Annotated[Path, typer.Argument(help="A release folder.")]
+
+
+@app.command(rich_help_panel=ANYWHERE_PANEL)
+def verify(release: ReleaseArgument, ca: CaOption = None, unsigned: UnsignedOption = False) -> None:
+    """Verify a release: signature, checksums, metadata, and ONNX Runtime's outputs against the stored ones."""
+    from datavector.release.verify import verify_release
+
+    report = verify_release(release, resolve_signature_ca(ca, unsigned))
+    for check in report.checks:
+        typer.echo(f"{'ok  ' if check.ok else 'FAIL'}  {check.name:<12} {check.detail}")
+    if not report.ok:
+        raise ReleaseError(f"{release} does not verify", remedy="fetch or create the release again")
+
+
+@app.command(rich_help_panel=ANYWHERE_PANEL)
+def predict(
+    release: ReleaseArgument,
+    images: Annotated[list[Path], typer.Argument(help="Image files; for a case-level model also study folders.")],
+    ca: CaOption = None,
+    unsigned: UnsignedOption = False,
+    series: Annotated[
+        str, typer.Option(help="SeriesDescription to use in each study. Default: the series with the most images.")
+    ] = "",
+    frequencies: PrevalenceOption = None,
+    dicom: Annotated[
+        Path | None, typer.Option(help="Also write each prediction to this folder, as a DICOM SR and a result page.")
+    ] = None,
+    format: Annotated[
+        Literal["table", "api", "legacy"],
+        typer.Option(
+            help="table is for people. api prints a line of JSON for each input, as /api/v1/predict does, "
+            "and legacy as the older route does."
+        ),
+    ] = "legacy",
+    heatmaps: Annotated[
+        Path | None,
+        typer.Option(help="Also write each image to this folder, with a heat map of its most probable class."),
+    ] = None,
+) -> None:
+    """Classify images or studies with a release."""
+    from datavector.release.heatmap import save_heatmap
+    from datavector.release.predict import open_with_prevalence, predict_with_model
+    from datavector.release.result_text import DISCLAIMER, format_result
+    from datavector.release.results import file_result
+    from datavector.utils.names import show_file_paths
+
+    if dicom:
+        from datavector.pacs.file_export import export_predictions  # fail before inference if the extra is missing
+    show_file_paths()  # errors may name files, since the output does too
+    failures = 0
+    predictions = []
+    trusted_ca = resolve_signature_ca(ca, unsigned)
+    log = partial(typer.echo, err=True)
+    model, class_counts = open_with_prevalence(release, trusted_ca, frequencies, on_provider=log)
+    for prediction in predict_with_model(model, images, class_counts, series):
+        result = file_result(prediction, model)
+        failures += result["status"] == "failed"
+        if format == "table":
+            typer.echo(f"{format_result(result)}\n")
+        else:
+            typer.echo(json.dumps(result if format == "api" else prediction, ensure_ascii=False))
+        if heatmaps and result["status"] == "classified":
+            log(f"{save_heatmap(model, result, heatmaps)}: heat map for {result['classes'][0]['label']}")
+        if dicom:
+            predictions.append(prediction)
+    if format == "table":
+        typer.echo(DISCLAIMER)
+    if dicom:
+        written = export_predictions(dicom, predictions, model.input)
+        typer.echo(f"{dicom}: {len(written)} DICOM files", err=True)
+    if failures:
+        raise DataError(f"{failures} of {len(images)} images could not be read", remedy="see the lines above")
+
+
+@release_app.command("export")
+def release_export(
+    release: ReleaseArgument,
+    file: Annotated[Path, typer.Argument(help="The ONNX file to write.")],
+    ca: CaOption = None,
+    unsigned: UnsignedOption = False,
+) -> None:
+    """Verify a release, and write one plain ONNX file with all its outputs, classes and thresholds."""
+    from datavector.release.standalone_onnx import NOTICE, export_release
+
+    outputs = export_release(release, file, ca=resolve_signature_ca(ca, unsigned))
+    typer.echo(f"{file} has the outputs {', '.join(outputs)}.\n{NOTICE}")
+    if "ood_score" not in outputs:
+        typer.echo("warning: this model has no out-of-distribution detector, and so no ood_score", err=True)
+
+
+@app.command(rich_help_panel=ANYWHERE_PANEL)
+def results(
+    source: Annotated[
+        Path, typer.Argument(help="Settings file of the DICOM listener, or the output folder of `predict --dicom`.")
+    ],
+    version: Annotated[str, typer.Option(help="Only list results of this model version.")] = "",
+    revoke: Annotated[
+        bool, typer.Option("--revoke", help="Mark this version's results as revoked in the PACS.")
+    ] = False,
+) -> None:
+    """List the predictions that were sent to a PACS. Prints one JSON object per line."""
+    from datavector.config import load_settings
+    from datavector.pacs.settings import PACS_ENV_PREFIX, ArchiveSettings
+    from datavector.pacs.study_spool import ResultLog
+
+    if revoke and (source.is_dir() or not version):
+        raise UsageError("--revoke needs the settings file of the DICOM listener, and --version", remedy="give both")
+    settings = None if source.is_dir() else load_settings(ArchiveSettings, source, {}, prefix=PACS_ENV_PREFIX)
+    if revoke and settings:
+        from datavector.pacs.revoke import revoke as revoke_in_pacs
+
+        for message in revoke_in_pacs(settings, version):
+            typer.echo(message)
+        return
+    for record in ResultLog(settings.folder if settings else source).latest_records():
+        if version in ("", record.version):
+            typer.echo(json.dumps(record._asdict()))

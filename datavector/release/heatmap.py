@@ -1,0 +1,127 @@
+"""Heat maps by occlusion sensitivity: which regions of an image a class's score depends on (arXiv 1311.2901)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain, count, product
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+from PIL import Image
+
+from datavector.artifacts.base_model import ResizeMode
+from datavector.artifacts.safetensors_io import FloatArray
+from datavector.data import DisplayImage, to_graph_input
+from datavector.release import IMAGE_PROBABILITIES
+from datavector.release.predict import Model
+from datavector.release.result_types import Classified
+from datavector.utils.fs import atomic_write
+
+GRID_SIZE = 6  # cells per side
+WINDOW_SIZE = 2  # cells per side that are covered together: a single one would be too small to hide a lesion
+WINDOWS = [*product(range(GRID_SIZE - WINDOW_SIZE + 1), repeat=2)]  # the row and column of each one's first cell
+MIN_DROP = 0.1  # in log-odds; if no window lowers them by this much, nothing is highlighted
+BATCH_SIZE = 8
+# Red, green, blue and opacity at equal steps of heat. Blue and yellow differ from skin, stains and grey images.
+COLOURS = np.array([(0, 60, 255, 0), (0, 60, 255, 40), (0, 200, 255, 100), (60, 255, 60, 125), (255, 255, 0, 150)])
+
+
+class Heatmap(NamedTuple):
+    """How much each cell of the network's square input supports a class.
+
+    Attributes:
+        cells: from 0 to 1, shape (GRID_SIZE, GRID_SIZE). All 0 if the score depends on no single region.
+    """
+
+    cells: FloatArray
+
+    @classmethod
+    def from_probabilities(cls, probabilities: NDArray[Any], index: int, *, is_multilabel: bool) -> Heatmap:
+        """Compute the map of a class from the predictions for `occlude`'s images, shape (images, labels).
+
+        It uses log-odds, because the probability of a confident prediction hardly moves.
+        """
+        positive = probabilities[:, index].astype(np.float64)
+        if is_multilabel:
+            negative = np.maximum(1 - positive, np.finfo(np.float32).epsneg)
+        else:
+            negative = np.delete(probabilities, index, axis=1).sum(axis=1)
+        log_odds = np.log(positive + 1e-30) - np.log(negative + 1e-30)
+        drops = np.maximum(log_odds[0] - log_odds[1:], 0)
+        if drops.max() < MIN_DROP:
+            return cls(np.zeros((GRID_SIZE, GRID_SIZE), dtype=np.float32))
+        is_covered = _window_masks(GRID_SIZE)
+        mean_drops = np.tensordot(drops, is_covered, axes=1) / is_covered.sum(axis=0)
+        return cls((mean_drops / mean_drops.max()).astype(np.float32))
+
+    def resize(self, size: tuple[int, int], mode: ResizeMode = "stretch") -> FloatArray:
+        """Return the heat of each pixel of an image of this width and height, which `mode` has made square."""
+        width, height = size
+        side = max(size) if mode == "pad" else min(size)
+        heat = Image.fromarray(self.cells).resize(size if mode == "stretch" else (side, side), Image.Resampling.BICUBIC)
+        left, top = (heat.width - width) // 2, (heat.height - height) // 2
+        return np.asarray(heat.crop((left, top, left + width, top + height)))
+
+    def overlay(self, image: Image.Image, mode: ResizeMode = "stretch") -> Image.Image:
+        """Return the image with the heat in colour. Regions without heat stay as they are."""
+        levels = np.rint(255 * self.resize(image.size, mode).clip(0, 1)).astype(np.uint8)
+        steps = np.linspace(0, 255, len(COLOURS))
+        palette = np.stack([np.interp(range(256), steps, channel) for channel in COLOURS.T], axis=1).astype(np.uint8)
+        return Image.alpha_composite(image.convert("RGBA"), Image.fromarray(palette[levels])).convert("RGB")
+
+
+def occlude(square: NDArray[np.uint8]) -> NDArray[np.uint8]:
+    """Return a network input, shape (3, size, size), followed by a copy with each window in the median colour."""
+    fill = np.median(square, axis=(1, 2), keepdims=True).astype(np.uint8)
+    return np.concatenate([square[None], np.where(_window_masks(square.shape[1])[:, None], fill, square)])
+
+
+def _window_masks(size: int) -> NDArray[np.bool_]:
+    edges = np.linspace(0, size, GRID_SIZE + 1).round().astype(int)
+    masks = np.zeros((len(WINDOWS), size, size), dtype=np.bool_)
+    for mask, (row, column) in zip(masks, WINDOWS, strict=True):
+        mask[edges[row] : edges[row + WINDOW_SIZE], edges[column] : edges[column + WINDOW_SIZE]] = True
+    return masks
+
+
+def occluded_batches(model: Model, square: NDArray[np.uint8]) -> Iterator[NDArray[Any]]:
+    """Yield `occlude`'s images as inputs of a release."""
+    images = to_graph_input(occlude(square), model.input)
+    batch_size = min(BATCH_SIZE, model.max_images) if model.classes.is_case_level else BATCH_SIZE
+    for start in range(0, len(images), batch_size):
+        yield images[start : start + batch_size]
+
+
+def heatmap_from_outputs(model: Model, outputs: Sequence[Mapping[str, FloatArray]], index: int) -> Heatmap:
+    """Compute the map of a class from a release's outputs for `occluded_batches`."""
+    name = IMAGE_PROBABILITIES if model.classes.is_case_level else "probabilities"
+    probabilities = np.concatenate([batch[name] for batch in outputs])
+    return Heatmap.from_probabilities(probabilities, index, is_multilabel=model.is_multilabel)
+
+
+def compute_heatmap(model: Model, square: NDArray[np.uint8], index: int) -> Heatmap:
+    return heatmap_from_outputs(model, [*map(model.run, occluded_batches(model, square))], index)
+
+
+def draw_heatmap(model: Model, result: Classified, label: str = "") -> Image.Image:
+    """Draw a class's map, by default the most probable one's, on a local file's image or a case's key image."""
+    entry = next(entry for entry in result["classes"] if label in ("", entry["label"]))
+    file, frame = result["file"], 0
+    if "key_image" in entry:
+        source = result["images"][entry["key_image"]["index"]]
+        file, frame = source["file"], source.get("frame", 0)
+    image = DisplayImage.read(Path(file), frame, model.input)
+    heatmap = compute_heatmap(model, image.square, model.labels.index(entry["label"]))
+    return heatmap.overlay(image.original, model.input.fit)
+
+
+def save_heatmap(model: Model, result: Classified, folder: Path) -> Path:
+    """Write a result's heat map under its input's name. A number is added rather than a file overwritten."""
+    stem = Path(result["file"]).resolve().stem
+    names = chain([stem], (f"{stem}-{number}" for number in count(2)))
+    path = next(path for name in names if not (path := folder / f"{name}.heatmap.png").exists())
+    with atomic_write(path, mode=0o600) as file:
+        draw_heatmap(model, result).save(file, "PNG")
+    return path

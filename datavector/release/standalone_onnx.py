@@ -1,0 +1,99 @@
+"""`datavector release export`: one plain ONNX file with all outputs and the current thresholds of a release."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import onnx
+from onnx import helper
+
+from datavector.errors import ReleaseError, UsageError
+from datavector.release import (
+    IMAGE_PROBABILITIES,
+    IMAGE_WEIGHTS,
+    MODEL_FILE,
+    OOD_OUTPUT_DECLARATION,
+    OOD_SCORE,
+    PROBES_FILE,
+)
+from datavector.release.formatting import runtime_restriction
+from datavector.release.graph_resize import replace_antialiased_resize
+from datavector.release.lineage import read_description
+from datavector.release.onnx_session import onnx_logits, open_model
+from datavector.release.parity_probes import compare_logits, load_probes
+from datavector.release.predict import Model
+from datavector.release.results import named_thresholds
+from datavector.release.schema import ReleaseInfo
+from datavector.release.verify import verify_release
+from datavector.utils.fs import atomic_write, user_path
+
+NOTICE = "This file is unsigned, and learns of no revocation and no later thresholds. It is not a medical device."
+STANDARD_NAMES = {OOD_SCORE: "ood_score", IMAGE_PROBABILITIES: "image_probabilities", IMAGE_WEIGHTS: "image_weights"}
+
+
+def export_release(release: str | Path, file: str | Path, *, ca: str | Path | None = None) -> list[str]:
+    """Verify a release, write it as one ONNX file, and return the names of that file's outputs.
+
+    The file is unsigned, learns of no revocation, and never holds a local head.
+
+    Args:
+        release: the release folder.
+        ca: the CA certificate against which the release's signature is verified. Without it, none is verified.
+
+    Raises:
+        DataVectorError: the release does not verify, or the file cannot be at that path.
+    """
+    folder, output = user_path(release), user_path(file)
+    if output.is_dir() or output.resolve().is_relative_to(folder.resolve()):
+        raise UsageError(f"{output} is a folder, or inside the release", remedy="name a file such as model.onnx")
+    for check in verify_release(folder, None if ca is None else user_path(ca)).checks:
+        if not check.ok:
+            raise ReleaseError(f"{folder} does not verify: {check.detail}", remedy="fetch or create the release again")
+    exported = _build(folder)
+    content = exported.SerializeToString()
+    images, logits = load_probes(folder / PROBES_FILE)
+    if not compare_logits(logits, onnx_logits(open_model(content), images)).difference_ok:
+        raise ReleaseError(f"the export of {folder} gives other logits", remedy=f"use its {MODEL_FILE} instead")
+    with atomic_write(output, mode=0o644) as stream:
+        stream.write(content)
+    return [value.name for value in exported.graph.output]
+
+
+def _build(folder: Path) -> onnx.ModelProto:
+    description = read_description(folder)
+    model = Model.open(folder, None, use_gpu=False)
+    exported = onnx.load(folder / MODEL_FILE)
+    if description.get("unfamiliar"):
+        exported.MergeFromString(OOD_OUTPUT_DECLARATION)
+    if runtime_restriction(description):
+        exported = replace_antialiased_resize(exported, model.input)
+    graph = exported.graph
+    for output in graph.output:
+        if name := STANDARD_NAMES.get(output.name):
+            graph.node.append(helper.make_node("Identity", [output.name], [name]))
+            output.name = name
+    used = {name for node in graph.node for name in node.input}
+    for tensor in [tensor for tensor in graph.initializer if tensor.name not in used]:  # runtimes warn about them
+        graph.initializer.remove(tensor)
+    exported.doc_string = NOTICE
+    helper.set_model_props(exported, _metadata(model, description))
+    return exported
+
+
+def _metadata(model: Model, description: ReleaseInfo) -> dict[str, str]:
+    calibrations = model.calibrations.items()
+    structured = {
+        "labels": model.labels,
+        "thresholds": {label: named_thresholds(model, label) for label in model.labels},
+        "calibrations": {label: {"intercept": intercept, "slope": slope} for label, (intercept, slope) in calibrations},
+        "untrained_labels": model.untrained,
+        "images_per_case": model.max_images,
+        "input": description["input"],
+    }
+    return {
+        "version": model.version,
+        "task": "multilabel" if model.is_multilabel else "multiclass",
+        "notice": NOTICE,
+        **{key: json.dumps(value, ensure_ascii=False) for key, value in structured.items()},
+    }

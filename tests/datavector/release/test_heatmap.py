@@ -1,0 +1,55 @@
+"""Heat maps: where they peak, and how they lie on the image."""
+
+import numpy as np
+import pytest
+from PIL import Image
+from typer.testing import CliRunner
+
+import datavector
+from datavector.artifacts.base_model import Input
+from datavector.commands.main import command_line
+from datavector.data import DisplayImage
+from datavector.release.heatmap import Heatmap, occlude
+from tests.datavector.release.test_predict import notice_bright
+
+
+def brightness_heatmap(square, *, is_multilabel=False):
+    """The map of a model that is all but certain of class 0, and the more so the brighter the image is."""
+    negative = np.exp(-6 - 2 * occlude(square).sum(axis=(1, 2, 3)) / square.sum())
+    probabilities = np.stack([1 - negative, negative], axis=1).astype(np.float32)
+    return Heatmap.from_probabilities(probabilities, 0, is_multilabel=is_multilabel)
+
+
+@pytest.mark.parametrize("is_multilabel", [False, True])
+@pytest.mark.parametrize("mode", ["pad", "crop", "stretch"])
+def test_heat_peaks_on_the_spot_of_an_oblong_image(tmp_path, mode, is_multilabel):
+    pixels = np.zeros((120, 180), np.uint8)
+    pixels[80:, 30:70] = 200
+    Image.fromarray(pixels).save(tmp_path / "spot.png")
+    image = DisplayImage.read(tmp_path / "spot.png", 0, Input(60, (0, 0, 0), (1, 1, 1), fit=mode))
+    heatmap = brightness_heatmap(image.square, is_multilabel=is_multilabel)
+    peak = np.unravel_index(heatmap.resize((180, 120), mode).argmax(), pixels.shape)
+    overlay = np.asarray(heatmap.overlay(image.original, mode)).astype(int)
+    assert pixels[peak]
+    assert np.ptp(overlay[peak]) > 100, "in colour"
+    assert not overlay[:20, 160:].any(), "the rest is unchanged"
+
+
+def test_map_is_empty_if_no_region_lowers_the_score():
+    assert not brightness_heatmap(np.full((3, 60, 60), 90, np.uint8)).cells.any()
+
+
+def test_command_writes_pythons_map_for_each_classified_image(tiny_release, tmp_path):
+    release = notice_bright(tiny_release, tmp_path / "release")
+    paths = [tmp_path / name for name in ("a.png", "a.bmp", "white.png")]
+    for path, low in zip(paths, (0, 20, 150), strict=True):
+        Image.fromarray(np.random.default_rng(low).integers(low, low + 100, (50, 70, 3), np.uint8)).save(path)
+    arguments = ["predict", release, *paths, "--heatmaps", tmp_path / "maps"]
+    assert CliRunner().invoke(command_line(), [*map(str, arguments)]).exit_code == 0
+    loaded = datavector.load_release(release)
+    assert {path.name: Image.open(path).tobytes() for path in (tmp_path / "maps").iterdir()} == {
+        "a.heatmap.png": loaded.heatmap(paths[0]).tobytes(),
+        "a-2.heatmap.png": loaded.heatmap(paths[1]).tobytes(),
+    }
+    with pytest.raises(datavector.DataVectorError, match="unlike"):
+        loaded.heatmap(paths[2])

@@ -1,0 +1,67 @@
+"""The decisions in a result, and its conclusion in words."""
+
+import json
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from datavector.release import OOD_SCORE
+from datavector.release.predict import Model
+from datavector.release.result_text import format_result, summarize
+from datavector.release.results import to_result
+from tests.datavector.release.samples import INPUT
+
+THRESHOLDS = {"sensitivity95": 0.125, "specificity90": 0.375, "screening": 0.125, "confirming": 0.375}
+MODEL = Model(None, ["a", "b", "c"], INPUT, "v-1", dict.fromkeys("abc", THRESHOLDS))
+
+
+def result_for(*probabilities, ood_score=0.5, **changes):
+    model = replace(MODEL, **changes)
+    outputs = {"probabilities": np.array([probabilities])} | ({OOD_SCORE: np.array([[ood_score]])} if ood_score else {})
+    return to_result(model.to_prediction(outputs), model)
+
+
+def test_classes_are_sorted_and_have_a_decision_at_each_threshold():
+    result = result_for(0.125, 0.075, 0.8)
+    decisions = [(entry["label"], entry["decision"]) for entry in result["classes"]]
+    assert decisions == [("c", "positive"), ("a", "indeterminate"), ("b", "negative")]
+    assert result["classes"][1]["thresholds"] == {
+        "sensitivity95": {"value": 0.125, "reached": True},
+        "specificity90": {"value": 0.375, "reached": False},
+    }
+    assert format_result(result | {"file": "x.png"}).startswith("x.png: Positive for c\n  Not ruled out: a.\n")
+
+
+def test_foreign_image_gets_no_class_and_no_probability():
+    assert result_for(0, 0, 1, ood_score=1).keys() == {"status", "message", "model"}
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ({"thresholds": {}}, "no_thresholds"),
+        ({"untrained": ["a"]}, "untrained_class"),
+        ({"ood_score": None}, "no_ood_detector"),
+    ],
+)
+def test_missing_decision_has_a_reason_and_no_null(changes, reason):
+    result = result_for(0, 0.1, 0.9, **changes)
+    assert (result["classes"][2]["decision"], result["classes"][2]["no_decision_reason"]) == ("no_decision", reason)
+    assert "null" not in json.dumps(result)
+
+
+@pytest.mark.parametrize(
+    ("probabilities", "changes", "title"),
+    [
+        ((0.6, 0.4, 0), {}, "Inconclusive: a or b"),
+        ((0.6, 0.4, 0), {"thresholds": {"b": THRESHOLDS}}, "Inconclusive: a or b"),
+        ((0.35, 0.35, 0.3), {}, "Inconclusive"),
+        ((1, 0, 0), {"ood_score": None}, "No decision"),
+        ((0.6, 0.4, 0), {"is_multilabel": True}, "Positive for a, b"),
+        ((0, 0, 0), {"is_multilabel": True}, "Negative for all of the model's findings"),
+        ((0, 0, 0), {"is_multilabel": True, "untrained": ["a"]}, "Inconclusive"),
+    ],
+)
+def test_conclusion_claims_no_more_than_the_decisions(probabilities, changes, title):
+    assert summarize(result_for(*probabilities, **changes)).title == title

@@ -1,0 +1,52 @@
+"""`release export`: the file agrees with the release, in other runtimes too."""
+
+import json
+
+import numpy as np
+import onnx
+import pytest
+
+import datavector
+from datavector.labels import Classes, multilabel_classes
+from datavector.release.onnx_session import open_model
+from datavector.release.predict import Model
+from tests.datavector.release.samples import CLASSES, FINDINGS, release_of
+
+IMAGES = np.random.default_rng(0).integers(0, 256, (3, 90, 70, 3), np.uint8)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("runtime", ["onnxruntime", "openvino"])
+@pytest.mark.parametrize("classes", [Classes(CLASSES), multilabel_classes(FINDINGS), Classes(CLASSES, pictures=8)])
+def test_exported_file_computes_the_releases_outputs(classes, runtime, tmp_path):
+    module = pytest.importorskip(runtime)
+    release, file = release_of(tmp_path, classes), tmp_path / "model.onnx"
+    names = datavector.export_release(release, file)
+    onnx.checker.check_model(file, full_check=True)
+    if runtime == "openvino":
+        result = module.compile_model(file, "CPU", {"INFERENCE_PRECISION_HINT": "f32"})({"images": IMAGES})
+        outputs = [result[name] for name in names]
+    else:
+        outputs = open_model(file).run(names, {"images": IMAGES})
+    assert names == ["logits", "probabilities", *(["image_probabilities", "image_weights"] * classes.is_case_level)]
+    for actual, expected in zip(outputs, Model.open(release, None).run(IMAGES).values(), strict=True):
+        np.testing.assert_allclose(actual, expected, atol=1e-4)
+
+
+def test_metadata_describe_the_model_and_the_files_limits(tiny_release, tmp_path):
+    datavector.export_release(tiny_release, tmp_path / "model.onnx")
+    metadata = open_model(tmp_path / "model.onnx").get_modelmeta().custom_metadata_map
+    assert json.loads(metadata["labels"]) == [*json.loads(metadata["thresholds"])] == [*CLASSES]
+    assert "unsigned" in metadata["notice"]
+
+
+def test_altered_release_is_not_exported(release_copy, tmp_path):
+    (release_copy / "labels.txt").write_text("other")
+    with pytest.raises(datavector.DataVectorError, match="does not verify"):
+        datavector.export_release(release_copy, tmp_path / "model.onnx")
+    assert not (tmp_path / "model.onnx").exists()
+
+
+def test_release_is_never_overwritten(release_copy):
+    with pytest.raises(datavector.DataVectorError, match="inside the release"):
+        datavector.export_release(release_copy, release_copy / "1/model.onnx")
