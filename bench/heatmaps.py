@@ -11,6 +11,7 @@ from collections import defaultdict
 from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import onnx
@@ -47,7 +48,8 @@ def main() -> None:
         hits["Heat map"].append(peaks_inside(model, image, is_lesion))
         hits["Always the centre"].append(is_lesion[SIZE // 2, SIZE // 2])
         hits["Random pixel"].append(is_lesion.mean())
-        hits["Random weights"].append(peaks_inside(shuffled, image, is_lesion))
+        with patch("datavector.release.heatmap.MIN_DROP", 1e-9):  # or its maps would all be empty
+            hits["Random weights"].append(peaks_inside(shuffled, image, is_lesion))
     rows = {name: [f"{np.mean(values):.0%}"] for name, values in hits.items()}
     print_table(f"{arguments.images} images", ("Peak inside the lesion",), rows)
 

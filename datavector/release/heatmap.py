@@ -22,7 +22,7 @@ from datavector.utils.fs import atomic_write
 GRID_SIZE = 6  # cells per side
 WINDOW_SIZE = 2  # cells per side that are covered together: a single one would be too small to hide a lesion
 WINDOWS = [*product(range(GRID_SIZE - WINDOW_SIZE + 1), repeat=2)]  # the row and column of each one's first cell
-MIN_DROP = 0.1  # in log-odds; if no window lowers them by this much, nothing is highlighted
+MIN_DROP = 0.05  # if no window lowers the logit by this much, nothing is highlighted
 BATCH_SIZE = 8
 # Red, green, blue and opacity at equal steps of heat. Blue and yellow differ from skin, stains and grey images.
 COLOURS = np.array([(0, 60, 255, 0), (0, 60, 255, 40), (0, 200, 255, 100), (60, 255, 60, 125), (255, 255, 0, 150)])
@@ -41,20 +41,21 @@ class Heatmap(NamedTuple):
     def from_probabilities(cls, probabilities: NDArray[Any], index: int, *, is_multilabel: bool) -> Heatmap:
         """Compute the map of a class from the predictions for `occlude`'s images, shape (images, labels).
 
-        It uses log-odds, because the probability of a confident prediction hardly moves.
+        It uses logits, because the probability of a confident prediction hardly moves.
         """
-        positive = probabilities[:, index].astype(np.float64)
         if is_multilabel:
-            negative = np.maximum(1 - positive, np.finfo(np.float32).epsneg)
+            positive = probabilities[:, index]
+            logits = np.log(positive + 1e-30) - np.log(np.maximum(1 - positive, np.finfo(np.float32).epsneg))
         else:
-            negative = np.delete(probabilities, index, axis=1).sum(axis=1)
-        log_odds = np.log(positive + 1e-30) - np.log(negative + 1e-30)
-        drops = np.maximum(log_odds[0] - log_odds[1:], 0)
+            log_probabilities = np.log(probabilities + 1e-30)
+            logits = log_probabilities[:, index] - log_probabilities.mean(axis=1)
+        drops = np.maximum(logits[0] - logits[1:], 0)
         if drops.max() < MIN_DROP:
             return cls(np.zeros((GRID_SIZE, GRID_SIZE), dtype=np.float32))
-        is_covered = _window_masks(GRID_SIZE)
-        mean_drops = np.tensordot(drops, is_covered, axes=1) / is_covered.sum(axis=0)
-        return cls((mean_drops / mean_drops.max()).astype(np.float32))
+        masks = _window_masks(GRID_SIZE)
+        # Fewer windows cover a cell at the border. A mean would make its noise the peak, and a sum would hide it.
+        heat = np.tensordot(drops, masks, axes=1) / np.sqrt(masks.sum(axis=0))
+        return cls((heat / heat.max()).astype(np.float32))
 
     def resize(self, size: tuple[int, int], mode: ResizeMode = "stretch") -> FloatArray:
         """Return the heat of each pixel of an image of this width and height, which `mode` has made square."""
@@ -74,16 +75,17 @@ class Heatmap(NamedTuple):
 
 def occlude(square: NDArray[np.uint8]) -> NDArray[np.uint8]:
     """Return a network input, shape (3, size, size), followed by a copy with each window in the median colour."""
-    fill = np.median(square, axis=(1, 2), keepdims=True).astype(np.uint8)
-    return np.concatenate([square[None], np.where(_window_masks(square.shape[1])[:, None], fill, square)])
+    fill = np.median(square, axis=(1, 2), keepdims=True).astype(np.float32)
+    occluded = square + _window_masks(square.shape[1])[:, None] * (fill - square)
+    return np.concatenate([square[None], np.rint(occluded).astype(np.uint8)])
 
 
-def _window_masks(size: int) -> NDArray[np.bool_]:
-    edges = np.linspace(0, size, GRID_SIZE + 1).round().astype(int)
-    masks = np.zeros((len(WINDOWS), size, size), dtype=np.bool_)
+def _window_masks(size: int) -> FloatArray:
+    """Return each window's opacity, shape (windows, size, size). Its edge is soft: a sharp one looks like a finding."""
+    masks = np.zeros((len(WINDOWS), GRID_SIZE, GRID_SIZE), dtype=np.float32)
     for mask, (row, column) in zip(masks, WINDOWS, strict=True):
-        mask[edges[row] : edges[row + WINDOW_SIZE], edges[column] : edges[column + WINDOW_SIZE]] = True
-    return masks
+        mask[row : row + WINDOW_SIZE, column : column + WINDOW_SIZE] = 1
+    return np.array([Image.fromarray(mask).resize((size, size), Image.Resampling.BILINEAR) for mask in masks])
 
 
 def occluded_batches(model: Model, square: NDArray[np.uint8]) -> Iterator[NDArray[Any]]:
