@@ -19,11 +19,10 @@ from datavector.commands.groups import (
     ConfigOption,
     DeviceOption,
     ImagesPerCaseOption,
-    LabelsOption,
     OutputOption,
     PercentilesOption,
-    PixelValues,
     SetOption,
+    TaskOption,
     UncertainOption,
     UnsignedOption,
     WindowOption,
@@ -34,6 +33,10 @@ from datavector.commands.groups import (
     with_legacy_flags,
 )
 from datavector.errors import DataError, UsageError
+from datavector.utils.choices import (
+    STORED_PIXEL_TYPES,
+    PixelTypeChoice,
+)
 
 # Older flags that are still accepted, each with the dotted name of the setting that it stands for.
 FLAGS = {"--hospital": "hospital", "--aggregator": "aggregator", "--state": "state", **TLS_FLAGS}
@@ -59,13 +62,13 @@ def check_images(
         Path | None, typer.Argument(help="Image folder or manifest; by default data.path of --config.")
     ] = None,
     classes: Annotated[Path | None, typer.Option(help="Text file with one class per line.")] = None,
-    labels: LabelsOption = "one",
-    pictures: ImagesPerCaseOption = 1,
+    task: TaskOption = "multiclass",
+    images_per_case: ImagesPerCaseOption = 1,
     uncertain: UncertainOption = "",
     blank: BlankOption = "",
-    values: Annotated[
-        PixelValues | None,
-        typer.Option(help="Type of pixel values, as in the aggregator's `base create`; colour by default."),
+    pixel_type: Annotated[
+        PixelTypeChoice | None,
+        typer.Option(help="Type of pixel values, as in the aggregator's `base create`; rgb by default."),
     ] = None,
     window: WindowOption = None,
     percentiles: PercentilesOption = None,
@@ -73,23 +76,24 @@ def check_images(
         Path | None, typer.Option(help="Base model folder, which defines the classes and the preprocessing.")
     ] = None,
     config: Annotated[Path | None, typer.Option(help="The agent's TOML file, for its `data` section.")] = None,
-    page: Annotated[Path | None, typer.Option(help="HTML report to write; it contains patient images.")] = None,
+    report: Annotated[Path | None, typer.Option(help="HTML report to write; it contains patient images.")] = None,
     table: Annotated[
-        Path | None, typer.Option("--list", help="CSV file to write, with every image's name and problems.")
+        Path | None, typer.Option("--write-manifest", help="CSV file to write, with every image's name and problems.")
     ] = None,
-    names: Annotated[bool, typer.Option("--names", help="Print file names, which may contain patient names.")] = False,
+    names: Annotated[
+        bool, typer.Option("--show-filenames", help="Print file names, which may contain patient names.")
+    ] = False,
     device: DeviceOption = None,
     assignments: SetOption = None,
 ) -> None:
     """Open every image and report whether the dataset is fit for training. Needs no certificate and no network."""
-    # "several" is the older name of "multilabel". `pictures` is the maximum number of images that share one label.
-    is_multilabel = labels in ("several", "multilabel")
-    has_input_options = any((classes, values, window, percentiles))
-    if base is not None and (is_multilabel or has_input_options or pictures > 1):
+    is_multilabel = task == "multilabel"
+    has_input_options = any((classes, pixel_type, window, percentiles))
+    if base is not None and (is_multilabel or has_input_options or images_per_case > 1):
         if has_input_options:
-            conflicting = "--classes, --values, --window and --percentiles"
+            conflicting = "--classes, --pixel-type, --window and --percentiles"
         else:
-            conflicting = "--labels" if is_multilabel else "--pictures"
+            conflicting = "--task" if is_multilabel else "--images-per-case"
         raise UsageError(f"--base excludes {conflicting}", remedy="leave them out: the base model defines them")
     overrides = {"data.path": data, "data.uncertain": uncertain, "data.blank": blank, "training.device": device}
     from agent.settings import PLACEHOLDER_CONNECTION
@@ -107,24 +111,24 @@ def check_images(
 
     if names:
         show_file_paths()
-    preprocessing = InputOptions(values=values or "colour", window=window, percentiles=percentiles)
+    preprocessing = InputOptions(values=STORED_PIXEL_TYPES[pixel_type or "rgb"], window=window, percentiles=percentiles)
     result = run_check(
         data_settings,
         settings.training,
         classes=classes,
         base=base,
         is_multilabel=is_multilabel,
-        pictures=pictures,
-        page=page,
+        max_images=images_per_case,
+        page=report,
         table=table,
         state=StateFolder(settings.state) if os.access(settings.state, os.R_OK | os.X_OK) else None,
-        min_patients=settings.visits.smallest_class,
+        min_patients=settings.privacy.min_class_size,
         **preprocessing,
     )
-    if result.verdict == "not fit":
+    if result.verdict == "failed":
         remedy = "fix the faults above, then check again"
         if result.records:
-            remedy += "; --list FILE names the images of each fault"
+            remedy += "; --write-manifest FILE names the images of each fault"
         raise DataError("these images are not fit for training", remedy=remedy)
 
 
@@ -136,8 +140,10 @@ def evaluate_release(
     ] = None,
     by: Annotated[str, typer.Option(help="Manifest columns that define subgroups, such as sex,device.")] = "",
     use_all: Annotated[bool, typer.Option("--all", help="Use all images; only if none was used in training.")] = False,
-    page: Annotated[Path, typer.Option(help="HTML report to write, with patient images.")] = Path("evaluation.html"),
-    names: Annotated[bool, typer.Option("--names", help="Show file names, which may contain patient names.")] = False,
+    report: Annotated[Path, typer.Option(help="HTML report to write, with patient images.")] = Path("evaluation.html"),
+    names: Annotated[
+        bool, typer.Option("--show-filenames", help="Show file names, which may contain patient names.")
+    ] = False,
     config: Annotated[Path | None, typer.Option(help="The agent's TOML file, for `data` and `state`.")] = None,
     ca: CaOption = None,
     unsigned: UnsignedOption = False,
@@ -155,7 +161,7 @@ def evaluate_release(
         show_file_paths()
 
     columns = [name.strip() for name in by.split(",") if name.strip()]
-    evaluate(release, settings, by=columns, use_all=use_all, page=page, ca=resolve_signature_ca(ca, unsigned))
+    evaluate(release, settings, by=columns, use_all=use_all, page=report, ca=resolve_signature_ca(ca, unsigned))
 
 
 @agent_app.callback(invoke_without_command=True)
@@ -194,7 +200,7 @@ def agent_ledger(
     as_json: Annotated[bool, typer.Option("--json", help="One JSON object per line, as stored.")] = False,
     show: Annotated[int, typer.Option(metavar="N", help="Show line N in detail, with all the data that was sent.")] = 0,
 ) -> None:
-    """Print the disclosure ledger: each announcement, vector, evaluation visit and withdrawal that was sent."""
+    """Print the disclosure ledger: each announcement, vector, evaluation and withdrawal that was sent."""
     from agent.ledger_report import print_entry, print_ledger
     from agent.settings import PLACEHOLDER_CONNECTION
     from agent.state_folder import StateFolder
@@ -207,7 +213,7 @@ def agent_ledger(
 
 
 @app.command(rich_help_panel=HOSPITAL_PANEL, cls=with_legacy_flags(TyperCommand, FLAGS))
-def uses(config: ConfigOption = None, assignments: SetOption = None) -> None:
+def lineage(config: ConfigOption = None, assignments: SetOption = None) -> None:
     """List the data vectors and merged models to which this hospital's images have contributed."""
     from agent.withdrawal import print_uses
 
@@ -235,10 +241,9 @@ def withdraw_vectors(
     withdraw(_settings(config, parse_assignments(assignments)), base_digest=base, reason=reason, confirm=confirm)
 
 
-@app.command("carry", hidden=True, cls=with_legacy_flags(TyperCommand, FLAGS))  # the name up to 0.13.0
 @app.command(rich_help_panel=HOSPITAL_PANEL, cls=with_legacy_flags(TyperCommand, FLAGS))
 def relay(
-    folder: Annotated[Path, typer.Argument(help="Folder with offline bundles (*.letter), such as a USB drive.")],
+    folder: Annotated[Path, typer.Argument(help="Folder with offline bundles, such as a USB drive.")],
     config: ConfigOption = None,
     assignments: SetOption = None,
 ) -> None:

@@ -32,6 +32,13 @@ from datavector.wire.v1.exchange_pb2 import Counts, FeatureSums, GuestSums, Rest
 
 # Fields of a VisitReport that reveal no patient. `about` describes the dataset; `guest` holds DP statistics.
 _NON_DISCLOSING_FIELDS = {"version", "refusal", "about", "guest"}
+_TITLES: dict[str, str] = {
+    EntryKind.VISIT: "evaluation",
+    EntryKind.GUARANTEE: "DP budget",
+    EntryKind.RECOVERED_QUERY: "DP query, reported by the aggregator",
+    EntryKind.WITHDRAWAL_REPLAY: "withdrawal, replayed",
+    EntryKind.AGGREGATOR_WITHDRAWAL: "withdrawal, by the aggregator",
+}
 
 
 def print_ledger(state: StateFolder, *, as_json: bool) -> None:
@@ -45,7 +52,7 @@ def print_ledger(state: StateFolder, *, as_json: bool) -> None:
             # 19 characters are "sha256:" and 12 digits.
             subject = " ".join(part for part in (entry.version, entry.base[:19]) if part)
             size = f"{entry.bytes:>12,} bytes" if entry.bytes else f"{'':>18}"
-            summary = f"{entry.state:<11} {entry.what:<12} {size}  {entry.sha256[:16]:<16}"
+            summary = f"{entry.state:<11} {_title(entry):<12} {size}  {entry.sha256[:16]:<16}"
             print(printable(f"{number:>4}  {entry.time}  {summary}  {subject} -> {entry.to}"))
     budget = PrivacyBudget.from_ledger(entries)
     if budget and not as_json:
@@ -61,7 +68,7 @@ def print_entry(state: StateFolder, number: int) -> None:
             f"the ledger has no line {number}, but {len(entries)}", remedy="`datavector agent ledger` numbers them"
         )
     entry = entries[number - 1]
-    print(f"{entry.time}  {entry.state}: {entry.what}, {entry.bytes:,} bytes, to {entry.to}")
+    print(f"{entry.time}  {entry.state}: {_title(entry)}, {entry.bytes:,} bytes, to {entry.to}")
     try:
         lines = [*_describe_entry(entry, state)]
     except (ParseError, ValueError, IndexError):  # unknown fields, or arrays of another shape
@@ -70,6 +77,10 @@ def print_entry(state: StateFolder, number: int) -> None:
         print(printable(line))
     if noise_scales([entry]):  # the entry is a DP query
         print(describe_guarantee(entries[:number]))
+
+
+def _title(entry: Entry) -> str:
+    return _TITLES.get(entry.what, entry.what)
 
 
 def _describe_entry(entry: Entry, state: StateFolder) -> Iterator[str]:

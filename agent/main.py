@@ -128,7 +128,7 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
                     delete_retraining_files(agent)
                     if once:
                         raise
-                    logger.warning("standing by: %s", error)
+                    logger.warning("idle after withdrawal: %s", error)
                     withdrawn.set()
                     agent.withdrawal_replay.schedule_now()  # the aggregator may not have received the withdrawal
                     stand_by(agent)
@@ -144,12 +144,12 @@ def _participate(agent: Agent, *, once: bool, trains: bool) -> None:
     """Prepare, train if this hospital does, and poll until the policy's base model or the images change."""
     inputs = _prepare(agent, partial(_find_policy, agent), preflight.log_check)
     agent.prepared = True
-    if agent.settings.visits.as_guest:
+    if agent.settings.privacy.as_guest:
         logger.debug("guest mode: answering DP queries only")
         poll_releases(agent, inputs, VectorInfo(), once=once, trains=False)
         return
     trains = trains and agent.settings.training.enabled
-    min_patients = agent.settings.visits.smallest_class
+    min_patients = agent.settings.privacy.min_class_size
     agent.can_train = inputs.images.can_train(min_patients)
     if is_evaluation_only(agent.settings):
         logger.debug("training is disabled and no vector exists: evaluating releases only")
@@ -250,8 +250,8 @@ def _prepare(
     policy = checks.check_and_get("aggregator", find_policy)
     if policy is not None:
         checks.check("consent", partial(preflight.check_consent, ledger, policy.base_digest))
-        if settings.visits.as_guest or preflight.was_guest(ledger, policy):
-            checks.check("guarantee", partial(preflight.check_guarantee, settings.visits, ledger, policy))
+        if settings.privacy.as_guest or preflight.was_guest(ledger, policy):
+            checks.check("DP budget", partial(preflight.check_guarantee, settings.privacy, ledger, policy))
     if policy is not None and checks.check("disk", partial(preflight.check_disk, settings, policy)):
         # Older agents reject these two keys, which would be out of date at the next start anyway.
         stored = {key: value for key, value in MessageToDict(policy).items() if key not in ("nextUpdate", "lastVector")}
@@ -282,8 +282,8 @@ def poll_releases(agent: Agent, inputs: TrainingInputs, vector: VectorInfo, *, o
         trains: if False, never train.
     """
     settings = agent.settings
-    if not settings.visits.enabled:
-        logger.info("releases are not evaluated: visits.enabled is false")
+    if not settings.evaluation.enabled:
+        logger.info("releases are not evaluated: evaluation.enabled is false")
     record_hospital(agent.state, agent.client.hospital)
     visitor = _create_visitor(agent, inputs, vector)
     base_checked_at = time.monotonic()
@@ -316,7 +316,7 @@ def poll_releases(agent: Agent, inputs: TrainingInputs, vector: VectorInfo, *, o
             agent.status.update("poll", skip_reason, logging.WARNING)
             if once and agent.retraining_failure:
                 ask()  # tells the aggregator
-            if once and not skip_reason and not (poll.version and settings.visits.enabled):
+            if once and not skip_reason and not (poll.version and settings.evaluation.enabled):
                 logger.info(visitor.IDLE_MESSAGE)
             if settings.export_local_head and vector.sha256 and inputs.base.head:
                 _fit_missing_local_heads(agent, inputs)
@@ -343,7 +343,7 @@ def poll_releases(agent: Agent, inputs: TrainingInputs, vector: VectorInfo, *, o
 
 def _evaluate(agent: Agent, visitor: Visitor | GuestVisitor, poll: PollReply) -> tuple[str, str]:
     """Evaluate the release that a poll offers. Return the outcome for the metrics, and why it is skipped, if it is."""
-    if not (poll.version and agent.settings.visits.enabled):
+    if not (poll.version and agent.settings.evaluation.enabled):
         return "none", ""
     if poll.version in Identity.read(agent.state).former_evaluations:
         return "none", f"{poll.version} was evaluated under this hospital's earlier name"
@@ -393,8 +393,8 @@ def _create_visitor(agent: Agent, inputs: TrainingInputs, vector_info: VectorInf
 
     settings = agent.settings
     device = choose_device(settings.training.device)
-    if settings.visits.as_guest:
-        budget = PrivacyBudget(settings.visits.guarantee, settings.visits.most_looks)
+    if settings.privacy.as_guest:
+        budget = PrivacyBudget(settings.privacy.dp_max_auroc, settings.privacy.dp_max_queries)
         budget.record(agent.state.ledger)
         return GuestVisitor(
             budget=budget,
@@ -408,7 +408,8 @@ def _create_visitor(agent: Agent, inputs: TrainingInputs, vector_info: VectorInf
     # A hospital that has trained since has noted this in its history.
     has_lost_history = not vector_info.sha256 and inputs.policy.HasField("last_vector")
     return Visitor(
-        settings=settings.visits,
+        settings=settings.privacy,
+        max_per_day=settings.evaluation.max_per_day,
         client=agent.client,
         ledger=agent.state.ledger,
         base=inputs.base,
@@ -420,7 +421,7 @@ def _create_visitor(agent: Agent, inputs: TrainingInputs, vector_info: VectorInf
         has_complete_history=TrainingHistory.read(agent.state).whole and not has_lost_history,
         page=agent.state.page,
         device=device,
-        about=read_about(settings.about).stated() if settings.about else {},
+        about=read_about(settings.datasheet).stated() if settings.datasheet else {},
         feature_dtype=feature_dtype(device, inputs.base, settings.training.precision),
         local_heads=LocalHeads(agent.state, inputs.base) if inputs.base.head and vector_info.sha256 else None,
     )
@@ -446,7 +447,7 @@ def poll_aggregator(
     message = agent.client.begin_visit(
         policy,
         sorted(versions),
-        as_guest=settings.visits.as_guest,
+        as_guest=settings.privacy.as_guest,
         trains=trains,
         repeats_withdrawals=not settings.offline_dir,
         limits=None if settings.offline_dir else limits,
@@ -494,7 +495,7 @@ def _find_policy(agent: Agent) -> tuple[PolicyInfo, str]:
     """
     settings = agent.settings
     is_restored = agent.state.training_history.is_file() and not agent.state.training.is_dir()
-    if settings.visits.as_guest or is_restored:
+    if settings.privacy.as_guest or is_restored:
         return preflight.check_aggregator(settings, agent.client)
     try:
         with connect(settings, patience_seconds=0) as single_try_client:

@@ -179,7 +179,7 @@ def connect(
     if settings.offline_dir:
         # `guest`: sends only differentially private statistics. `only_looks`: evaluates releases, but never retrains.
         poll_request = BeginVisitRequest(
-            policy=policy_name(settings), guest=settings.visits.as_guest, only_looks=not settings.accepts_retraining
+            policy=policy_name(settings), guest=settings.privacy.as_guest, only_looks=not settings.accepts_retraining
         )
         return OfflineClient(
             settings.offline_dir,

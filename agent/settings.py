@@ -8,13 +8,13 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal, Self
+from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, model_validator
 
 from datavector.config import LogFormat, LogLevel, MetricsPort, Section
 from datavector.data import CellMeaning, ManifestOptions
-from datavector.errors import ConfigError, UsageError
+from datavector.errors import UsageError
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS
 from datavector.head.nested_statistics import MIN_IMAGES_PER_DIMENSION
 from datavector.labels import Classes
@@ -43,43 +43,6 @@ TextMap = Annotated[Mapping[str, str], BeforeValidator(_parse_json)]
 TextList = Annotated[tuple[str, ...], BeforeValidator(lambda value: _parse_json(value, "[]"))]
 
 
-class SectionWithAliases(Section):
-    """A section whose settings may also be given under their older names.
-
-    An older name is a deprecated field of its own, because `load_settings` only accepts the names of fields.
-
-    Attributes:
-        OLD_NAMES: the older name of each renamed setting. One older name may set several settings.
-        DOTTED_PREFIX: the section's name with a dot, for error messages.
-    """
-
-    OLD_NAMES: ClassVar[Mapping[str, str]] = {}
-    DOTTED_PREFIX: ClassVar[str] = ""
-
-    @model_validator(mode="before")
-    @classmethod
-    def _copy_old_names(cls, values: Any) -> Any:
-        if not isinstance(values, dict):
-            return values
-        return {new: values[old] for new, old in cls.OLD_NAMES.items() if values.get(old) is not None} | values
-
-    @model_validator(mode="after")
-    def _require_aliases_agree(self) -> Self:
-        values = vars(self)  # reading a deprecated attribute would warn
-        for new, old in self.OLD_NAMES.items():
-            if values[old] is not None and _comparable(values[old]) != _comparable(values[new]):
-                prefix = self.DOTTED_PREFIX
-                raise ConfigError(
-                    f"{prefix}{new} is {values[new]}, but its older name {prefix}{old} is {values[old]}",
-                    remedy=f"remove {prefix}{old} from the settings file, the environment and --set",
-                )
-        return self
-
-
-def _comparable(value: object) -> object:
-    return value.resolve() if isinstance(value, Path) else value
-
-
 class Tls(Section):
     """Mutual TLS."""
 
@@ -88,11 +51,8 @@ class Tls(Section):
     ca: Path = Field(description="PEM file of the CA that signed the aggregator's certificate.")
 
 
-class Data(SectionWithAliases):
+class Data(Section):
     """The hospital's images."""
-
-    OLD_NAMES = {"allow_fewer_images": "fewer"}  # noqa: RUF012
-    DOTTED_PREFIX = "data."
 
     path: Path = Field(description="Folder with one subfolder per class, or a manifest of images.")
     root: Path | None = Field(
@@ -109,7 +69,7 @@ class Data(SectionWithAliases):
         "images; * matches all labels that are not a class. For multi-label data, maps columns or labels to findings, "
         "and an empty finding is ignored.",
     )
-    only: TextMap = Field(
+    filter: TextMap = Field(
         default_factory=dict,
         description="Row filter: values that manifest columns must have, such as {Frontal/Lateral: Frontal}. With "
         "study-level labels, SeriesDescription selects the series.",
@@ -122,7 +82,7 @@ class Data(SectionWithAliases):
         default="",
         description="Meaning of an empty cell in multi-label data: unknown or no. Required if the manifest has one.",
     )
-    known: TextList = Field(
+    assessed_findings: TextList = Field(
         default=(),
         description="Findings that were assessed on every image, such as [effusion, nodule], if the manifest lists "
         "only positive findings. By default all findings that it lists for any image.",
@@ -148,14 +108,13 @@ class Data(SectionWithAliases):
     allow_fewer_images: bool = Field(
         default=False,
         description="Train even if a class, or a fifth of the images, has disappeared since the last vector. Otherwise "
-        "the agent stops, because a drive may be unmounted. Older name: fewer.",
+        "the agent stops, because a drive may be unmounted.",
     )
     watch: bool = Field(
         default=False,
         description="Let a running agent look for new images daily, within training.hours, and train on them. Under a "
         "policy with a pace it does so anyway, once for each update.",
     )
-    fewer: bool | None = Field(default=None, deprecated=True, exclude=True)
 
     @property
     def folder(self) -> Path:
@@ -165,24 +124,28 @@ class Data(SectionWithAliases):
     def manifest_options(self, classes: Classes) -> ManifestOptions:
         """Build the options for reading the manifest, for a base model with these classes."""
         return ManifestOptions(
-            self.columns, self.labels, self.root, classes, self.only, self.uncertain, self.blank, self.known
+            self.columns,
+            self.labels,
+            self.root,
+            classes,
+            self.filter,
+            self.uncertain,
+            self.blank,
+            self.assessed_findings,
         )
 
 
-class Training(TrainSettings, SectionWithAliases):
+class Training(TrainSettings):
     """Fine-tuning. The defaults suit a few hundred to some tens of thousands of images."""
-
-    OLD_NAMES = {"max_generation": "most_again", "max_retrains_per_day": "most_again"}  # noqa: RUF012
-    DOTTED_PREFIX = "training."
 
     enabled: bool = Field(
         default=True,
         description="Train and upload vectors. false: only evaluate releases, on all images if it has never trained.",
     )
-    again: bool = Field(
+    retrain: bool = Field(
         default=True,
         description="Retrain and upload further vectors when the aggregator asks: from a merged model, or to complete "
-        "a cohort for another hospital's vector. Needs visits.enabled.",
+        "a cohort for another hospital's vector. Needs evaluation.enabled.",
     )
     max_generation: int = Field(
         default=3, ge=0, description="Highest generation (asynchronous round) for which to retrain; 0 never retrains."
@@ -190,10 +153,8 @@ class Training(TrainSettings, SectionWithAliases):
     max_retrains_per_day: int = Field(
         default=3,
         ge=0,
-        description="Maximum number of retrainings within 24 hours. The older setting most_again (with Helm mostAgain) "
-        "sets both this limit and the highest generation.",
+        description="Maximum number of retrainings within 24 hours.",
     )
-    most_again: int | None = Field(default=None, ge=0, deprecated=True, exclude=True)
     hours: str = Field(
         default="",
         pattern=_HOURS,
@@ -202,50 +163,55 @@ class Training(TrainSettings, SectionWithAliases):
     )
 
 
-class VisitSettings(Section):
-    """Evaluation visits: local evaluations of releases, whose results are uploaded. See docs/privacy.md."""
+class EvaluationSettings(Section):
+    """Local evaluations of releases, whose results are uploaded."""
 
     enabled: bool = Field(
         default=True, description="Evaluate releases on this hospital's images. Its vector is merged either way."
     )
-    largest_distance: float = Field(
+    max_per_day: int = Field(default=24, ge=0, description="Maximum number of evaluations within 24 hours.")
+
+
+class PrivacySettings(Section):
+    """Limits on what uploads reveal. See docs/privacy.md."""
+
+    max_update_norm_ratio: float = Field(
         default=10,
         gt=0,
         description="Maximum distance of a release from the base model, as a multiple of the norm of this hospital's "
         "vector. Benign releases stay below 3, unless this hospital learnt far less than the others.",
     )
-    images_per_direction: int = Field(
+    min_images_per_dimension: int = Field(
         default=MIN_IMAGES_PER_DIMENSION,
         ge=1,
         description="Training images required per projection dimension of the feature statistics. Whatever the "
         "value, d dimensions also need 4d² images.",
     )
-    smallest_class: int = Field(
+    min_class_size: int = Field(
         default=MIN_CLASS_PATIENTS,
         ge=1,
         description="Classes with fewer patients are suppressed in announcements, evaluation results, subgroups and "
         "feature statistics, and are not trained on.",
     )
-    a_day: int = Field(default=24, ge=0, description="Maximum number of evaluation visits within 24 hours.")
-    guarantee: float = Field(
+    dp_max_auroc: float = Field(
         default=1,
         gt=0.5,
         le=1,
         description="Take part as a guest: do not train, and send only differentially private feature statistics. The "
         "value bounds the AUROC of any membership inference attack, such as 0.7. 1 turns guest mode off.",
     )
-    most_looks: int = Field(
+    dp_max_queries: int = Field(
         default=4, ge=1, description="Number of DP queries, at most one per day, that share a guest's privacy budget."
     )
 
     @property
     def as_guest(self) -> bool:
         """Whether the hospital is a guest, which sends only differentially private statistics."""
-        return self.guarantee < 1
+        return self.dp_max_auroc < 1
 
 
 class Tasks(Section):
-    """The deprecated section `tasks`, which `visits` has replaced."""
+    """The deprecated section `tasks`, which `evaluation` has replaced."""
 
     recalibrate: bool = True
     evaluate: bool = True
@@ -254,10 +220,27 @@ class Tasks(Section):
     meeting_wait_seconds: Any = None
 
 
-class AgentSettings(SectionWithAliases):
+class AgentSettings(Section):
     """All settings of an agent."""
 
-    OLD_NAMES = {"offline_dir": "post"}  # noqa: RUF012
+    OLD_NAMES: ClassVar = {
+        "data.allow_fewer_images": "data.fewer",
+        "data.assessed_findings": "data.known",
+        "data.filter": "data.only",
+        "datasheet": "about",
+        "evaluation.enabled": "visits.enabled",
+        "evaluation.max_per_day": "visits.a_day",
+        "export_class_counts": "export_frequencies",
+        "offline_dir": "post",
+        "privacy.dp_max_auroc": "visits.guarantee",
+        "privacy.dp_max_queries": "visits.most_looks",
+        "privacy.max_update_norm_ratio": "visits.largest_distance",
+        "privacy.min_class_size": "visits.smallest_class",
+        "privacy.min_images_per_dimension": "visits.images_per_direction",
+        "training.max_generation": "training.most_again",
+        "training.max_retrains_per_day": "training.most_again",
+        "training.retrain": "training.again",
+    }
 
     hospital: str | None = Field(
         default=None,
@@ -272,9 +255,8 @@ class AgentSettings(SectionWithAliases):
     offline_dir: Path | None = Field(
         default=None,
         description="Folder, such as a USB drive, through which an air-gapped hospital exchanges offline bundles; "
-        "`aggregator` is then not needed. Older name: post.",
+        "`aggregator` is then not needed.",
     )
-    post: Path | None = Field(default=None, deprecated=True, exclude=True)
     state: Path = Field(
         default=Path("datavector-state"),
         description="The agent's persistent state folder. A folder that contains other files is refused.",
@@ -288,12 +270,12 @@ class AgentSettings(SectionWithAliases):
         pattern=r"^sha256:[0-9a-f]{64}$",
         description="Digest of the base model, to pin it: sha256: and 64 hexadecimal digits; by default the policy's.",
     )
-    about: Path | None = Field(
+    datasheet: Path | None = Field(
         default=None,
         description="TOML file that describes the dataset: where the images come from and who labelled them. It is "
         "included in the report of each release.",
     )
-    export_frequencies: bool = Field(
+    export_class_counts: bool = Field(
         default=True,
         description="Let `release fetch` write this hospital's number of patients by class beside the release, with "
         "small classes as 0. These numbers can be computed from any prediction. false: write none, and remove them.",
@@ -311,17 +293,17 @@ class AgentSettings(SectionWithAliases):
     training: Training = Training()
     tasks: Tasks = Field(
         default=Tasks(),
-        deprecated="is of an older version: recalibrate or evaluate = false means visits.enabled = false now, and the "
-        "rest is ignored",
+        deprecated="is of an older version: recalibrate or evaluate = false means evaluation.enabled = false now, "
+        "and the rest is ignored",
     )
-    visits: VisitSettings = Field(default=VisitSettings(), validate_default=True)
+    evaluation: EvaluationSettings = Field(default=EvaluationSettings(), validate_default=True)
+    privacy: PrivacySettings = PrivacySettings()
 
     @model_validator(mode="before")
     @classmethod
     def _default_offline_address(cls, values: Any) -> Any:
         """Fill in a placeholder for `aggregator`, which offline mode does not use."""
-        is_offline = values.get("offline_dir") or values.get("post")
-        return {"aggregator": "letters.invalid:1"} | values if is_offline else values
+        return {"aggregator": "letters.invalid:1"} | values if values.get("offline_dir") else values
 
     @property
     def accepts_retraining(self) -> bool:
@@ -333,11 +315,11 @@ class AgentSettings(SectionWithAliases):
         """The name of a setting that forbids all retraining; empty if none does."""
         allowances = {
             "training.enabled": self.training.enabled,
-            "training.again": self.training.again,
+            "training.retrain": self.training.retrain,
             "training.max_generation": self.training.max_generation,
             "training.max_retrains_per_day": self.training.max_retrains_per_day,
-            "visits.enabled": self.visits.enabled,
-            "visits.guarantee": not self.visits.as_guest,
+            "evaluation.enabled": self.evaluation.enabled,
+            "privacy.dp_max_auroc": not self.privacy.as_guest,
         }
         return next((name for name, allows in allowances.items() if not allows), "")
 
@@ -347,9 +329,9 @@ class AgentSettings(SectionWithAliases):
             raise UsageError("no images are named", remedy="give their folder or manifest, or set data.path")
         return self.data
 
-    @field_validator("visits")
+    @field_validator("evaluation")
     @classmethod
-    def _honour_disabled_tasks(cls, visits: VisitSettings, info: ValidationInfo) -> VisitSettings:
-        """Disable visits if the deprecated section `tasks` disables a task, regardless of `visits.enabled`."""
+    def _honour_disabled_tasks(cls, evaluation: EvaluationSettings, info: ValidationInfo) -> EvaluationSettings:
+        """Disable evaluation if the deprecated section `tasks` disables a task, regardless of `evaluation.enabled`."""
         tasks: Tasks = info.data.get("tasks", Tasks())
-        return visits if tasks.recalibrate and tasks.evaluate else visits.model_copy(update={"enabled": False})
+        return evaluation if tasks.recalibrate and tasks.evaluate else evaluation.model_copy(update={"enabled": False})

@@ -1,4 +1,4 @@
-"""The commands `uses`, `withdraw` and `rejoin`: a hospital's control over its contributions."""
+"""The commands `lineage`, `withdraw` and `rejoin`: a hospital's control over its contributions."""
 
 from __future__ import annotations
 
@@ -125,7 +125,9 @@ def rejoin(state: StateFolder, *, base_digest: str) -> None:
     if was_guest and base_digest:
         advice = "it stays a guest: to send vectors, run `datavector rejoin` without --base"
     elif was_guest:
-        advice = "with visits.guarantee as a guest, within the remaining privacy budget; without it, vectors are sent"
+        advice = (
+            "with privacy.dp_max_auroc as a guest, within the remaining privacy budget; without it, vectors are sent"
+        )
     else:
         advice = "withdrawn vectors are not accepted again: train with another seed or other images"
     scope = f" for {base_digest}" if base_digest else ""

@@ -58,7 +58,6 @@ def status(store: Annotated[Path, typer.Option(help="The aggregator's store.")])
     print_status(store)
 
 
-@app.command("release-quarantine", hidden=True)  # the older name
 @app.command(rich_help_panel=AGGREGATOR_PANEL)
 def accept(
     vector: Annotated[str, typer.Argument(help="Name of the vector, as `datavector status` shows it.")],
@@ -83,7 +82,7 @@ def approve(
 
 
 @app.command(rich_help_panel=AGGREGATOR_PANEL)
-def admit(
+def unblock(
     name: Annotated[str, typer.Argument(help="Hospital, reader or `serial=...`, as listed in the file `denied`.")],
     store: Annotated[Path, typer.Option(help="The store of an aggregator in a cluster.")],
 ) -> None:
@@ -173,7 +172,7 @@ def serve(
     ] = None,
     certificate: Annotated[Path | None, typer.Option(help="PEM file with the server's certificate, for TLS.")] = None,
     key: Annotated[Path | None, typer.Option(help="PEM file with the certificate's key.")] = None,
-    largest: Annotated[int, typer.Option(min=1, max=2000, help="Maximum request size in MiB.")] = 64,
+    max_request_mib: Annotated[int, typer.Option(min=1, max=2000, help="Maximum request size in MiB.")] = 64,
     metrics_port: Annotated[int, typer.Option(help="Port for Prometheus metrics; 0 disables it.")] = 0,
     config: Annotated[
         Path | None,
@@ -182,12 +181,11 @@ def serve(
             "current release. Its tls.ca is the default for --ca."
         ),
     ] = None,
-    frequencies: PrevalenceOption = None,
+    prevalence: PrevalenceOption = None,
     pacs: Annotated[
         Path | None,
         typer.Option(
             "--pacs",
-            "--archive",
             help="TOML settings for a DICOM listener that receives studies from a PACS and sends predictions back.",
         ),
     ] = None,
@@ -196,7 +194,6 @@ def serve(
         float,
         typer.Option(
             "--max-stale-days",
-            "--at-most",
             min=0,
             metavar="DAYS",
             help="Stop serving predictions after this many days without contact with the aggregator; 0 for no limit.",
@@ -216,13 +213,13 @@ def serve(
         resolve_signature_ca(ca, unsigned),
         listen,
         grpc,
-        largest,
+        max_request_mib,
         token,
         certificate,
         key,
         metrics_port,
         max_stale_days,
-        frequencies,
+        prevalence,
         log_level=log_level,
         log_format=log_format,
     )

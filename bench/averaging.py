@@ -25,7 +25,7 @@ from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 
 IMAGES = 80  # of each hospital, at first
-SIZE = 28
+SIZE = 42
 EPOCHS = 3
 STRIDE = 23  # about a million of the weights are compared
 

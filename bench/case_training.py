@@ -52,7 +52,7 @@ def as_cases(images: torch.Tensor, case_size: int) -> DecodedImages:
 
 def measure_cost(case_size: int, folder: Path) -> None:
     base = create_base(
-        folder / "base", classes=Classes(CLASSES, pictures=case_size), weights="random", size=CPU_INPUT_PIXELS
+        folder / "base", classes=Classes(CLASSES, max_images=case_size), weights="random", size=CPU_INPUT_PIXELS
     )
     case_count = TrainSettings().with_case_batch_size(base.recipe, [case_size]).batch_size
     images = torch.randint(256, (case_count * case_size, 3, base.input.size, base.input.size), dtype=torch.uint8)
@@ -85,7 +85,7 @@ def draw_stacks(count: int, seed: int, base: BaseModel) -> DecodedImages:
 
 
 def measure_dropout(fractions: Sequence[float], folder: Path) -> None:
-    base = create_base(folder / "base", classes=Classes(CLASSES, pictures=STACK_SLICES), size=CPU_INPUT_PIXELS)
+    base = create_base(folder / "base", classes=Classes(CLASSES, max_images=STACK_SLICES), size=CPU_INPUT_PIXELS)
     training, test = draw_stacks(TRAINING_STACKS, 0, base), draw_stacks(TEST_STACKS, 1, base)
     has_lesion = test.labels.numpy() == 1
     rows = {}

@@ -63,8 +63,8 @@ class Task:
 
 
 TASKS = {
-    "finding": Task(multilabel_classes(["glioma"], pictures=SLICES_PER_CASE), ("meningioma", "glioma"), "meningioma"),
-    "diagnosis": Task(Classes(TUMOURS, pictures=SLICES_PER_CASE), TUMOURS, "no_tumor"),
+    "finding": Task(multilabel_classes(["glioma"], max_images=SLICES_PER_CASE), ("meningioma", "glioma"), "meningioma"),
+    "diagnosis": Task(Classes(TUMOURS, max_images=SLICES_PER_CASE), TUMOURS, "no_tumor"),
 }
 
 

@@ -32,7 +32,7 @@ def attack(promised: float, draws: int, *, looks: int = 1, noise: float = 1.0) -
     Args:
         promised: the AUROC that the privacy budget allows, for all queries together.
         draws: of the noise with the patient, and as many without.
-        looks: the number of DP queries, as in the setting `visits.most_looks`.
+        looks: the number of DP queries, as in the setting `privacy.dp_max_queries`.
         noise: a factor on the noise. Below 1, the hospital adds too little.
     """
     mu = mu_from_auroc(promised) / math.sqrt(looks) / noise

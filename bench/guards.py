@@ -36,7 +36,7 @@ def print_distances(federation: Federation, generations: list[Generation]) -> No
         with open_vector(path, base) as vector:
             local_distance = _norm(vector.read(tensor) for tensor in _backbone_tensors(base))
         rows[name] = [f"{distance / local_distance:.2f}" for distance in merged_distances]
-    heading = f"{federation.folder.name}: distances; the limit is {federation.settings.visits.largest_distance:g}"
+    heading = f"{federation.folder.name}: distances; the limit is {federation.settings.privacy.max_update_norm_ratio:g}"
     print_table(heading, [f"Generation {generation.number}" for generation in generations], rows)
 
 

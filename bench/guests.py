@@ -49,7 +49,7 @@ def evaluate_guest(federation: Federation, guest: str) -> Iterator[tuple[str, Ar
     vectors = variant.vectors()
     generation = variant.release(vectors)
     weights = generation.provisional_weights
-    projection = generation.store.load_projection(generation.provisional.spec.body)
+    projection = generation.store.load_projection(generation.provisional.spec.backbone_id)
     if projection is None or not len(projection):
         raise SystemExit(f"without {guest}, the hospitals have too few images for feature statistics")
     reference_set = ReferenceSet.load(base, weights)

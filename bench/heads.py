@@ -33,7 +33,7 @@ def solve_ridge(
 def fit_heads(base: BaseModel, generation: Generation) -> tuple[LinearHead, LinearHead]:
     """Return the product's final head, and the one of plain ridge regression."""
     store = generation.store
-    body = generation.final.spec.body
+    body = generation.final.spec.backbone_id
     projection = store.load_projection(body)
     assert projection is not None
     statistics = {name: store.load_feature_statistics(body, name) for name in store.visits(body)}

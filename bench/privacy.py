@@ -100,7 +100,7 @@ def attack_pool(target: Target) -> Attack:
         yield f"Pool: {title}", _best(target, real), _best(target, control)
 
     generation = target.experiment.generation(0)
-    body = generation.provisional.spec.body
+    body = generation.provisional.spec.backbone_id
     projection = generation.store.load_projection(body)
     if projection is None or not {target.name, _decoy(target)} <= generation.store.visits(body).keys():
         return
@@ -193,7 +193,7 @@ def attack_statistics(target: Target) -> Attack:
     federation = target.federation
     generation = target.experiment.generation(0)
     weights = generation.provisional_weights
-    body = generation.provisional.spec.body
+    body = generation.provisional.spec.backbone_id
     decoy = _decoy(target)
 
     def attack(statistics: FeatureStatistics, projection: FloatArray, without: str = "") -> list[Result]:

@@ -79,7 +79,7 @@ class Variant:
 
 RECIPES: Mapping[str, Variant] = {
     "default": Variant(),
-    "all-dimensions": Variant(mode=Mode.LOCAL_HEAD),
+    "all-dimensions": Variant(mode=Mode.HEAD_KEPT_LOCAL),
     "few-dimensions": Variant(mode=Mode.LOW_RANK_HEAD),
     "strong-penalty": Variant(fit_with_strong_penalty),
     "shared-head": Variant(keep_shared_head),

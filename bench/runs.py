@@ -174,8 +174,8 @@ def with_generations(federation: Federation, last: int) -> Federation:
 
 def without_visits(federation: Federation) -> Federation:
     """Switch off the hospitals' evaluation visits, so that every release keeps its provisional head."""
-    visits = federation.settings.visits.model_copy(update={"enabled": False})
-    return replace(federation, settings=federation.settings.model_copy(update={"visits": visits}))
+    evaluation = federation.settings.evaluation.model_copy(update={"enabled": False})
+    return replace(federation, settings=federation.settings.model_copy(update={"evaluation": evaluation}))
 
 
 def base_model_from_pixels(

@@ -12,9 +12,11 @@ import os
 import re
 import sys
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from copy import deepcopy
+from operator import attrgetter
 from pathlib import Path
-from typing import Annotated, Any, TypeVar, get_args
+from typing import Annotated, Any, ClassVar, TypeVar, get_args
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
@@ -26,7 +28,15 @@ _PATH_TYPES = (Path, Path | None)
 
 
 class Section(BaseModel):
-    """An immutable group of settings that rejects unknown keys."""
+    """An immutable group of settings that rejects unknown keys.
+
+    Attributes:
+        OLD_NAMES: of a top-level section, each renamed setting's old dotted name. One may stand for several settings.
+        OLD_ENV_PREFIX: the prefix that its environment variables once had.
+    """
+
+    OLD_NAMES: ClassVar[Mapping[str, str]] = {}
+    OLD_ENV_PREFIX: ClassVar[str] = ""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -68,17 +78,83 @@ def load_settings(
         ConfigError: a setting is unknown, missing or invalid. For an unknown one, the error suggests the closest name.
     """
     content: dict[str, Any] = {}
-    if file is not None:
-        _merge(content, _read_file(kind, file), source=str(file), schema=kind)
+    under_old_names: dict[str, Any] = {}
+    for source, values, folder in _sources(file, flags, _variables(environment, prefix, kind.OLD_ENV_PREFIX)):
+        for target, override in zip(
+            (content, under_old_names), _split_off_old_names(values, kind, source), strict=True
+        ):
+            _warn_about_suspicious_values(override, kind, source=source)
+            _merge(target, _resolve_paths(override, kind, folder) if folder else override, source=source, schema=kind)
+    settings = _validate(kind, _overlay(under_old_names, content, kind), file, prefix)
+    if under_old_names:
+        _require_same_values(settings, _validate(kind, _overlay(content, under_old_names, kind), file, prefix))
+    return settings
+
+
+def _variables(environment: Mapping[str, str], prefix: str, old_prefix: str) -> Iterator[tuple[str, str, str]]:
+    """Yield the name, the name without its prefix, and the value of each variable that is a setting."""
     for name, value in sorted(environment.items()):
-        if name.startswith(prefix) and not _SERVICE_LINK.fullmatch(name.removeprefix(prefix)):
-            override = _nest(name.removeprefix(prefix).lower().split("__"), value)
-            _warn_about_suspicious_values(override, kind, source=f"environment variable {name}")
-            _merge(content, override, source=f"environment variable {name}", schema=kind)
+        current_name = prefix + name.removeprefix(old_prefix) if old_prefix and name.startswith(old_prefix) else name
+        suffix = current_name.removeprefix(prefix)
+        if current_name.startswith(prefix) and not _SERVICE_LINK.fullmatch(suffix):
+            if environment.get(current_name, value) != value:
+                raise ConfigError(f"{current_name} differs from its old name {name}", remedy=f"unset {name}")
+            yield name, suffix, value
+
+
+def _sources(
+    file: Path | None, flags: Mapping[str, Any], variables: Iterator[tuple[str, str, str]]
+) -> Iterator[tuple[str, dict[str, Any], Path | None]]:
+    """Yield each source's name, its values, and any folder that its paths are relative to. Later ones override."""
+    if file is not None:
+        yield str(file), _read_file(file), file.parent
+    for name, suffix, value in variables:
+        yield f"environment variable {name}", _nest(suffix.lower().split("__"), value), None
     for name, value in flags.items():
-        override = _nest(name.split("."), value)
-        _warn_about_suspicious_values(override, kind, source=f"--set {name}")
-        _merge(content, override, source=f"--set {name}", schema=kind)
+        yield f"--set {name}", _nest(name.split("."), value), None
+
+
+def _split_off_old_names(
+    values: dict[str, Any], kind: type[Section], source: str
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the values that have current names, and the others, renamed."""
+    remaining = deepcopy(values)
+    renamed: dict[str, Any] = {}
+    for new, old in kind.OLD_NAMES.items():
+        group, _, key = old.rpartition(".")
+        table = values.get(group) if group else values
+        if isinstance(table, dict) and key in table:
+            renamed = _overlay(renamed, _nest(new.split("."), table[key]), kind)
+            (remaining[group] if group else remaining).pop(key, None)
+    for group in {old.partition(".")[0] for old in kind.OLD_NAMES.values()} - kind.model_fields.keys():
+        if isinstance(remaining.get(group), dict) and (unknown := remaining.pop(group)):
+            remedy = f"see docs/reference.md#old-names for the settings that were under {group!r}"
+            raise ConfigError(f"{source}: unknown setting {min(unknown)!r}", remedy=remedy)
+    return remaining, renamed
+
+
+def _overlay(content: Mapping[str, Any], override: Mapping[str, Any], schema: type[Section]) -> dict[str, Any]:
+    combined = dict(content)
+    for key, value in override.items():
+        section = _section_type(schema, key)
+        combined[key] = _overlay(content.get(key, {}), value, section) if section else value
+    return combined
+
+
+def _require_same_values(by_new_names: Section, by_old_names: Section) -> None:
+    for new, old in by_new_names.OLD_NAMES.items():
+        if getattr(by_new_names, new.partition(".")[0]) is None:  # an optional section
+            continue
+        values = map(attrgetter(new), (by_new_names, by_old_names))
+        value, old_value = (value.resolve() if isinstance(value, Path) else value for value in values)
+        if value != old_value:
+            raise ConfigError(
+                f"{new} is {value}, but its older name {old} is {old_value}",
+                remedy=f"remove {old} from the file, the environment and --set; with Helm, use the chart's value",
+            )
+
+
+def _validate(kind: type[Settings], content: Mapping[str, Any], file: Path | None, prefix: str) -> Settings:
     try:
         return kind.model_validate(content)
     except ValidationError as error:
@@ -97,19 +173,17 @@ def load_settings(
 
 def read_ca_path(file: Path) -> Path | None:
     """Return the path of the CA certificate (`tls.ca`) in another program's settings file, if it has one."""
-    match _read_file(Section, file):
+    match _read_file(file):
         case {"tls": {"ca": str(ca)}}:
             return file.parent / ca
     return None
 
 
-def _read_file(schema: type[Section], file: Path) -> dict[str, Any]:
+def _read_file(file: Path) -> dict[str, Any]:
     try:
-        content = tomllib.loads(read_text(file))
+        return tomllib.loads(read_text(file))
     except (OSError, ValueError) as error:
         raise ConfigError(f"{file} cannot be read: {error}", remedy="use a readable TOML file") from error
-    _warn_about_suspicious_values(content, schema, source=str(file))
-    return _resolve_paths(content, schema, file.parent)
 
 
 def _warn_about_suspicious_values(

@@ -5,10 +5,10 @@ import sys
 import datavector
 
 release = datavector.load_release("simulation/release")  # for an aggregator's release, add ca="ca.crt"
-for prediction in release.predict(sys.argv[1:]):
-    if "error" in prediction:
-        print(prediction["error"])
-    elif prediction["unfamiliar"]:
-        print(f"{prediction['image']}: out of distribution")
+for result in release.classify(sys.argv[1:]):
+    if result["status"] == "classified":
+        top = result["classes"][0]
+        decision = top.get("no_decision_reason", top["decision"])
+        print(f"{result['file']}: {top['label']} ({top['probability']:.2f}), {decision}")
     else:
-        print(f"{prediction['image']}: {prediction['label']} ({prediction['probability']:.2f})")
+        print(f"{result['file']}: {result.get('error', 'out of distribution')}")

@@ -9,6 +9,7 @@ import json
 import re
 import sys
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -24,10 +25,13 @@ from aggregator.receiver.metrics import Metrics as ReceiverMetrics
 from aggregator.resources.policy import IGNORED_DESCRIPTION, PolicySpec
 from aggregator.settings import AggregatorSettings
 from datavector.commands.main import command_line
+from datavector.commands.old_names import OLD_COMMANDS, OLD_FLAGS, OLD_VALUES
 from datavector.merge.registry import get_method, method_names
-from datavector.pacs.settings import ArchiveSettings
+from datavector.pacs.settings import PACS_ENV_PREFIX, ArchiveSettings
 from datavector.serving.metrics import METRICS as SERVING_METRICS
-from tests.charts.check_values import fields, format_markdown
+from datavector.simulation.old_names import OLD_KEYWORDS
+from tests.charts.check_values import fields, format_markdown, value_name
+from tests.documented_commands import OLD_EXTRAS
 
 Row = Sequence[str]
 
@@ -128,6 +132,29 @@ def label_names(registry: CollectorRegistry, metric: str) -> Sequence[str]:
     raise KeyError(metric)
 
 
+def old_name_rows() -> Iterator[tuple[str, str, str]]:
+    """Yield the kind, the old name and the current name of everything that was renamed."""
+    yield from (("Command", old, new) for old, new in OLD_COMMANDS.items())
+    yield from (("Flag", old, new) for new, old in OLD_FLAGS.items())
+    for flag, values in OLD_VALUES.items():
+        yield from (("Flag", f"{OLD_FLAGS[flag]} {old}", f"{flag} {new}") for old, new in values.items())
+    yield from (("Argument of `simulate`", old, new) for new, old in OLD_KEYWORDS.items())
+    yield from (("Extra", old, new) for old, new in OLD_EXTRAS.items())
+    yield from (("Agent setting", old, new) for new, old in AgentSettings.OLD_NAMES.items())
+    for new, old in AgentSettings.OLD_NAMES.items():
+        if "." in new or new == "datasheet":
+            yield "Agent's chart value", value_name(old), value_name(new)
+    yield from (("Listener setting", old, new) for new, old in ArchiveSettings.OLD_NAMES.items())
+    yield "Listener setting", ArchiveSettings.OLD_ENV_PREFIX, PACS_ENV_PREFIX
+
+
+def format_old_names() -> str:
+    return "\n".join(
+        format_table((kind, "Current name"), sorted((f"`{old}`", f"`{new}`") for _, old, new in rows))
+        for kind, rows in groupby(old_name_rows(), key=lambda row: row[0])
+    )
+
+
 def format_table(headings: Row, rows: Iterable[Row]) -> str:
     lines = [f"| {' | '.join(headings)} |", "|---" * len(headings) + "|"]
     lines += [f"| {' | '.join(row)} |" for row in rows]
@@ -150,6 +177,7 @@ def expected_text() -> str:
         "policy fields": format_table(("Field", "Default", "Description"), setting_rows(PolicySpec, KUBERNETES_TYPES)),
         "merge methods": format_table(("Method", "Parameters", "Cohorts", "Description"), method_rows()),
         "metrics": format_table(("Metric", "Type", "Labels", "Description"), metric_rows()),
+        "old names": format_old_names(),
     }
     text = GENERATED_PART.sub(lambda match: f"{match[1]}\n{tables.pop(match[2])}\n{match[3]}", PAGE.read_text("utf-8"))
     if tables:

@@ -16,7 +16,9 @@ from datavector.commands.main import command_line
 from datavector.commands.missing_extras import _required_extras
 
 CLI = typer.main.get_command(command_line())
-EXTRAS = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+PYPROJECT = (Path(__file__).parents[1] / "pyproject.toml").read_text()
+EXTRAS = tomllib.loads(PYPROJECT)["project"]["optional-dependencies"]
+OLD_EXTRAS = dict(re.findall(r'(\w+) = \["datavector\[(.+)\]"\]', PYPROJECT.partition("# Old names")[2]))
 
 CODE_BLOCK = re.compile(r"^ *```\w*\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
 CODE_SPAN = re.compile(r"`([^`]+)`")
@@ -27,7 +29,7 @@ PROGRAM = re.compile(
     r"|/datavector-(?:agent|aggregator)[\w-]*:\S+ +(?=[a-z])"  # the images' entry point
 )
 CONTAINER_ARGS = re.compile(r"image: \S*datavector-\S+\s+args: \[(.*?)\]", re.DOTALL)
-PROJECT_INSTALL = re.compile(r"pip install (?:--?\S+ )*(?:\.(?![\w/\[])|['\"]\S*(?:\.|\.whl|datavector)\[([\w,]+)\])")
+PROJECT_INSTALL = re.compile(r"pip install (?:--?\S+ )*(?:\.(?![\w/\[])|['\"]\S*(?:\.|\.whl|datavector)\[([\w,-]+)\])")
 
 
 @dataclass(frozen=True)

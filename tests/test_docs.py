@@ -24,7 +24,8 @@ from aggregator.settings import AggregatorSettings
 from datavector.pacs.settings import ArchiveSettings
 from datavector.serving.metrics import METRICS as SERVING_METRICS
 from tests.charts.check_values import CHARTS, WITH_VALUES, fields, sentences
-from tests.documented_commands import CODE_BLOCK, EXTRAS, find_commands, missing_extras, parse_command
+from tests.check_reference import old_name_rows
+from tests.documented_commands import CODE_BLOCK, EXTRAS, OLD_EXTRAS, find_commands, missing_extras, parse_command
 
 ROOT = Path(__file__).parent.parent
 DOCS = ROOT / "docs"
@@ -82,7 +83,7 @@ def test_page_installs_extras_that_its_commands_need(page: Path):
 def test_extra_is_missing_unless_every_alternative_installs_it():
     markdown = "```sh\npip install '.[simulate]'\npip install 'x.whl[simulate,serve]'\n```\n`datavector serve model`"
     assert missing_extras(markdown) == {"serve model": {"serve"}}
-    assert missing_extras(markdown.replace(".[simulate]", ".[archive]")) == {}
+    assert missing_extras(markdown.replace(".[simulate]", ".[pacs]")) == {}
 
 
 @pytest.mark.parametrize("page", CURRENT_PAGES, ids=page_id)
@@ -93,7 +94,7 @@ def test_page_does_not_install_datavector_from_package_index(page: Path):
 
 def test_quickstart_lists_every_extra():
     first_cells = re.findall(r"^\| (`.+?`) \|", (DOCS / "quickstart.md").read_text(), re.MULTILINE)
-    assert set(re.findall(r"`(\w+)`", " ".join(first_cells))) == EXTRAS.keys()
+    assert set(re.findall(r"`([\w-]+)`", " ".join(first_cells))) == EXTRAS.keys() - OLD_EXTRAS.keys()
 
 
 def test_readme_commands_need_no_activated_environment():
@@ -175,7 +176,7 @@ def test_reference_lists_every_field_with_its_default(heading: str, schema: type
 @pytest.mark.parametrize("page", CURRENT_PAGES, ids=page_id)
 def test_documented_settings_exist(page: Path):
     """A code span of the form `group.name` is a setting, a policy field or a chart value."""
-    text = CODE_BLOCK.sub("", page.read_text())
+    text = CODE_BLOCK.sub("", without_old_names(page))
     spans = re.findall(r"`(?:--set )?([a-z]+(?:\.[a-zA-Z_]+)+)(?:=[^`]*)?`", text)
     documented = {span for span in spans if not FILE_NAME.fullmatch(span) and not NON_SETTING_PREFIX.match(span)}
     known = {name for schema in SETTINGS for name, _ in fields(schema)}
@@ -183,6 +184,17 @@ def test_documented_settings_exist(page: Path):
     known |= {name for chart in WITH_VALUES for name in sentences((CHARTS / chart / "values.yaml").read_text())}
     known |= {f"bench.{module.stem}" for module in (ROOT / "bench").glob("*.py")}
     assert documented - known == set()
+
+
+def without_old_names(page: Path) -> str:
+    return page.read_text().partition("\n## Old names\n")[0]
+
+
+def test_manual_and_examples_use_no_old_name():
+    names = {old for _, old, _ in old_name_rows() if re.search("[-._]", old)} - {"--values", "--mirror"}  # other tools'
+    pattern = rf"(?<![\w-])(?:{'|'.join(map(re.escape, names))}|\[visits\]|(?<!v1)/predict)(?![a-z-])"
+    pages = {*CURRENT_PAGES, *ROOT.glob("examples/*.*")} - {DOCS / "development.md", ROOT / "bench/README.md"}
+    assert [(page.name, name) for page in pages for name in re.findall(pattern, without_old_names(page))] == []
 
 
 def test_reference_lists_every_metric():

@@ -70,7 +70,7 @@ def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newe
     The folder must contain nothing else. The download fails if the aggregator is unreachable for FETCH_RETRY_SECONDS.
 
     Also register `output` in the agent's state folder, so that the agent reports a later revocation, and write this
-    hospital's class counts beside the release (setting `export_frequencies`).
+    hospital's class counts beside the release (setting `export_class_counts`).
 
     Args:
         newest: take the newest Ready release, even if the policy's gate holds it back.
@@ -92,7 +92,7 @@ def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newe
         logger.warning(
             "no agent works in %s, so a revocation will not be reported: fetch again regularly", settings.state
         )
-    _export_frequencies(settings, output)
+    _export_class_counts(settings, output)
     _export_local_head(agent, output, version)
 
 
@@ -230,7 +230,7 @@ def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, 
     """
     current = output / CURRENT_LINK
     _remove_revoked(agent, agent.client, current, triton)
-    _export_frequencies(agent.settings, current)
+    _export_class_counts(agent.settings, current)
     installed = _linked_version(current)
     if installed:
         _export_local_head(agent, output / installed, installed)
@@ -256,7 +256,7 @@ def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, 
     return True
 
 
-def _export_frequencies(settings: AgentSettings, release: Path) -> None:
+def _export_class_counts(settings: AgentSettings, release: Path) -> None:
     """Write this hospital's class counts beside a release, so that predictions can be adjusted to its prevalence.
 
     The counts can be computed from any adjusted prediction, so small ones are suppressed. The file is deleted if the
@@ -267,18 +267,18 @@ def _export_frequencies(settings: AgentSettings, release: Path) -> None:
         previous = Prevalence.read(target) if target.is_file() else None
         if previous and not previous.base:  # only a hand-written file names no base model
             return
-        counts = Prevalence.read(StateFolder(settings.state).frequencies) if settings.export_frequencies else None
+        counts = Prevalence.read(StateFolder(settings.state).frequencies) if settings.export_class_counts else None
         if counts and counts.base != (base := read_description(release)["base"]["digest"]):
             # While the agent trains a new base model, the old release is still served.
             counts = previous if previous and previous.base == base else None
         if counts is None:
             target.unlink(missing_ok=True)
             return
-        exported = counts.suppressed(settings.visits.smallest_class)
+        exported = counts.suppressed(settings.privacy.min_class_size)
         if exported != previous:
             exported.write(target, mode=0o644)
             logger.info(
-                "%s: this hospital's class counts, which predictions reveal; export_frequencies=false omits them",
+                "%s: this hospital's class counts, which predictions reveal; export_class_counts=false omits them",
                 target,
             )
 

@@ -51,7 +51,7 @@ def run_check(
     classes: Path | None = None,
     base: Path | None = None,
     is_multilabel: bool = False,
-    pictures: int = 1,
+    max_images: int = 1,
     page: Path | None = None,
     table: Path | None = None,
     state: StateFolder | None = None,
@@ -62,13 +62,13 @@ def run_check(
 
     Args:
         classes: text file with one class per line. Without it and without a base model, any label is accepted.
-        base: folder of the base model, which overrides `classes`, `is_multilabel`, `pictures` and `preprocessing`.
+        base: folder of the base model, which overrides `classes`, `is_multilabel`, `max_images` and `preprocessing`.
         is_multilabel: whether an image can have several labels; `classes` then lists the findings.
-        pictures: maximum number of images per case; 1 if every image has its own label.
+        max_images: maximum number of images per case; 1 if every image has its own label.
         page: the HTML report to write.
         table: the CSV report to write.
         state: the agent's folder, whose training history keeps patients out of the test split.
-        min_patients: the setting `visits.smallest_class`.
+        min_patients: the setting `privacy.min_class_size`.
         preprocessing: pixel value type, window and percentiles.
     """
     if table:
@@ -76,7 +76,9 @@ def run_check(
     base_model = BaseModel.load(base) if base else None
     class_names = read_classes(classes) if classes else ()
     listed_classes = (
-        multilabel_classes(class_names, pictures=pictures) if is_multilabel else Classes(class_names, pictures=pictures)
+        multilabel_classes(class_names, max_images=max_images)
+        if is_multilabel
+        else Classes(class_names, max_images=max_images)
     )
     effective_classes = base_model.classes if base_model else listed_classes
     input_spec = (
@@ -94,7 +96,7 @@ def run_check(
     print_results(result)
     if result.summary and not effective_classes:
         print(result.summary.classes.describe())
-    if result.summary and result.decode_report and result.verdict != "not fit":
+    if result.summary and result.decode_report and result.verdict != "failed":
         readable = ImageDataset(result.decode_report.cases or result.decode_report.records, result.summary.classes)
         try:
             result = replace(result, costs=estimate_training_cost(readable, base_model, training, **preprocessing))

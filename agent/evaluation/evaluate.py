@@ -136,7 +136,7 @@ def _select_images(
     images: ImageDataset, settings: AgentSettings, base: BaseModel | None, *, use_all: bool
 ) -> tuple[ImageDataset, list[str]]:
     """Return the images to evaluate on, and warnings about any overlap with training data."""
-    if settings.visits.as_guest:  # a guest has no splits: it sends differentially private statistics of all images
+    if settings.privacy.as_guest:  # a guest has no splits: it sends differentially private statistics of all images
         return images, ["This hospital is a guest: the model may use noisy feature statistics of these patients."]
     with_splits = assign_splits(images, settings, base.recipe if base else None)
     unit = images.classes.unit
@@ -232,7 +232,7 @@ def _print_comparison(comparison: Comparison) -> None:
         console.print(table)
     for sentence in comparison.threshold_shortfalls():
         console.print(sentence, markup=False, highlight=False)
-    table = Table("model", "balanced accuracy", f"over {plural}", "mean AUROC")
+    table = Table("model", "balanced accuracy", f"{plural} included", "mean AUROC")
     for name, score in comparison.scores():
         balanced = format_with_margin(score["balancedAccuracy"], score["balancedMargin"])
         auroc = _format_auroc(score["auroc"])
@@ -241,7 +241,7 @@ def _print_comparison(comparison: Comparison) -> None:
         table.add_row(name, balanced, comparison.format_coverage(score["classes"]), auroc)
     console.print(table)
     if subgroups := comparison.subgroups():
-        table = Table("subgroup", f"{comparison.total_noun}s", "mean AUROC of the release", f"over {plural}")
+        table = Table("subgroup", f"{comparison.total_noun}s", "mean AUROC of the release", f"{plural} included")
         for name, patients, estimate, class_count in subgroups:
             table.add_row(name, str(patients), _format_auroc(estimate), comparison.format_coverage(class_count))
         console.print(table)

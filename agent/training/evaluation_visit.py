@@ -30,7 +30,7 @@ from agent.evaluation.local_heads import LocalHeads
 from agent.evaluation.model_comparison import Comparison
 from agent.evaluation.prevalence_adjusted import LOCAL_HEAD, RELEASE
 from agent.identity import Identity
-from agent.settings import VisitSettings
+from agent.settings import PrivacySettings
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
 from agent.transport.disclosure_ledger import EntryKind, Ledger
@@ -80,9 +80,7 @@ class Visitor:
     """Evaluates releases and uploads the results. Hospitals that require differential privacy use `GuestVisitor`.
 
     Attributes:
-        settings: the hospital's limits. `a_day` is the maximum number of visits in 24 hours, `smallest_class` the
-            minimum number of patients in a reported class, `largest_distance` the `max_ratio` of `require_near_base`,
-            and `images_per_direction` the minimum number of training images per projection dimension.
+        max_per_day: the maximum number of visits in 24 hours.
         ledger: the log of everything that the hospital has sent.
         vector: the file of the hospital's vector; None for an evaluation-only hospital.
         announced: the number of training images per class, as uploaded with the vector; 0 for a suppressed class.
@@ -99,7 +97,8 @@ class Visitor:
 
     IDLE_MESSAGE: ClassVar = "there is no new release to evaluate"
 
-    settings: VisitSettings
+    settings: PrivacySettings
+    max_per_day: int
     client: Client
     ledger: Ledger
     base: BaseModel
@@ -120,9 +119,9 @@ class Visitor:
         # Each report has exactly one ledger entry in the state "sending", and only that entry holds the payload.
         reports = (entry for entry in self.ledger.recent(EntryKind.VISIT) if entry.state == "sending")
         visits_today = sum("refusal" not in (entry.payload or {}) for entry in reports)
-        if visits_today < self.settings.a_day:
+        if visits_today < self.max_per_day:
             return ""
-        return f"{poll.version} is evaluated later: visits.a_day allows {self.settings.a_day} evaluations in 24 hours"
+        return f"{poll.version} is evaluated later: evaluation.max_per_day allows {self.max_per_day} in 24 hours"
 
     def visit(self, poll: PollReply, folder: Path) -> str:
         """Evaluate a release and upload the report, or the reason for declining.
@@ -142,7 +141,7 @@ class Visitor:
         reply = send_report(self.client, report, self.base)
         if report.HasField("validation"):  # the held-out results, whether from the test or the validation split
             return reply
-        minimum = self.settings.smallest_class
+        minimum = self.settings.min_class_size
         if self.base.classes.is_multilabel:
             shortage = f"no finding has {minimum} positive and {minimum} negative held-out patients"
         else:
@@ -157,7 +156,7 @@ class Visitor:
         fetch_weights(self.client, poll, weights_file)
         try:
             if self.vector:  # without a vector there is nothing to compare with, but no feature statistics are sent
-                require_near_base(self.base, self.vector, weights_file, self.settings.largest_distance)
+                require_near_base(self.base, self.vector, weights_file, self.settings.max_update_norm_ratio)
             load_weights(network, self.base, weights_file)
         finally:
             if not poll.retrains_from_release:
@@ -262,7 +261,7 @@ class Visitor:
         """
         labels = images.labels.numpy()
         patients = [record.group for record in images.records]
-        min_patients = self.settings.smallest_class
+        min_patients = self.settings.min_class_size
         noise = score_noise(StateFolder(self.page.parent), images)
         results = evaluate_logits(labels, logits, patients, min_patients=min_patients, is_ood=is_ood, noise=noise)
         if not (results.confusion.any() or (results.ood_patients is not None and results.ood_patients.any())):
@@ -306,7 +305,7 @@ class Visitor:
             encoded = encode_labels([record.labels for record in records], self.base.classes)
             return count_patients(encoded, [record.group for record in records])
 
-        min_patients = self.settings.smallest_class
+        min_patients = self.settings.min_class_size
         training_count = count([record for record in self.records if record.split != self.held_out])
         held_out_count = count([record for record in self.records if record.split == self.held_out])
         unreported = _round_up(held_out_count - reported, min_patients)
@@ -388,7 +387,7 @@ def statistics_to_upload(
     projection: FloatArray,
     classes: Classes,
     is_announced: NDArray[np.bool_],
-    limits: VisitSettings,
+    limits: PrivacySettings,
 ) -> FeatureStatistics | None:
     """Compute the disclosable statistics in as many leading dimensions as the hospital's size allows, and pad the rest.
 
@@ -396,9 +395,9 @@ def statistics_to_upload(
         None if the hospital has too few images for a single dimension.
     """
     sample_count, statistics = compute_disclosable_statistics(
-        outputs, images, projection, classes, is_announced, limits.smallest_class
+        outputs, images, projection, classes, is_announced, limits.min_class_size
     )
-    dimensions = min(allowed_dimensions(sample_count, limits.images_per_direction), len(projection))
+    dimensions = min(allowed_dimensions(sample_count, limits.min_images_per_dimension), len(projection))
     logger.debug("%d training samples allow %d of %d projection dimensions", sample_count, dimensions, len(projection))
     return pad(leading_dimensions(statistics, dimensions), len(projection)) if dimensions else None
 
@@ -469,6 +468,6 @@ def require_near_base(base: BaseModel, vector: Path, weights: Path, max_ratio: f
             ratio = np.sqrt(release_squared_norms[group] / local_squared_norm) if local_squared_norm else np.inf
             raise VisitDeclined(
                 f"its {group} are {ratio:.3g} times as far from the base model as this hospital's own, and "
-                f"visits.largest_distance allows {max_ratio:g}",
+                f"privacy.max_update_norm_ratio allows {max_ratio:g}",
                 remedy="ask the aggregator's team what it released",
             )

@@ -99,7 +99,7 @@ def train_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
     last = inputs.policy.last_vector
     announced = last if last.sha256 == sha256 and not previous.sha256 else previous
     is_unchanged = (announced.sha256, announced.base_digest) == (sha256, base.digest)
-    sample_count, class_counts = disclosable_counts(training, base, agent.settings.visits.smallest_class)
+    sample_count, class_counts = disclosable_counts(training, base, agent.settings.privacy.min_class_size)
     if is_unchanged:  # the aggregator keeps the first announcement, so a count that was 0 there must stay 0
         previous_counts = announced.class_counts or [0] * len(class_counts)  # older agents sent no class counts
         class_counts = [min(pair) for pair in zip(class_counts, previous_counts, strict=True)]
@@ -194,7 +194,7 @@ def fine_tune(
     base = inputs.base
     metrics = agent.metrics
     training_images, validation_images = load_images(agent, inputs, ("train", "val"))
-    min_patients = agent.settings.visits.smallest_class
+    min_patients = agent.settings.privacy.min_class_size
     if training_images.corrupt and not ImageDataset(training_images.records, base.classes).can_train(min_patients):
         raise DataError(
             f"without the images that cannot be decoded, {describe_training_minimum(base.classes, min_patients)}",
@@ -313,7 +313,7 @@ def _log_suppressed_classes(
     names = list(compress(base.classes, (counts >= MIN_TRAINING_IMAGES) & (remaining == 0)))
     if names:
         logger.warning(
-            "not training on %s: fewer than %d patients (visits.smallest_class), whom the vector could reveal",
+            "not training on %s: fewer than %d patients (privacy.min_class_size), whom the vector could reveal",
             format_list(names),
             min_patients,
         )

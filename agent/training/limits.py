@@ -14,11 +14,12 @@ def describe_limits(settings: AgentSettings, base_digest: str, vector: VectorInf
     Args:
         failure: why it cannot retrain although its settings allow it.
     """
-    visits = settings.visits
-    evaluation_refusal = "" if visits.a_day else "visits.a_day"
+    evaluation = settings.evaluation
+    evaluation_refusal = "" if evaluation.max_per_day else "evaluation.max_per_day"
+    limits = settings.model_dump_json(include={"evaluation", "privacy"})
     return AgentLimits(
         retraining_refusal=settings.retraining_refusal or failure,
         max_generation=min(settings.training.max_generation, 1000),
-        evaluation_refusal=evaluation_refusal if visits.enabled else "visits.enabled",
-        digest=hashlib.sha256(f"{visits.model_dump_json()} {base_digest} {vector.sha256}".encode()).hexdigest()[:16],
+        evaluation_refusal=evaluation_refusal if evaluation.enabled else "evaluation.enabled",
+        digest=hashlib.sha256(f"{limits} {base_digest} {vector.sha256}".encode()).hexdigest()[:16],
     )

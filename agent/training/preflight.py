@@ -17,7 +17,7 @@ from agent.evaluation.splits import all_for_testing, assign_splits, choose_test_
 from agent.evaluation.training_history import TrainingHistory, has_foreign_vector
 from agent.identity import require_same_hospital
 from agent.runtime import policy_name
-from agent.settings import AgentSettings, VisitSettings
+from agent.settings import AgentSettings, PrivacySettings
 from agent.state_folder import AGENT, BACKUP_FILES, StateFolder, read_stored
 from agent.training.finetune import TrainingInputs
 from agent.training.time_window import is_within_hours
@@ -212,32 +212,32 @@ def was_guest(ledger: Ledger, policy: PolicyInfo) -> bool:
     return bool(policy.looks)
 
 
-def check_guarantee(settings: VisitSettings, ledger: Ledger, policy: PolicyInfo) -> str:
+def check_guarantee(settings: PrivacySettings, ledger: Ledger, policy: PolicyInfo) -> str:
     """Check that the privacy budget covers everything sent so far, and state how many DP queries are left.
 
     First add to the ledger any DP queries that only the aggregator remembers. The check also fails if a former guest
-    has unset `visits.guarantee`, or if the aggregator has a vector from this hospital, since vectors have no noise.
+    has unset `privacy.dp_max_auroc`, or if the aggregator has a vector from this hospital, since vectors have no noise.
     """
     ledger.record_missing_queries((query.base_digest, query.sha256, query.noise) for query in policy.looks)
     if not settings.as_guest:
         raise UsageError(
-            "this hospital is a guest (differential privacy mode), but visits.guarantee is now unset: continuing "
+            "this hospital is a guest (differential privacy mode), but privacy.dp_max_auroc is now unset: continuing "
             "would upload its data vector without noise",
-            remedy="set visits.guarantee again; or, to upload vectors from now on, run `datavector rejoin`",
+            remedy="set privacy.dp_max_auroc again; or, to upload vectors from now on, run `datavector rejoin`",
         )
     base_digests = {base_digest for base_digest, _ in ledger.vectors()}
     if any(ledger.announcements(base_digest) for base_digest in base_digests):
         raise UsageError(
-            "this hospital's vector is at the aggregator, and visits.guarantee would not cover it",
+            "this hospital's vector is at the aggregator, and privacy.dp_max_auroc would not cover it",
             remedy="withdraw it first: run `datavector withdraw`, then `datavector rejoin`; or leave the setting out",
         )
     entries = ledger.entries()
-    budget = PrivacyBudget(settings.guarantee, settings.most_looks)
+    budget = PrivacyBudget(settings.dp_max_auroc, settings.dp_max_queries)
     spent_auroc = auroc_from_mu(spent_mu(entries))
     if spent_auroc > budget.auroc + 1e-6:  # tolerates rounding error
         raise UsageError(
-            f"visits.guarantee is {budget.auroc:g}, but earlier DP queries already allow an AUROC of {spent_auroc:.3f}",
-            remedy="a spent privacy budget cannot be recovered: set visits.guarantee higher, or stop the agent",
+            f"privacy.dp_max_auroc is {budget.auroc:g}, but earlier DP queries already allow {spent_auroc:.3f}",
+            remedy="a spent privacy budget cannot be recovered: set privacy.dp_max_auroc higher, or stop the agent",
         )
     detail = f"AUROC {budget.auroc:g}, {budget.format_remaining(entries)}"
     if policy.last_sequence and not any(entry.what in (EntryKind.ANNOUNCEMENT, EntryKind.VECTOR) for entry in entries):
@@ -247,11 +247,11 @@ def check_guarantee(settings: VisitSettings, ledger: Ledger, policy: PolicyInfo)
 
 def check_about(settings: AgentSettings) -> str:
     """Check that the dataset description (setting `about`) is readable, and name its missing fields."""
-    filled_fields = read_about(settings.about).stated() if settings.about else {}
+    filled_fields = read_about(settings.datasheet).stated() if settings.datasheet else {}
     if not filled_fields:
         return "no dataset description"
     missing = [name for name in HOSPITAL_FIELDS if name not in filled_fields]
-    return f"{settings.about}; not stated: {format_list(missing) or 'nothing'}"
+    return f"{settings.datasheet}; not stated: {format_list(missing) or 'nothing'}"
 
 
 def check_disk(settings: AgentSettings, policy: PolicyInfo) -> str:
@@ -327,7 +327,7 @@ def check_base_model(settings: AgentSettings, client: Client, policy: PolicyInfo
         detail += f"; warning: {base.origin.licence_warning}"
     if base.origin.source:
         detail += f"; weights of {base.origin}"
-    if not (settings.visits.as_guest or is_evaluation_only(settings)):
+    if not (settings.privacy.as_guest or is_evaluation_only(settings)):
         detail += f"; {describe_head_disclosure(base)}"
     return base, detail
 
@@ -339,7 +339,9 @@ def check_data(settings: AgentSettings, base: BaseModel, policy: PolicyInfo) -> 
     word too late, so an air-gapped hospital always uses all.
     """
     data = settings.require_data()
-    images = ImageDataset.read(data.path, replace(data.manifest_options(base.classes), strict=settings.visits.as_guest))
+    images = ImageDataset.read(
+        data.path, replace(data.manifest_options(base.classes), strict=settings.privacy.as_guest)
+    )
     update = policy.next_update
     waiting = 0
     if update.new_images_wait and not settings.offline_dir:
@@ -361,7 +363,7 @@ def _check_images(
     data = settings.require_data()
     state = StateFolder(settings.state)
     notes = [*images.notes]
-    if settings.visits.as_guest:
+    if settings.privacy.as_guest:
         _require_disk_space(state, base, images)
         patients = format_count(len({record.group for record in images.records}), "patient")
         return images, " ".join((f"{format_count(len(images), base.classes.unit)} of {patients}.", *notes))
@@ -381,11 +383,11 @@ def _check_images(
         _require_no_data_loss(state, base, policy, images)
     if state.ledger.active_vectors() and TrainingHistory.read(state).has_removed_images(all_records, data.folder):
         notes.append(
-            "Images that were used in training are gone. `datavector uses` lists the models that still depend on them. "
+            "Images that were used in training are gone. `datavector lineage` lists the models that depend on them. "
             "If a patient withdrew consent, run `datavector withdraw`."
         )
     summary = images.summary().raise_for_faults()
-    if not images.can_train(settings.visits.smallest_class):
+    if not images.can_train(settings.privacy.min_class_size):
         if not state.vector.is_file():  # no release has seen any of these images
             images = all_for_testing(images)
         _require_disk_space(state, base, images)

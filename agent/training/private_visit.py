@@ -81,7 +81,7 @@ class GuestVisitor:
             queries = format_count(self.budget.max_queries, "DP query", "DP queries")
             return (
                 f"{poll.version} is not evaluated, and nothing leaves: the privacy budget is spent "
-                f"(visits.guarantee = {self.budget.auroc:g}, for {queries})"
+                f"(privacy.dp_max_auroc = {self.budget.auroc:g}, for {queries})"
             )
         # Whether any DP query was answered within the last 24 hours.
         if noise_scales([*self.ledger.recent(EntryKind.VISIT), *self.ledger.recent(EntryKind.RECOVERED_QUERY)]):

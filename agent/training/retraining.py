@@ -35,7 +35,7 @@ from datavector.wire.v1.exchange_pb2 import VectorInfo
 logger = logging.getLogger(__name__)
 
 START_WEIGHTS_FILE = "start.safetensors"
-DISTANCE_LIMIT = "visits.largest_distance"
+DISTANCE_LIMIT = "privacy.max_update_norm_ratio"
 TRANSIENT_ERRORS = (DiskFull, InternalError, Refused, TryAgain, Unreachable)  # a later attempt may succeed
 
 
@@ -111,7 +111,7 @@ def _train(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest, annou
     if start.version:
         weights = folder / START_WEIGHTS_FILE
         agent.client.fetch(start.weights, weights, visit=start.version)
-        require_near_base(inputs.base, agent.state.vector, weights, agent.settings.visits.largest_distance)
+        require_near_base(inputs.base, agent.state.vector, weights, agent.settings.privacy.max_update_norm_ratio)
         inputs = replace(inputs, base=inputs.base.starting_from(weights))
     seed = retraining_seed(agent.settings.training.seed, start.name)
     _, sha256 = fine_tune(agent, inputs, files.training, files.vector, seed=seed)

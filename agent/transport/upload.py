@@ -42,7 +42,7 @@ class Delivery:
     def __str__(self) -> str:
         if not self.vector:
             return "written into the bundle"
-        return f"{'delivered' if self.sent else 'there already'}: {self.vector}"
+        return f"{'delivered' if self.sent else 'already uploaded'}: {self.vector}"
 
 
 def upload(client: Client, path: Path, info: VectorInfo, *, on_progress: ProgressCallback | None = None) -> Delivery:

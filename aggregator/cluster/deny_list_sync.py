@@ -70,7 +70,7 @@ class DenyListSync:
         return resource_version
 
     def _watch(self, resource_version: str) -> None:
-        """Apply changes for RELIST_SECONDS. The `_load` that follows also picks up any `datavector admit`."""
+        """Apply changes for RELIST_SECONDS. The `_load` that follows also picks up any `datavector unblock`."""
         with contextlib.suppress(ObjectMissing):  # the resource version is too old
             for event_type, content in self._api.watch(
                 CONFIG_MAPS, resource_version, name=self._name, seconds=RELIST_SECONDS
@@ -105,7 +105,7 @@ class DenyListSync:
         Args:
             problem: what is wrong with the list; empty if nothing is.
             denied: all denied entries.
-            delisted: entries that were removed from the list, but stay denied until `datavector admit` is run.
+            delisted: entries that were removed from the list, but stay denied until `datavector unblock` is run.
         """
         conditions = build_deny_list_condition(problem, denied, delisted, hospitals=self._store.hospitals())
         if conditions != self.conditions:

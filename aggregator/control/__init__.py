@@ -10,7 +10,7 @@ Terms used throughout the package:
 - *version*: one merged model. Its *release* is the folder that clients download.
 - *round*: one run of the loop until nothing is left to do. Rounds of federated training are called *generations*.
 - *store*: the folder that the aggregator's processes share, including the *receiver*, which hospitals call.
-- *start model*: the weights that a version's vectors are added to, either the base model or an earlier version.
+- *parent model*: the weights that a version's vectors are added to, either the base model or an earlier version.
 - *body*: the digest of a merged backbone. Versions with the same body differ only in the head.
 - *visit*: a hospital evaluates a version locally, and uploads evaluation results and feature statistics.
 - *guest*: a DP-only participant, which uploads noisy feature statistics but no vector.

@@ -4,7 +4,7 @@ Anyone who has two releases can subtract one from the other. If only one hospita
 difference *reveals* that hospital's vector. Therefore vectors enter and leave releases in *cohorts* (anonymity sets of
 hospitals, not groups of patients), so that no linear combination of releases isolates a smaller group.
 
-Each generation of a release counts as a release of its own, because hospitals download its start model too.
+Each generation of a release counts as a release of its own, because hospitals download its parent model too.
 
 The API calls this "company": see the policy's condition `Company` and its field `trigger.together`.
 """

@@ -57,7 +57,7 @@ def _debounced_time(state: PolicyState, now: datetime) -> datetime | None:
     used_digests = {
         visit.digest for version in state.versions for visit in (*version.spec.visits, *version.spec.guests)
     }
-    backbone = state.desired_version.spec.body
+    backbone = state.desired_version.spec.backbone_id
     visits = (*state.usable_visits(backbone).values(), *state.usable_guests(backbone).values())
     times = [discard_future(visit.at, now) for visit in visits if visit.digest not in used_digests]
     if not times:

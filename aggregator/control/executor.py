@@ -111,12 +111,16 @@ def _phase_suffix(registry: Registry, name: str) -> str:
 
 
 def _record_releases(versions: Iterable[ModelVersion], store: Store) -> None:
-    """Add versions to the store's release history, which is keyed by the digest of the backbone (`spec.body`).
+    """Add versions to the store's release history, which is keyed by the digest of the backbone (`spec.backbone_id`).
 
     Warn once about each hospital whose vector can now be computed by comparing releases.
     """
     history = store.released_vectors()
-    new_entries = {version.spec.body: version.added_vectors for version in versions if version.spec.body not in history}
+    new_entries = {
+        version.spec.backbone_id: version.added_vectors
+        for version in versions
+        if version.spec.backbone_id not in history
+    }
     if not new_entries:
         return
     for body, added in new_entries.items():

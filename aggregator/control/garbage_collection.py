@@ -26,7 +26,7 @@ def collect_garbage(
         files, and "visits.<digest>" for the feature statistics that hospitals computed with a merged backbone.
     """
     version_names = {version.name for version in versions}
-    backbones = {version.spec.body for version in versions}
+    backbones = {version.spec.backbone_id for version in versions}
     # Two kinds of vectors do not protect their files: an erased vector, whose file may have reappeared, and a vector
     # that was retrained from a deleted version, because it is unknown which other hospitals' data it depends on.
     vector_files = {

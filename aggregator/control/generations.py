@@ -21,7 +21,7 @@ from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, current_vectors
 from datavector.artifacts.base_model import BaseModel
 
-STALE_SHARE = Fraction(1, 5)  # a vector is retrained once its start model lacks this share of a generation's vectors
+STALE_SHARE = Fraction(1, 5)  # a vector is retrained once its parent model lacks this share of a generation's vectors
 
 VectorsByHospital = Mapping[str, DataVector]
 
@@ -137,7 +137,7 @@ class UpdateTable:
         return _by_hospital(vector for vector in usable if vector.name in selected)
 
     def _stale_names(self, vectors: Sequence[DataVector], earlier: Sequence[TableRow]) -> set[str]:
-        """Name the vectors whose start model lacks their hospital's current data, or STALE_SHARE of a generation."""
+        """Name the vectors whose parent model lacks their hospital's current data, or STALE_SHARE of a generation."""
         stale = set()
         for start_name in {vector.spec.start for vector in vectors if vector.spec.start}:
             start = self.versions[start_name]
@@ -160,7 +160,7 @@ class UpdateTable:
         """Return what a vector has in common with its top-ups, and with no other vector."""
         spec = vector.spec
         if start := self.versions.get(spec.start or ""):
-            return spec.hospital, start.spec.body
+            return spec.hospital, start.spec.backbone_id
         return spec.hospital, vector.data_sequence
 
 

@@ -117,7 +117,7 @@ def _record_job_problems(state: PolicyState, now: datetime) -> list[Action]:
 
 
 def _supersede_without_weights(state: PolicyState, now: datetime) -> list[Action]:
-    """Have the versions rebuilt whose lost weights are still needed, as a start model or for an evaluation."""
+    """Have the versions rebuilt whose lost weights are still needed, as a parent model or for an evaluation."""
     served = newest_served(state.ready)
     starts = {version.spec.start for version in state.pending}
     needed = {
@@ -213,7 +213,7 @@ def _regression_reason(version: ModelVersion, state: PolicyState) -> str:
     """Return why a version must not replace the served one even without a gate, or an empty string."""
     served = newest_served(state.ready)
     if served and served.spec.generation > version.spec.generation and state.is_only_start_model(version):
-        return f"it is only the start model of generation {version.spec.generation + 1}"
+        return f"it is only the parent model of generation {version.spec.generation + 1}"
     base = state.bases.get(version.spec.base_model_ref)
     return (
         unfinished_move_reason(version, served, state.policy, state.bases)

@@ -47,6 +47,8 @@ from datavector.utils.fs import canonical_json
 
 MAX_HOSPITALS_TO_SIMULATE = 40  # see `indispensable_hospitals`
 
+HASHED_KEYS = {"is_inherited": "held", "reported_count": "told_count"}  # the names of stored versions depend on them
+
 
 @dataclass(frozen=True)
 class PolicyState:
@@ -56,14 +58,14 @@ class PolicyState:
         base: The policy's base model; None while it is missing from the store.
         vectors: All vectors of that base model.
         versions: The policy's versions.
-        released: The release history of all policies, as {body: {name of an added vector: hospital}}.
+        released: The release history of all policies, as {backbone_id: {name of an added vector: hospital}}.
         replay_grace_until: End of the grace period after a restore or a long outage, in which hospitals resend their
             withdrawals of consent. No version is built earlier.
         preceding_versions: Pending versions of other policies with the same base model that take precedence in the
             cohort check. Policies are ordered by name.
         reports: The reports of finished jobs, by version.
-        visits: Hospitals' feature statistics, by body and hospital.
-        guests: Guests' feature statistics that are not withdrawn, by body and guest.
+        visits: Hospitals' feature statistics, by backbone_id and hospital.
+        guests: Guests' feature statistics that are not withdrawn, by backbone_id and guest.
         evaluators: The hospitals that have evaluated each Ready version.
         versions_with_thresholds: The versions whose release has a decision threshold for at least one class.
         evaluation_results: The evaluation results of each Ready version; loaded only if the policy has a release gate.
@@ -187,7 +189,7 @@ class PolicyState:
         """The hospitals with a deferred vector, or with deferred feature statistics for the newest backbone."""
         admission = self.admission
         newest = newest_ready(admission.versions.values())
-        visits = self.visits.get(newest.spec.body, {}) if newest else {}
+        visits = self.visits.get(newest.spec.backbone_id, {}) if newest else {}
         late = {name for name, visit in visits.items() if not admission.admits_statistics(visit.digest)}
         return admission.with_new_data | admission.with_late_vector | late
 
@@ -213,15 +215,15 @@ class PolicyState:
     @cached_property
     def first_body(self) -> str:
         """The backbone of generation 0; empty if it has nothing to merge."""
-        return self._merge_version(None, self._rows[0].merged.values()).spec.body if self._rows else ""
+        return self._merge_version(None, self._rows[0].merged.values()).spec.backbone_id if self._rows else ""
 
     @cached_property
     def built(self) -> tuple[ModelVersion, ...]:
-        """The Ready versions of the table's first generations, by number. Each is the start model of the next.
+        """The Ready versions of the table's first generations, by number. Each is the parent model of the next.
 
         Of several that differ only in the head, this has the one that the next generation builds on, or the newest.
         """
-        matches = [version for version in self.ready if version.spec.body == self.first_body]
+        matches = [version for version in self.ready if version.spec.backbone_id == self.first_body]
         for row in self._rows[1:]:
             added = {vector.name: hospital for hospital, vector in row.merged.items()}
             starts = {version.name for version in matches}
@@ -312,7 +314,7 @@ class PolicyState:
 
     @cached_property
     def vectors_to_add(self) -> tuple[DataVector, ...]:
-        """The vectors that the next version adds to its start model, sorted by digest. There may be none."""
+        """The vectors that the next version adds to its parent model, sorted by digest. There may be none."""
         return sort_by_digest(self._desired_generation.merged.values()) if self._desired_generation else ()
 
     @cached_property
@@ -326,15 +328,15 @@ class PolicyState:
         """The vectors that the next version adds, and those that the cohort rule withholds for now."""
         return (*self.vectors_to_add, *self.vectors_awaiting_cohort, *self.training_plan.withheld_vectors)
 
-    def usable_visits(self, body: str) -> Mapping[str, Visit]:
+    def usable_visits(self, backbone_id: str) -> Mapping[str, Visit]:
         """Return a backbone's feature statistics by hospital, or none if there are too few to fit a head."""
         admits = self.admission.admits_statistics
-        visits = {name: visit for name, visit in self.visits.get(body, {}).items() if admits(visit.digest)}
+        visits = {name: visit for name, visit in self.visits.get(backbone_id, {}).items() if admits(visit.digest)}
         return visits if len(visits) >= MIN_HOSPITALS_FOR_HEAD else {}
 
-    def usable_guests(self, body: str) -> Mapping[str, Visit]:
+    def usable_guests(self, backbone_id: str) -> Mapping[str, Visit]:
         """Return a backbone's feature statistics by guest. They are usable only in addition to hospitals'."""
-        return self.guests.get(body, {}) if self.usable_visits(body) else {}
+        return self.guests.get(backbone_id, {}) if self.usable_visits(backbone_id) else {}
 
     # --- Anonymity cohorts
 
@@ -439,19 +441,22 @@ class PolicyState:
         parents = [version for version in self.versions if version.name in parent_names]
         inherited = {entry.data_vector: entry for parent in parents for entry in parent.spec.inputs}
         guests = {guest.digest: guest for parent in parents for guest in parent.spec.guests}
-        entries = {name: {**entry.model_dump(), "held": True} for name, entry in inherited.items()}
+        entries = {name: {**entry.model_dump(), "is_inherited": True} for name, entry in inherited.items()}
         entries |= {vector.name: _input_entry(vector) for vector in vectors}
         inputs = sorted(entries.values(), key=lambda entry: (entry["digest"], entry["data_vector"]))
         start_fields = {"start": start.name, "generation": start.spec.generation + 1} if start else {}
-        body = _hash_json([self.base.digest, self._method, inputs, *start_fields.values()])
+        hashed_inputs = [{HASHED_KEYS.get(key, key): value for key, value in entry.items()} for entry in inputs]
+        backbone_id = _hash_json([self.base.digest, self._method, hashed_inputs, *start_fields.values()])
         spec = {
             "policy_ref": self.policy.name,
             "base_model_ref": self.base.digest,
             "method": self._method,
             "inputs": inputs,
             **start_fields,
-            "body": body,
-            **self._statistics_fields(body, [{**guest.model_dump(), "held": True} for guest in guests.values()]),
+            "backbone_id": backbone_id,
+            **self._statistics_fields(
+                backbone_id, [{**guest.model_dump(), "is_inherited": True} for guest in guests.values()]
+            ),
         }
         if start:
             summed = {*(entry.data_vector for entry in start.summed_inputs), *(vector.name for vector in vectors)}
@@ -465,25 +470,25 @@ class PolicyState:
     def _with_current_statistics(self, version: ModelVersion) -> ModelVersion:
         """Return a version with the same backbone and all feature statistics so far.
 
-        If its start model or one of its added vectors is gone, it cannot be built, and `version` itself is returned.
+        If its parent model or one of its added vectors is gone, it cannot be built, and `version` itself is returned.
         """
         usable_names = {vector.name for vector in VectorIndex.wrap(self.vectors).usable}
         has_start = version.spec.start in (None, *(ready.name for ready in self.ready))
         if not (has_start and version.added_vectors.keys() <= usable_names):
             return version
         spec = version.spec
-        inherited_guests = [guest.model_dump() for guest in spec.guests if guest.held]
-        fields = {**spec.model_dump(), **self._statistics_fields(spec.body, inherited_guests)}
+        inherited_guests = [guest.model_dump() for guest in spec.guests if guest.is_inherited]
+        fields = {**spec.model_dump(), **self._statistics_fields(spec.backbone_id, inherited_guests)}
         return self._new_version(VersionSpec.model_validate(fields))
 
     def _new_version(self, spec: VersionSpec) -> ModelVersion:
         return ModelVersion(metadata=Metadata(name=f"{self.policy.name}-{spec.inputs_hash[:10]}"), spec=spec)
 
-    def _statistics_fields(self, body: str, inherited_guests: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    def _statistics_fields(self, backbone_id: str, inherited_guests: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
         """Return the spec fields that list a backbone's feature statistics, and the hash of backbone and statistics."""
-        visits = _visit_entries(self.usable_visits(body))
-        guests = _visit_entries(self.usable_guests(body))
-        hashed: list[Any] = [body, *visits]
+        visits = _visit_entries(self.usable_visits(backbone_id))
+        guests = _visit_entries(self.usable_guests(backbone_id))
+        hashed: list[Any] = [backbone_id, *visits]
         if guests:  # omitted otherwise, so that versions without guests keep their names
             hashed.append({"guests": guests})
         return {"visits": visits, "guests": [*guests, *inherited_guests], "inputs_hash": _hash_json(hashed)}
@@ -551,7 +556,7 @@ def _input_entry(vector: DataVector) -> dict[str, Any]:
         "hospital": spec.hospital,
         "digest": spec.artifact.digest,
         "sample_count": spec.sample_count,
-        "told_count": sum(spec.class_counts),  # omits the classes whose small counts the hospital suppressed
+        "reported_count": sum(spec.class_counts),  # omits the classes whose small counts the hospital suppressed
     }
     if spec.generation:  # omitted otherwise, so that versions of generation 0 keep their names
         entry["generation"] = spec.generation

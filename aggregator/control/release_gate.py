@@ -56,7 +56,7 @@ def missing_thresholds_reason(
         awaited = f"evaluations on more patients ({format_count(evaluator_count, 'hospital')} evaluated it)"
     else:
         awaited = "a hospital to evaluate it"
-    return f"it waits for {awaited}, as it has no thresholds until then, and clients would get no alarms"
+    return f"it waits for {awaited}, as it has no thresholds until then, and clients would get no decisions"
 
 
 def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, base: BaseModel) -> str:

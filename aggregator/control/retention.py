@@ -43,7 +43,7 @@ def plan_erasure(
         vectors_by_base: All vectors, grouped by base model.
         running: The versions with a running job.
         on_disk: The versions with files in the store.
-        bodies_with_statistics: The digests (`spec.body`) of the backbones for which there are feature statistics.
+        bodies_with_statistics: The digests of the backbones for which there are feature statistics.
         policies: The names of the existing policies.
         blobs: (hospital, SHA-256) of each vector file. A restore may bring back the file of an erased vector.
     """
@@ -52,7 +52,7 @@ def plan_erasure(
     vectors_in_use: set[str] = set()
     for version in versions:
         if version.status.phase not in TERMINAL_PHASES:
-            live_backbones.add(version.spec.body)
+            live_backbones.add(version.spec.backbone_id)
         elif version.name in running:
             actions[f"the job of {version.name}"] = StopJob(version.name)
         elif version.name in on_disk:
@@ -77,7 +77,7 @@ def plan_erasure(
                 revoked_start = vector.spec.start if vector.spec.start in withdrawn.versions else None
                 actions[f"the file of {vector.name}"] = EraseBlob(mark_erased(vector, now, revoked_start=revoked_start))
 
-    terminal_backbones = {version.spec.body for version in versions if version.status.phase in TERMINAL_PHASES}
+    terminal_backbones = {version.spec.backbone_id for version in versions if version.status.phase in TERMINAL_PHASES}
     for backbone in sorted(terminal_backbones.intersection(bodies_with_statistics) - live_backbones):
         actions[f"the feature statistics for {backbone}"] = EraseFeatureStatistics(backbone)
     return actions

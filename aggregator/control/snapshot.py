@@ -162,7 +162,7 @@ def take_snapshot(
     blobs = store.blobs()
     history = store.released_vectors()
     unrecorded_releases = tuple(
-        version for version in versions if version.status.ready_at and version.spec.body not in history
+        version for version in versions if version.status.ready_at and version.spec.backbone_id not in history
     )
     without_known_file = [vector for vector in vectors if not vector.status.stored_at]
     for group in by_base.values():
@@ -178,7 +178,7 @@ def take_snapshot(
         unrecorded_withdrawals=unrecorded_withdrawals,
         bases={base.digest: base for base in store.bases()},
         file_sizes={vector.name: store.blob_size(vector) for vector in without_known_file},
-        released={**history, **{version.spec.body: version.added_vectors for version in unrecorded_releases}},
+        released={**history, **{version.spec.backbone_id: version.added_vectors for version in unrecorded_releases}},
         replay_grace_until=store.recovered_at() + HOLD_DURATION,
         unrecorded_releases=unrecorded_releases,
         restore=RestoreState.read(store),
@@ -249,7 +249,7 @@ def _read_policy_state(
     state = PolicyState.from_resources(policy, base, vectors, snapshot.versions, snapshot.released)
     ready_names = [version.name for version in state.ready]
     pending_names = [version.name for version in state.pending]
-    backbones = {version.spec.body for version in (*state.ready, *state.pending)}
+    backbones = {version.spec.backbone_id for version in (*state.ready, *state.pending)}
     reports = {name: report for name in pending_names if (report := store.report(name)) is not None}
     without_weights = frozenset(name for name in ready_names if not store.weights(name).is_file())
     evaluation_results = {}

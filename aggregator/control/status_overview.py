@@ -85,7 +85,7 @@ def _contributions(state: PolicyState) -> dict[str, str]:
     evaluators = {name for version in versions for name in state.evaluators.get(version, ())}
     contributions = dict.fromkeys(evaluators - uploaders, "evaluation only")
     contributions |= {
-        name: "guest" for version in versions.values() for name in state.guests.get(version.spec.body, ())
+        name: "guest" for version in versions.values() for name in state.guests.get(version.spec.backbone_id, ())
     }
     eligible = VectorIndex.wrap(state.vectors).eligible
     contributions |= {vector.spec.hospital: "not in a served model yet" for vector in eligible}
@@ -125,7 +125,7 @@ def _next_steps(state: PolicyState, now: datetime) -> Iterator[str]:
 def _describe_version(version: ModelVersion) -> str:
     text = f"generation {version.spec.generation}, {format_count(len(version.hospitals), 'hospital')}"
     head = version.status.head
-    return f"{text}, head fitted on {len(head.hospitals)}" if head and head.hospitals else text
+    return f"{text}, final head ({format_count(len(head.hospitals), 'hospital')})" if head and head.hospitals else text
 
 
 def explain_staleness(policy: MergePolicy, state: PolicyState | None, now: datetime) -> Reason:

@@ -78,7 +78,7 @@ class TrainingPlan:
             for hospital in sorted(idle):
                 if purpose := self._purpose(hospital, row):
                     requests[hospital] = self._request(row, purpose)
-            # A hospital goes on to the next generation once that generation's start model has its vector.
+            # A hospital goes on to the next generation once that generation's parent model has its vector.
             idle -= {*requests, *row.waiting}
         return {hospital: request for hospital, request in requests.items() if self._is_allowed(request)}
 
@@ -159,7 +159,7 @@ class TrainingPlan:
         return {name for name, vector in newest.items() if vector.spec.top_up_of and not vector.status.stored_at}
 
     def _open_generations(self, now: datetime) -> list[TableRow]:
-        """Return the generations whose start model is built, large enough, and waits for no expected member."""
+        """Return the generations whose parent model is built, large enough, and waits for no expected member."""
         spec = self.policy.spec
         min_hospitals = spec.generations.min_hospitals or spec.trigger.min_hospitals
         waits = self.waits(now)

@@ -15,7 +15,7 @@ MAX_NAMES_IN_MESSAGE = 20
 TIME_FORMAT = "%Y-%m-%d %H:%M:%SZ"
 TRAINING_MESSAGES = {
     Purpose.EMPTY_SLOT: "asked to retrain for generation {generation}: {names}",
-    Purpose.STALE_START: "asked to repeat generation {generation}: {names}, as their start models lack newer vectors",
+    Purpose.STALE_START: "asked to repeat generation {generation}: {names}, as their parent models lack newer vectors",
     Purpose.WITHHELD: "asked for new vectors: {names}, as the old ones would reveal {revealed}",
     Purpose.LOST_TOP_UP: "asked for new vectors: {names}, as the files of the old ones are lost",
     Purpose.TOP_UP: "asked for a top-up of generation {generation}, as far as the cohort needs one: any of {names}",

@@ -82,7 +82,7 @@ def _finishing_steps(state: PolicyState, now: datetime) -> Iterator[Step]:
     if not siblings:
         yield Step(StepName.RETRAINING if desired.spec.start else StepName.COLLECTING)
         return
-    contributors = set(state.visits.get(desired.spec.body, ()))
+    contributors = set(state.visits.get(desired.spec.backbone_id, ()))
     senders = _yet_to_evaluate(state, siblings).intersection(desired.hospitals) - contributors
     is_needed = len(contributors) < MIN_HOSPITALS_FOR_HEAD <= len(contributors | senders)
     yield from _wait(StepName.HEAD, state, senders, siblings, now, is_needed=is_needed)
@@ -121,7 +121,7 @@ def _wait(
 
 
 def _same_backbone(state: PolicyState, version: ModelVersion) -> list[ModelVersion]:
-    return [other for other in state.ready if other.spec.body == version.spec.body]
+    return [other for other in state.ready if other.spec.backbone_id == version.spec.backbone_id]
 
 
 def _yet_to_evaluate(state: PolicyState, versions: Collection[ModelVersion]) -> set[str]:

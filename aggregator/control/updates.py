@@ -68,7 +68,7 @@ def _begin(state: PolicyState, stage: Stage, now: datetime) -> Update:
 def _close(update: Update, state: PolicyState, now: datetime) -> Update | None:
     """Take no further first vectors once their merge has begun."""
     body = _collected_body(state)
-    if not any(version.spec.body == body for version in (*state.pending, *state.ready)):
+    if not any(version.spec.backbone_id == body for version in (*state.pending, *state.ready)):
         return None
     inputs = {vector.name for vector in state.vectors if vector.status.stored_at}
     changes = {"stage": Stage.FINISHING, "merged_at": now, "first_body": body, "inputs": frozenset(inputs)}

@@ -1,7 +1,7 @@
 """The steps that build a version: compare the vectors, merge them, refit the head, screen, and write the release.
 
-A version *adds* vectors to its *start model*, which is the base model or an earlier version. It *inherits* the vectors
-of the versions that it builds on; its spec marks these as `held`. `spec.body` is the digest of its merged backbone.
+A version *adds* vectors to its *parent model*, which is the base model or an earlier version. It *inherits* the vectors
+of the versions that it builds on.
 """
 
 from __future__ import annotations
@@ -62,11 +62,11 @@ class VersionBuilder:
         base = store.base(spec.base_model_ref)
         if spec.start:
             base = base.starting_from(_require_start_weights(store, spec.start))
-        generations = {entry.generation for entry in spec.inputs if not entry.held}
+        generations = {entry.generation for entry in spec.inputs if not entry.is_inherited}
         entries = [
             entry
             for entry in spec.inputs
-            if not entry.held
+            if not entry.is_inherited
             or (entry.generation in generations and store.blob(entry.hospital, entry.digest).is_file())
         ]
         files = thread_map(partial(_verified_input, store, expected_size=base.vector_layout.size), entries)
@@ -79,8 +79,8 @@ class VersionBuilder:
         return self.store.weights(self.version.name)
 
     def added_inputs(self, exclude: Set[str] = frozenset()) -> list[VersionInput]:
-        """Return the inputs that the version adds to its start model, without the vectors named in `exclude`."""
-        return [entry for entry in self.version.spec.inputs if not (entry.held or entry.data_vector in exclude)]
+        """Return the inputs that the version adds to its parent model, without the vectors named in `exclude`."""
+        return [entry for entry in self.version.spec.inputs if not (entry.is_inherited or entry.data_vector in exclude)]
 
     def compare_vectors(self) -> tuple[dict[str, str], dict[str, Any]]:
         """Compare each added vector with the other vectors of its generation.
@@ -95,7 +95,7 @@ class VersionBuilder:
             entries = [entry for entry in available if entry.generation == generation]
             gram, sizes = measure_vectors(self.base, [self.vectors[entry.data_vector] for entry in entries])
             for entry, reason in zip(entries, self._screen(entries, gram, sizes), strict=True):
-                if reason and not entry.held:
+                if reason and not entry.is_inherited:
                     outliers[entry.data_vector] = reason
             similarity = _summarise_similarity([entry.hospital for entry in entries], gram)
         return outliers, similarity
@@ -122,12 +122,12 @@ class VersionBuilder:
         if not self.base.recipe.mode.is_full_fine_tuning:
             return find_outliers(gram, batchnorm_delta_norms(self.base, paths))
         head_norms = np.array([head.norm for head in hospital_heads(self.base, paths)])
-        max_case_images = self.base.classes.pictures
+        max_case_images = self.base.classes.max_images
         steps = np.array([self.base.recipe.expected_steps(entry.sample_count, max_case_images) for entry in entries])
         return find_fully_tuned_outliers(gram, head_norms, steps)
 
     def merge(self, output: Path, exclude: Set[str] = frozenset()) -> None:
-        """Merge the added vectors into the start model, except those named in `exclude`, and write the weights."""
+        """Merge the added vectors into the parent model, except those named in `exclude`, and write the weights."""
         method = self.version.spec.method
         entries = self.added_inputs(exclude)
         sample_counts = cap_sample_counts([entry.sample_count for entry in entries])
@@ -137,7 +137,7 @@ class VersionBuilder:
         ]
         # A hospital with only inherited vectors still counts, and so shortens the merged update.
         contributors = {entry.hospital for entry in entries}
-        inherited = {entry.hospital for entry in self.version.spec.inputs if entry.held}
+        inherited = {entry.hospital for entry in self.version.spec.inputs if entry.is_inherited}
         participation = len(contributors) / len(contributors | inherited)
         statistics = pool_batchnorm_statistics(self.base, [vector.path for vector in inputs])
         merge_vectors(
@@ -161,10 +161,14 @@ class VersionBuilder:
         # Hospitals download the projection, so it must not expose a single hospital's vector. It therefore depends
         # only on the added vectors, which form complete anonymity sets (cohorts).
         vector_paths = [self.vectors[entry.data_vector].path for entry in self.added_inputs()]
-        stored_projection = store.load_projection(spec.body)
-        statistics = {visit.hospital: store.load_feature_statistics(spec.body, visit.hospital) for visit in spec.visits}
+        stored_projection = store.load_projection(spec.backbone_id)
+        statistics = {
+            visit.hospital: store.load_feature_statistics(spec.backbone_id, visit.hospital) for visit in spec.visits
+        }
         guest_store = GuestStore(store.root)
-        guests = guest_store.read(spec.body, {guest.hospital: guest.digest for guest in spec.guests if not guest.held})
+        guests = guest_store.read(
+            spec.backbone_id, {guest.hospital: guest.digest for guest in spec.guests if not guest.is_inherited}
+        )
         sizes = [*self.version.disclosed_sizes.values()]
         refit = fit_head(
             self.base,
@@ -177,9 +181,9 @@ class VersionBuilder:
             spec.rare_classes or (),
         )
         replace_tensors(self.weights_path, self.base, refit.head)
-        store.save_projection(spec.body, refit.projection)
+        store.save_projection(spec.backbone_id, refit.projection)
         if refit.frame:
-            guest_store.save_clipping(spec.body, refit.frame)
+            guest_store.save_clipping(spec.backbone_id, refit.frame)
         return refit
 
     def screen_new_vectors(self, results: EvaluationResults | None) -> dict[str, str]:

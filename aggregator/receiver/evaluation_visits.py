@@ -62,11 +62,11 @@ class EvaluationVisits:
     def _awaited_projection(self, hospital: str, version: ModelVersion) -> FloatArray | None:
         """Return the whole projection of a version, or None if the hospital's feature statistics are not needed.
 
-        They are needed only from hospitals with a vector in the version, and once per merged backbone (`spec.body`).
+        They are needed only from hospitals with a vector in the version, and once per merged backbone.
         """
-        if hospital not in version.hospitals or hospital in self._store.visits(version.spec.body):
+        if hospital not in version.hospitals or hospital in self._store.visits(version.spec.backbone_id):
             return None
-        projection = self._store.load_projection(version.spec.body)
+        projection = self._store.load_projection(version.spec.backbone_id)
         return projection if projection is not None and len(projection) else None
 
     def complete(self, hospital: str, version: ModelVersion, base: BaseModel, report: VisitReport) -> str:
@@ -92,17 +92,17 @@ class EvaluationVisits:
             max_counts = one_vs_rest_counts(self._max_announced_counts(hospital, base), base.classes)
             statistics = from_statistics_message(report.sums, len(projection), max_counts)
             # Stored with the padding, so that an older aggregator can read them after a rollback.
-            self._store.save_feature_statistics(version.spec.body, hospital, pad(statistics, len(projection)))
+            self._store.save_feature_statistics(version.spec.backbone_id, hospital, pad(statistics, len(projection)))
             self._metrics.visits.labels("sums").inc()
             # Do not reword "its sums make the next version's": the released versions' quickstart tests match it.
-            uses.append("its sums make the next version's head, pooled with another hospital's feature statistics")
+            uses.append("feature statistics accepted: its sums make the next version's head, with another hospital's")
         if evaluation is None:
             self._visits_without_results.add((version.name, hospital))
         elif hospital not in self._store.evaluators(version.name):
             self._store.save_evaluation(version.name, hospital, evaluation)
             self._metrics.visits.labels("counts").inc()
             noun = evaluation.patient_ids.noun(base.classes.unit)
-            uses.append(f"its results on {format_count(evaluation.counts.patients, noun)} are in the evaluation")
+            uses.append(f"results for {format_count(evaluation.counts.patients, noun)} accepted")
         self._wake()
         return "; ".join(uses) or "nothing new"
 

@@ -2,7 +2,7 @@
 
 A guest runs a version on its images, and uploads noisy per-class counts and feature sums. That is one *DP query*, which
 the protocol calls a `Look`. The next version's classification head is fitted on these statistics. They are valid for
-all versions with the same backbone, whose digest is `spec.body`.
+all versions with the same backbone, whose digest is `spec.backbone_id`.
 """
 
 from __future__ import annotations
@@ -48,22 +48,22 @@ class GuestVisits:
         Generations are rounds of federated training. A backbone from before `last_generation` is usually superseded
         soon, and guests would have to spend budget again. It is therefore offered only after a day.
         """
-        backbone = version.spec.body
+        backbone = version.spec.backbone_id
         contributors = (*version.hospitals, *self._guest_store.guests(backbone))
         if hospital in contributors or self._guest_store.load_clipping(backbone) is None:
             return False
         ready_times = [
             sibling.status.ready_at
             for sibling in self._resources.versions()
-            if sibling.spec.body == backbone and sibling.status.ready_at
+            if sibling.spec.backbone_id == backbone and sibling.status.ready_at
         ]
         first_ready_at = min(ready_times, default=utc_now())
         return version.spec.generation >= last_generation or utc_now() - first_ready_at > FINAL_BACKBONE_AGE
 
     def add_query_parameters(self, version: ModelVersion, reply: BeginVisitReply) -> None:
         """Add to `reply` how a guest projects its features (`directions`) and clips them (`frame`: centre, radius)."""
-        clipping = self._guest_store.load_clipping(version.spec.body)
-        projection = self._store.load_projection(version.spec.body)
+        clipping = self._guest_store.load_clipping(version.spec.backbone_id)
+        projection = self._store.load_projection(version.spec.backbone_id)
         if clipping and projection is not None:
             reply.frame.CopyFrom(wire.to_frame_message(clipping))
             reply.directions = projection[: len(clipping.centre)].astype("<f4").tobytes()
@@ -78,7 +78,7 @@ class GuestVisits:
         Returns:
             A receipt for the agent's log, which says how the data is used.
         """
-        clipping = self._guest_store.load_clipping(version.spec.body)
+        clipping = self._guest_store.load_clipping(version.spec.backbone_id)
         if clipping is None:
             raise NotReady(f"guest statistics for {version.name!r} are no longer needed", remedy="try again later")
         statistics = wire.from_guest_message(report.guest, len(one_vs_rest_classes(base.classes)), len(clipping.centre))
@@ -87,7 +87,9 @@ class GuestVisits:
             raise AlreadyWithdrawn(
                 "these feature statistics were withdrawn", remedy="to take part again, run `datavector rejoin`"
             )
-        self._guest_store.add(version.spec.body, hospital, DpQuery(base.digest, sha256, statistics.noise), statistics)
+        self._guest_store.add(
+            version.spec.backbone_id, hospital, DpQuery(base.digest, sha256, statistics.noise), statistics
+        )
         self._metrics.visits.labels("guest").inc()
         self._wake()
         return "its feature statistics go into the next version's head, once two hospitals send theirs without noise"

@@ -1,6 +1,6 @@
 """The ModelVersion resource: one merged model, its inputs and its lifecycle.
 
-A version *adds* vectors to its *start model*, which is the base model or an earlier version. It *inherits* the vectors
+A version *adds* vectors to its *parent model*, which is the base model or an earlier version. It *inherits* the vectors
 of the versions that it builds on, and marks these as `held`.
 
 Up to DataVector 0.15, a version could be a *chain*, whose sum has several vectors of one hospital and generation.
@@ -58,10 +58,14 @@ class VersionInput(FrozenModel):
     hospital: Name = Field(description="Hospital that uploaded the vector.")
     digest: Digest = Field(description="Digest of the vector's file.")
     sample_count: int = Field(description="Number of training images.")
-    told_count: int = Field(default=0, description="Training images in the classes whose counts are not suppressed.")
+    reported_count: int = Field(
+        alias="toldCount", default=0, description="Training images in the classes whose counts are not suppressed."
+    )
     generation: int = Field(default=0, description="Generation of the vector.")
-    held: bool = Field(
-        default=False, description="True if the vector is inherited from a model that this version builds on."
+    is_inherited: bool = Field(
+        alias="held",
+        default=False,
+        description="True if the vector is inherited from a model that this version builds on.",
     )
 
 
@@ -71,8 +75,10 @@ class VersionVisit(FrozenModel):
 
 
 class VersionGuest(VersionVisit):
-    held: bool = Field(
-        default=False, description="True if the statistics are inherited from a model that this version builds on."
+    is_inherited: bool = Field(
+        alias="held",
+        default=False,
+        description="True if the statistics are inherited from a model that this version builds on.",
     )
 
 
@@ -90,7 +96,8 @@ class VersionSpec(FrozenModel):
         description="Inputs that are not in the sum, but in a model from which a hospital retrained. Absent in "
         "generation 0, and before DataVector 0.16.",
     )
-    body: str = Field(
+    backbone_id: str = Field(
+        alias="body",
         default="",
         description="Digest that identifies the merged backbone. Versions with the same body differ only in the head.",
     )
@@ -230,7 +237,7 @@ class ModelVersion(Resource):
     @property
     def disclosed_sizes(self) -> dict[str, int]:
         """Each hospital's number of training images in the classes whose counts it did not suppress."""
-        sizes = {hospital: entry.told_count for hospital, entry in self.current_inputs.items()}
+        sizes = {hospital: entry.reported_count for hospital, entry in self.current_inputs.items()}
         for hospital, counts in (self.spec.class_counts or {}).items():  # multi-label: absent and present, by finding
             sizes[hospital] = max(map(add, counts[::2], counts[1::2]), default=0)
         return sizes
@@ -243,8 +250,8 @@ class ModelVersion(Resource):
 
     @property
     def added_vectors(self) -> dict[str, str]:
-        """The vectors that the version adds to its start model, as {vector name: hospital}."""
-        return {entry.data_vector: entry.hospital for entry in self.spec.inputs if not entry.held}
+        """The vectors that the version adds to its parent model, as {vector name: hospital}."""
+        return {entry.data_vector: entry.hospital for entry in self.spec.inputs if not entry.is_inherited}
 
     @property
     def sources(self) -> tuple[VersionInput | VersionGuest, ...]:

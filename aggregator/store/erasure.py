@@ -87,8 +87,8 @@ class Lineage:
         for version in versions:
             spec = version.spec
             inputs = [Upload(entry.hospital, entry.digest) for entry in spec.inputs]
-            guests = [(Upload(guest.hospital, guest.digest), guest.held) for guest in spec.guests]
-            lineage._add_version(version.name, version.status.phase, spec.body, inputs, guests)
+            guests = [(Upload(guest.hospital, guest.digest), guest.is_inherited) for guest in spec.guests]
+            lineage._add_version(version.name, version.status.phase, spec.backbone_id, inputs, guests)
         return lineage
 
     def add_file(self, content: bytes) -> None:

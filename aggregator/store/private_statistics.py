@@ -8,7 +8,7 @@ feature sums. The aggregator fits the classification head on these. The files, r
         guests/<hospital>.<hex>.json    a guest's statistics; <hex> is the SHA-256 of its report
     looks/<hospital>.json               all of a guest's queries; never deleted, as its privacy budget spans them all
 
-A backbone is identified by its digest, which a ModelVersion stores in the field `spec.body`.
+A backbone is identified by its digest, which a ModelVersion stores in the field `spec.backbone_id`.
 """
 
 from __future__ import annotations

@@ -10,9 +10,9 @@ aggregator: ""
 # This hospital's name; by default the certificate's. Required with tls.certManager, which puts it into the certificate.
 hospital: ""
 
-# TOML file inside the image volume, such as about.toml, that describes the dataset: where the images come from and who
-# labelled them. It is included in the report of each release.
-about: ""
+# TOML file inside the image volume, such as datasheet.toml, that describes the dataset: where the images come from and
+# who labelled them. It is included in the report of each release.
+datasheet: null
 
 # Log format: text, or json (one object per line) for log collectors.
 logFormat: text
@@ -46,15 +46,15 @@ data:
   # ignored.
   labels: {}
   # Row filter: values that manifest columns must have, such as {Frontal/Lateral: Frontal}. With study-level labels,
-  # SeriesDescription selects the series.
-  only: {}
+  # SeriesDescription selects the series. Default: {}.
+  filter: null
   # Meaning of -1 in a finding's column: unknown, yes or no. Required if the manifest contains -1.
   uncertain: ""
   # Meaning of an empty cell in multi-label data: unknown or no. Required if the manifest has one.
   blank: ""
   # Findings that were assessed on every image, such as [effusion, nodule], if the manifest lists only positive
-  # findings. By default all findings that it lists for any image.
-  known: []
+  # findings. By default all findings that it lists for any image. Default: [].
+  assessedFindings: null
   # Fraction of the training images held out to select the epoch, unless the data define splits. With full fine-tuning,
   # only a hospital without a test split holds them out.
   validation: 0.15
@@ -65,7 +65,7 @@ data:
   # Fraction of unreadable images above which the agent stops.
   maxCorrupt: 0.05
   # Train even if a class, or a fifth of the images, has disappeared since the last vector. Otherwise the agent stops,
-  # because a drive may be unmounted. Older name: fewer.
+  # because a drive may be unmounted.
   allowFewerImages: false
   # Let a running agent look for new images daily, within training.hours, and train on them. Under a policy with a pace
   # it does so anyway, once for each update.
@@ -126,12 +126,11 @@ training:
   # Train and upload vectors. false: only evaluate releases, on all images if it has never trained.
   enabled: true
   # Retrain and upload further vectors when the aggregator asks: from a merged model, or to complete a cohort for
-  # another hospital's vector. Needs visits.enabled.
-  again: true
+  # another hospital's vector. Needs evaluation.enabled. Default: true.
+  retrain: null
   # Highest generation (asynchronous round) for which to retrain; 0 never retrains.
   maxGeneration: 3
-  # Maximum number of retrainings within 24 hours. The older setting most_again (with Helm mostAgain) sets both this
-  # limit and the highest generation.
+  # Maximum number of retrainings within 24 hours.
   maxRetrainsPerDay: 3
   # Hours in which to train, such as 20:00-06:00; outside them, training pauses. They are in the time zone of the
   # agent's process (TZ), which in containers is UTC. By default always.
@@ -139,25 +138,28 @@ training:
 
 # Evaluation of releases on this hospital's images. A few kilobytes of evaluation results and feature statistics are
 # uploaded; docs/privacy.md describes what they reveal.
-visits:
-  # Evaluate releases on this hospital's images. Its vector is merged either way.
-  enabled: true
+evaluation:
+  # Evaluate releases on this hospital's images. Its vector is merged either way. Default: true.
+  enabled: null
+  # Maximum number of evaluations within 24 hours. Default: 24.
+  maxPerDay: null
+
+# Limits on what uploads reveal.
+privacy:
   # Maximum distance of a release from the base model, as a multiple of the norm of this hospital's vector. Benign
-  # releases stay below 3, unless this hospital learnt far less than the others.
-  largestDistance: 10
+  # releases stay below 3, unless this hospital learnt far less than the others. Default: 10.
+  maxUpdateNormRatio: null
   # Training images required per projection dimension of the feature statistics. Whatever the value, d dimensions also
-  # need 4d² images.
-  imagesPerDirection: 8
+  # need 4d² images. Default: 8.
+  minImagesPerDimension: null
   # Classes with fewer patients are suppressed in announcements, evaluation results, subgroups and feature statistics,
-  # and are not trained on.
-  smallestClass: 5
-  # Maximum number of evaluation visits within 24 hours.
-  aDay: 24
+  # and are not trained on. Default: 5.
+  minClassSize: null
   # Take part as a guest: do not train, and send only differentially private feature statistics. The value bounds the
-  # AUROC of any membership inference attack, such as 0.7. 1 turns guest mode off.
-  guarantee: 1
-  # Number of DP queries, at most one per day, that share a guest's privacy budget.
-  mostLooks: 4
+  # AUROC of any membership inference attack, such as 0.7. 1 turns guest mode off. Default: 1.
+  dpMaxAuroc: null
+  # Number of DP queries, at most one per day, that share a guest's privacy budget. Default: 4.
+  dpMaxQueries: null
 
 # GPUs of the Pod. training.processes and training.batchSize determine how many of them train.
 gpu:

@@ -424,7 +424,7 @@ groups:
           description: >-
             A hospital has withdrawn its data from a model, and for a minute the Triton server in namespace
             {{ $labels.namespace }} has not confirmed unloading it. The log of datavector release fetch, which keeps
-            retrying, says why (MAY STILL ANSWER). If this does not resolve soon, stop that Triton server.
+            retrying, says why (MAY STILL SERVE). If this does not resolve soon, stop that Triton server.
           runbook: docs/inference.md#triton-and-kserve
 
   - name: datavector-serving

@@ -9,7 +9,7 @@ crds:
 # The receiver's TLS certificate. Set at most one of secret and certManager.issuerRef.name.
 tls:
   # Name of a Secret with the aggregator's tls.crt and tls.key, and the ca.crt that signed the hospitals' certificates. By
-  # default aggregator-tls, as `datavector certs secret --site` prints it.
+  # default aggregator-tls, as `datavector certs secret --server` prints it.
   secret: ""
   # SPIFFE trust domain: hospitals' certificates must have the URI spiffe://<trustDomain>/hospital/<name>.
   trustDomain: datavector.local
@@ -39,7 +39,7 @@ signing:
   secret: ""
 
 # Deny list: hospital names, or certificates as `serial=...`. `kubectl edit configmap <release>-denied` applies
-# immediately. A removed entry stays denied until you run `datavector admit`.
+# immediately. A removed entry stays denied until you run `datavector unblock`.
 denied: []
 
 # Optional BaseModel resources, as a map from name to the spec that `datavector base import` prints.

@@ -113,7 +113,7 @@ def create_base(
     if size is not None:
         _require_valid_size(architecture, size)
     if blocks is not None and architecture not in DINOV2_CONFIGS:
-        raise UsageError(f"{architecture} is always fully fine-tuned", remedy="omit --blocks")
+        raise UsageError(f"{architecture} is always fully fine-tuned", remedy="omit --trainable-blocks")
     if model_args and not is_timm(architecture):
         raise UsageError(f"{architecture} is not a timm architecture", remedy="omit --model-arg")
 

@@ -14,10 +14,12 @@ ServerNamesOption = Annotated[
     list[str] | None, typer.Option("--server-name", help="DNS name or IP address of the aggregator; may be repeated.")
 ]
 HospitalOption = Annotated[str | None, typer.Option(help="Name of the hospital.")]
-ReaderOption = Annotated[str | None, typer.Option(help="Name of a read-only client, which may only fetch releases.")]
+ReaderOption = Annotated[
+    str | None, typer.Option("--read-only", help="Name of a read-only client, which may only fetch releases.")
+]
 AggregatorOption = Annotated[bool, typer.Option("--aggregator", help="The aggregator's certificate.")]
 ReleasesOption = Annotated[bool, typer.Option("--releases", help="The release-signing certificate.")]
-CaFolderOption = Annotated[Path, typer.Option("--authority", help="Folder of the CA, as `certs init` wrote it.")]
+CaFolderOption = Annotated[Path, typer.Option("--ca-dir", help="Folder of the CA, as `certs init` wrote it.")]
 DaysOption = Annotated[int, typer.Option(min=1, help="Validity period in days.")]
 
 
@@ -29,12 +31,13 @@ def certs_init(
 ) -> None:
     """Create a CA, the aggregator's certificate and the release-signing certificate.
 
-    The aggregator's certificate is also valid for localhost, and with --server-name for site-receiver.datavector.svc.
+    The aggregator's certificate is also valid for localhost, and with --server-name for
+    aggregator-receiver.datavector.svc.
     """
     from datavector.pki.authority import init_authority, issue_aggregator, issue_releases, validate_server_names
-    from datavector.pki.helm_values import LOOPBACK_NAMES, SERVICE_NAME
+    from datavector.pki.helm_values import LOOPBACK_NAMES, OLD_SERVICE_NAME, SERVICE_NAME
 
-    default_names = [*LOOPBACK_NAMES, SERVICE_NAME] if server_name else [*LOOPBACK_NAMES]
+    default_names = [*LOOPBACK_NAMES, SERVICE_NAME, OLD_SERVICE_NAME] if server_name else [*LOOPBACK_NAMES]
     names = _combine_names(default_names, server_name)
     validate_server_names(names)  # before anything is written: the CA cannot be created twice
     init_authority(output, trust_domain=trust_domain)
@@ -152,8 +155,10 @@ def certs_secret(
     reader: ReaderOption = None,
     aggregator: AggregatorOption = False,
     releases: ReleasesOption = False,
-    site: Annotated[bool, typer.Option("--site", help="Both --aggregator and --releases.")] = False,
-    authority: Annotated[Path, typer.Option(help="Folder with the certificate, its key and ca.crt.")] = Path("certs"),
+    server: Annotated[bool, typer.Option("--server", help="Both --aggregator and --releases.")] = False,
+    authority: Annotated[
+        Path, typer.Option("--ca-dir", help="Folder with the certificate, its key and ca.crt.")
+    ] = Path("certs"),
     name: Annotated[
         str | None, typer.Option(help="Name of the Secret; by default NAME-tls, aggregator-tls or releases-tls.")
     ] = None,
@@ -161,7 +166,7 @@ def certs_secret(
     create_namespace: Annotated[
         bool | None,
         typer.Option(
-            help="Also print the Namespace, labelled for restricted Pod Security; by default only with --site.",
+            help="Also print the Namespace, labelled for restricted Pod Security; by default only with --server.",
             show_default=False,
         ),
     ] = None,
@@ -169,17 +174,19 @@ def certs_secret(
     """Print a certificate with its private key as a Kubernetes Secret, for `kubectl apply -f -`."""
     from datavector.pki.kubernetes_secret import as_json, restricted_namespace, tls_secret
 
-    if site and (hospital or reader or aggregator or releases or name):
+    if server and (hospital or reader or aggregator or releases or name):
         raise UsageError(
-            "--site prints aggregator-tls and releases-tls", remedy="leave out --name and the other identity options"
+            "--server prints aggregator-tls and releases-tls", remedy="leave out --name and the other identity options"
         )
     if create_namespace and not namespace:
         raise UsageError("--create-namespace needs a namespace", remedy="add --namespace NAME")
     if create_namespace is None:
-        create_namespace = site
+        create_namespace = server
 
     identities = (
-        [("aggregator", ""), ("releases", "")] if site else [_selected_identity(hospital, reader, aggregator, releases)]
+        [("aggregator", ""), ("releases", "")]
+        if server
+        else [_selected_identity(hospital, reader, aggregator, releases)]
     )
     namespaces = [restricted_namespace(namespace)] if namespace and create_namespace else []
     secrets = [tls_secret(authority, role, subject, name=name, namespace=namespace) for role, subject in identities]
@@ -200,7 +207,7 @@ def _selected_identity(hospital: str | None, reader: str | None, aggregator: boo
     if len(selected) != 1:
         raise UsageError(
             "a certificate has exactly one identity",
-            remedy="give one of --hospital NAME, --reader NAME, --aggregator, --releases",
+            remedy="give one of --hospital NAME, --read-only NAME, --aggregator, --releases",
         )
     return selected[0]
 

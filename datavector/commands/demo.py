@@ -8,8 +8,12 @@ from typing import Annotated
 
 import typer
 
-from datavector.commands.groups import ANYWHERE_PANEL, DeviceOption, OutputOption, PixelValues, app
+from datavector.commands.groups import ANYWHERE_PANEL, DeviceOption, OutputOption, app
 from datavector.errors import DataVectorError
+from datavector.utils.choices import (
+    STORED_PIXEL_TYPES,
+    PixelTypeChoice,
+)
 
 
 def _warn_about_controls(requested: bool) -> None:
@@ -24,14 +28,14 @@ def demo(
         Path | None, typer.Option(help="Folder with a manifest.csv of your own images. Default: synthetic images.")
     ] = None,
     split_column: Annotated[
-        str, typer.Option("--hospital-column", "--split-column", help="Column that names the hospital of an image.")
+        str, typer.Option("--hospital-column", help="Column that names the hospital of an image.")
     ] = "hospital",
-    site: Annotated[
+    reference_value: Annotated[
         str, typer.Option(help="Value of that column for the aggregator's images. Default: rows without a value.")
     ] = "",
-    values: Annotated[
-        PixelValues, typer.Option(help="Kind of pixel values. Measured ones are windowed to percentiles 1 and 99.")
-    ] = "colour",
+    pixel_type: Annotated[
+        PixelTypeChoice, typer.Option(help="Kind of pixel values. Raw ones are windowed to percentiles 1 and 99.")
+    ] = "rgb",
     hospitals: Annotated[int, typer.Option(min=2, max=26, help="Maximum number of hospitals.")] = 4,
     images: Annotated[int, typer.Option(min=8, help="Maximum number of training images per hospital.")] = 100,
     epochs: Annotated[int, typer.Option(min=1, help="Epochs of each hospital's trainings.")] = 3,
@@ -56,8 +60,8 @@ def demo(
         output=output,
         data=data,
         split_column=split_column,
-        site=site,
-        values=values,
+        reference_value=reference_value,
+        values=STORED_PIXEL_TYPES[pixel_type],
         hospitals=hospitals,
         images=images,
         epochs=epochs,

@@ -9,10 +9,15 @@ from typing import Annotated, Any, Literal
 
 import typer
 
+from datavector.commands.old_names import GroupWithOldNames
 from datavector.errors import UsageError
+from datavector.utils.choices import (
+    TaskChoice,
+)
 
 app = typer.Typer(
     name="datavector",
+    cls=GroupWithOldNames,
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     add_completion=False,
@@ -45,9 +50,7 @@ ConfigOption = Annotated[
 ]
 SetOption = Annotated[
     list[str] | None,
-    typer.Option(
-        "--set", metavar="NAME=VALUE", help="Any setting by its name, such as tls.ca=ca.crt; may be repeated."
-    ),
+    typer.Option("--set", metavar="NAME=VALUE", help="Any setting by its name, as in the TOML file; may be repeated."),
 ]
 DeviceOption = Annotated[
     Literal["auto", "cpu", "cuda", "mps"] | None,
@@ -76,10 +79,9 @@ WindowOption = Annotated[Bounds, typer.Option(metavar="LOW HIGH", help="Raw inte
 PercentilesOption = Annotated[
     Bounds, typer.Option(metavar="LOW HIGH", help="Instead of a window: percentiles of each image's intensities.")
 ]
-PixelValues = Literal["colour", "grey", "measured"]  # "measured" means raw intensities, such as Hounsfield units
-LabelsOption = Annotated[
-    Literal["one", "multilabel", "several"],
-    typer.Option(help="Labels per image. With multilabel (or: several), each class is a finding, present or absent."),
+TaskOption = Annotated[
+    TaskChoice,
+    typer.Option(help="multiclass: each image has one class. multilabel: each class is a finding, present or absent."),
 ]
 ImagesPerCaseOption = Annotated[
     int,

@@ -44,7 +44,7 @@ def predict(
     series: Annotated[
         str, typer.Option(help="SeriesDescription to use in each study. Default: the series with the most images.")
     ] = "",
-    frequencies: PrevalenceOption = None,
+    prevalence: PrevalenceOption = None,
     dicom: Annotated[
         Path | None, typer.Option(help="Also write each prediction to this folder, as a DICOM SR and a result page.")
     ] = None,
@@ -74,7 +74,7 @@ def predict(
     predictions = []
     trusted_ca = resolve_signature_ca(ca, unsigned)
     log = partial(typer.echo, err=True)
-    model, class_counts = open_with_prevalence(release, trusted_ca, frequencies, on_provider=log)
+    model, class_counts = open_with_prevalence(release, trusted_ca, prevalence, on_provider=log)
     for prediction in predict_with_model(model, images, class_counts, series):
         result = file_result(prediction, model)
         failures += result["status"] == "failed"
@@ -135,6 +135,6 @@ def results(
         for message in revoke_in_pacs(settings, version):
             typer.echo(message)
         return
-    for record in ResultLog(settings.folder if settings else source).latest_records():
+    for record in ResultLog(settings.spool_dir if settings else source).latest_records():
         if version in ("", record.version):
             typer.echo(json.dumps(record._asdict()))

@@ -80,7 +80,7 @@ def _display_names(paths: Sequence[Path]) -> list[str]:
 
 
 def _plot_heatmap(names: Sequence[str], norms: DoubleArray, similarities: DoubleArray, path: Path) -> None:
-    with requires_extra("demo", "--picture needs matplotlib"):
+    with requires_extra("demo", "--plot needs matplotlib"):
         import matplotlib as mpl
     mpl.use("agg")
     from matplotlib import pyplot as plt

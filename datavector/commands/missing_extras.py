@@ -5,25 +5,26 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
+from datavector.commands.old_names import OLD_COMMANDS
 from datavector.errors import DataVectorError
 from datavector.utils.extras import install_remedy
 
 # The commands that need each extra. `predict` and `verify` need none.
 _COMMANDS_BY_EXTRA = {
-    "archive": ("results",),
+    "pacs": ("results",),
     "agent": ("agent", "check", "evaluate"),
     "aggregator": (
-        "aggregator", "accept", "admit", "approve", "backup", "base import", "release-quarantine", "restore", "status",
+        "aggregator", "accept", "approve", "backup", "base import", "restore", "status", "unblock",
     ),
     "base": ("base",),
-    "exchange": ("carry", "certs", "rejoin", "relay", "release", "uses", "withdraw"),
+    "client": ("certs", "lineage", "rejoin", "relay", "release", "withdraw"),
     "merge": ("merge",),
     "operator": ("receiver",),
     "serve": ("serve",),
     "simulate": ("demo", "simulate"),
 }  # fmt: skip
-_PACS_OPTIONS = {"--pacs", "--archive", "--dicom"}  # with any of these, a command needs the extra `archive`
-_EXTRAS_WITH_TORCH = {"agent", "base", "simulate"}  # other extras need `networks` as well to read PyTorch files
+_PACS_OPTIONS = {"--pacs", "--archive", "--dicom"}  # with any of these, a command needs the extra `pacs`
+_EXTRAS_WITH_TORCH = {"agent", "base", "simulate"}  # other extras need `torch` as well to read PyTorch files
 
 
 def explain_import_error(error: ImportError, arguments: Sequence[str]) -> DataVectorError:
@@ -40,7 +41,7 @@ def explain_import_error(error: ImportError, arguments: Sequence[str]) -> DataVe
         )
     extras = _required_extras(positionals, {argument.partition("=")[0] for argument in arguments})
     if package in ("torch", "torchvision") and _EXTRAS_WITH_TORCH.isdisjoint(extras):
-        extras.append("networks")
+        extras.append("torch")
     if isinstance(error, ModuleNotFoundError):
         message = f"`{command}` needs the package {error.name}, which is not installed"
     else:
@@ -50,7 +51,8 @@ def explain_import_error(error: ImportError, arguments: Sequence[str]) -> DataVe
 
 def _required_extras(positionals: Sequence[str], options: set[str]) -> list[str]:
     if options & _PACS_OPTIONS:
-        return ["archive"]
+        return ["pacs"]
+    positionals = [OLD_COMMANDS.get(word, word) for word in positionals]
     extra_by_command = {command: extra for extra, commands in _COMMANDS_BY_EXTRA.items() for command in commands}
     extra = extra_by_command.get(" ".join(positionals[:2])) or extra_by_command.get(" ".join(positionals[:1]))
     return [extra] if extra else []

@@ -12,11 +12,10 @@ from datavector.commands.groups import (
     BlankOption,
     DeviceOption,
     ImagesPerCaseOption,
-    LabelsOption,
     ModelArgOption,
     OutputOption,
     PercentilesOption,
-    PixelValues,
+    TaskOption,
     UncertainOption,
     WindowOption,
     app,
@@ -25,6 +24,13 @@ from datavector.commands.groups import (
     parse_model_args,
 )
 from datavector.errors import UsageError
+from datavector.utils.choices import (
+    STORED_FLIPS,
+    STORED_PIXEL_TYPES,
+    FlipChoice,
+    PixelTypeChoice,
+    ResizeChoice,
+)
 
 
 @base_app.command("create")
@@ -59,26 +65,24 @@ def base_create(
         int | None,
         typer.Option(help="Side of the network's square input, in pixels. DINOv2: 224, or give 126 for CPUs."),
     ] = None,
-    values: Annotated[
-        PixelValues,
-        typer.Option(
-            help="Pixel type: 8-bit colour, 8-bit grey, or measured (raw intensities, such as Hounsfield units)."
-        ),
-    ] = "colour",
+    pixel_type: Annotated[
+        PixelTypeChoice,
+        typer.Option(help="8-bit rgb, 8-bit gray, or raw intensities, such as Hounsfield units."),
+    ] = "rgb",
     window: WindowOption = None,
     percentiles: PercentilesOption = None,
-    fit: Annotated[
-        Literal["pad", "crop", "stretch"],
+    resize_mode: Annotated[
+        ResizeChoice,
         typer.Option(help="How to make images square: pad with black, crop the centre, or stretch."),
     ] = "pad",
-    mirror: Annotated[
-        Literal["none", "left-right", "both"],
+    flip: Annotated[
+        FlipChoice,
         typer.Option(
             help="Flips that preserve the labels, for augmentation. With both, DINOv2 and timm models are also "
             "trained on images rotated by any angle."
         ),
     ] = "none",
-    blocks: Annotated[
+    trainable_blocks: Annotated[
         int | None,
         typer.Option(
             min=1,
@@ -86,8 +90,8 @@ def base_create(
             "readable by agents before 0.15.0. Default: full fine-tuning.",
         ),
     ] = None,
-    labels: LabelsOption = "one",
-    pictures: ImagesPerCaseOption = 1,
+    task: TaskOption = "multiclass",
+    images_per_case: ImagesPerCaseOption = 1,
     uncertain: UncertainOption = "",
     blank: BlankOption = "",
     column: Annotated[
@@ -128,10 +132,10 @@ def base_create(
         licence=licence,
         name=name,
         size=size,
-        blocks=blocks,
+        blocks=trainable_blocks,
         model_args=parse_model_args(model_arg),
         manifest_options=ManifestOptions(
-            classes=Classes(is_multilabel=labels != "one", pictures=pictures),
+            classes=Classes(is_multilabel=task == "multilabel", max_images=images_per_case),
             uncertain=uncertain,
             blank=blank,
             columns=parse_assignments(column, "--column"),
@@ -141,11 +145,11 @@ def base_create(
         opset=opset,
         device=device or "auto",
         precision=precision,
-        values=values,
+        values=STORED_PIXEL_TYPES[pixel_type],
         window=window,
         percentiles=percentiles,
-        fit=fit,
-        mirror=mirror,
+        fit=resize_mode,
+        mirror=STORED_FLIPS[flip],
     )
     model_mib = base.layout.size / 2**20
     vector_mib = base.vector_layout.size / 2**20
@@ -198,7 +202,7 @@ def merge_models(
         typer.Option("--output", "-o", help="File to write: .safetensors, or .pth for a PyTorch state dict."),
     ] = None,
     compare: Annotated[bool, typer.Option("--compare", help="Only print the vectors' cosine similarities.")] = False,
-    picture: Annotated[Path | None, typer.Option(help="With --compare: image file for a heatmap.")] = None,
+    plot: Annotated[Path | None, typer.Option(help="With --compare: image file for a heatmap.")] = None,
     list_methods: Annotated[bool, typer.Option("--methods", help="List the methods and their parameters.")] = False,
 ) -> None:
     """Merge checkpoints that were fine-tuned from one base. FILE#KEY selects a state dict in a checkpoint."""
@@ -210,7 +214,7 @@ def merge_models(
     if base is None or not models:
         raise UsageError("--base and at least one model are needed", remedy="see: datavector merge --help")
     if compare:
-        print_similarities(base, models, picture)
+        print_similarities(base, models, plot)
         return
     if output is None:
         raise UsageError("no output file is given", remedy="give -o FILE, or --compare")

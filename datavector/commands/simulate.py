@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any
 
 import typer
 
@@ -13,16 +13,20 @@ from datavector.commands.groups import (
     BlankOption,
     DeviceOption,
     ImagesPerCaseOption,
-    LabelsOption,
     ModelArgOption,
     PercentilesOption,
-    PixelValues,
     SetOption,
+    TaskOption,
     UncertainOption,
     WindowOption,
     app,
     parse_assignments,
     parse_model_args,
+)
+from datavector.utils.choices import (
+    FlipChoice,
+    PixelTypeChoice,
+    ResizeChoice,
 )
 
 IMAGES = "Images"
@@ -45,11 +49,13 @@ def simulate(
     hospital_column: Annotated[
         str | None, _option(IMAGES, "Column of a single manifest that names the hospital. Default: hospital.")
     ] = None,
-    hospitals: Annotated[int | None, _option(IMAGES, "Deal a single data set to this many hospitals.", min=2)] = None,
-    skew: Annotated[
-        float | None, _option(IMAGES, "Dirichlet concentration of that deal; smaller is more unequal. Default: 0.5.")
+    hospitals: Annotated[
+        int | None, _option(IMAGES, "Partition a single data set among this many hospitals.", min=2)
     ] = None,
-    aggregator_images: Annotated[
+    dirichlet_alpha: Annotated[
+        float | None, _option(IMAGES, "Concentration of that partition; smaller is more unequal. Default: 0.5.")
+    ] = None,
+    reference_images: Annotated[
         Path | None, _option(IMAGES, "The aggregator's labelled images. Default: a manifest's rows without a hospital.")
     ] = None,
     output: Annotated[Path, typer.Option(help="Folder for the results. The same command resumes in it.")] = Path(
@@ -85,31 +91,35 @@ def simulate(
         "simulation"
     ),
     epochs: Annotated[int | None, _option(FEDERATION, "Epochs at each hospital. Default: the recipe's.", min=1)] = None,
-    seed: Annotated[int | None, _option(FEDERATION, "Seed of the deal and of training. Default: 0.", min=0)] = None,
+    seed: Annotated[
+        int | None, _option(FEDERATION, "Seed of the partition and of training. Default: 0.", min=0)
+    ] = None,
     config: Annotated[
-        Path | None, _option(FEDERATION, "An agent's TOML file; its tables data, training and visits apply.")
+        Path | None, _option(FEDERATION, "An agent's TOML file; its data, training, evaluation and privacy apply.")
     ] = None,
     settings: SetOption = None,
     device: DeviceOption = None,
     base: Annotated[Path | None, _option(BASE_MODEL, "An existing base model, instead of the options below.")] = None,
     architecture: Annotated[str | None, _option(BASE_MODEL, "Network. Default: dinov2_small.")] = None,
-    weights: Annotated[str | None, _option(BASE_MODEL, "Pretrained weights: a file, folder or hub page.")] = None,
+    weights: Annotated[
+        str | None, _option(BASE_MODEL, "Pretrained weights: a file, folder or repository on huggingface.co.")
+    ] = None,
     model_arg: ModelArgOption = None,
     size: Annotated[
         int | None, _option(BASE_MODEL, "Side of the square input, in pixels. DINOv2: 224, or give 126 for CPUs.")
     ] = None,
-    blocks: Annotated[int | None, _option(BASE_MODEL, "Train only DINOv2's last blocks: faster.", min=1)] = None,
-    mirror: Annotated[
-        Literal["none", "left-right", "both"] | None, _option(BASE_MODEL, "Flips that keep the label. Default: none.")
+    trainable_blocks: Annotated[
+        int | None, _option(BASE_MODEL, "Train only DINOv2's last blocks: faster.", min=1)
     ] = None,
-    fit: Annotated[
-        Literal["pad", "crop", "stretch"] | None, _option(BASE_MODEL, "How an image becomes square. Default: pad.")
+    flip: Annotated[FlipChoice | None, _option(BASE_MODEL, "Flips that keep the label. Default: none.")] = None,
+    resize_mode: Annotated[
+        ResizeChoice | None, _option(BASE_MODEL, "How an image becomes square. Default: pad.")
     ] = None,
-    values: Annotated[PixelValues | None, _option(BASE_MODEL, "Kind of pixel values. Default: colour.")] = None,
+    pixel_type: Annotated[PixelTypeChoice | None, _option(BASE_MODEL, "Kind of pixel values. Default: rgb.")] = None,
     window: WindowOption = None,
     percentiles: PercentilesOption = None,
-    labels: LabelsOption = "one",
-    pictures: ImagesPerCaseOption = 1,
+    task: TaskOption = "multiclass",
+    images_per_case: ImagesPerCaseOption = 1,
     uncertain: UncertainOption = "",
     blank: BlankOption = "",
 ) -> None:
@@ -121,10 +131,6 @@ def simulate(
         "weights": weights,
         "model_args": parse_model_args(model_arg) or None,
         "size": size,
-        "blocks": blocks,
-        "mirror": mirror,
-        "fit": fit,
-        "values": values,
         "window": window,
         "percentiles": percentiles,
     }
@@ -135,8 +141,8 @@ def simulate(
         output=output,
         hospital_column=hospital_column,
         hospitals=hospitals,
-        skew=skew,
-        aggregator_images=aggregator_images,
+        dirichlet_alpha=dirichlet_alpha,
+        reference_images=reference_images,
         rows=rows,
         method=method,
         generations=generations,
@@ -150,13 +156,18 @@ def simulate(
         config=config,
         settings={name: value for name, value in shortcuts.items() if value} | parse_assignments(settings),
         base=base,
-        labels="one" if labels == "one" else "multilabel",
-        pictures=pictures,
+        task=task,
+        images_per_case=images_per_case,
+        trainable_blocks=trainable_blocks,
+        flip=flip,
+        resize_mode=resize_mode,
+        pixel_type=pixel_type,
         **{name: value for name, value in network.items() if value is not None},
     )
     curves = "; the curves in training.csv and training.png" if result.curves else ""
     typer.echo(f"\nSaved in {output}: results.txt (all tables), results.json and results.png{curves}")
     typer.echo("predictions.csv beside them names files and patients: treat it as patient data")
     if result.release is not None:
-        typer.echo(f"Use the merged model: datavector predict --unsigned {shlex.quote(str(result.release))} IMAGE")
+        release = shlex.quote(str(result.release))
+        typer.echo(f"Use the merged model: datavector predict --format table --unsigned {release} IMAGE")
     typer.echo(f"\n{result.summary()}")

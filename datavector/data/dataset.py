@@ -80,7 +80,7 @@ class ImageDataset:
         Raises:
             DataError: there are no images, or they belong to more than one study.
         """
-        ((path, frame), *others), notes = find_case(paths, classes.pictures, series)
+        ((path, frame), *others), notes = find_case(paths, classes.max_images, series)
         return cls([ImageRecord(path, (), frame=frame, extra_images=tuple(others))], classes, case_notes=notes)
 
     @classmethod
@@ -154,7 +154,7 @@ class ImageDataset:
         if not self.classes.is_case_level:
             return self
         records = [image_record for record in self.records for image_record in record.split_into_images()]
-        return replace(self, records=records, classes=Classes(self.classes, pictures=1))
+        return replace(self, records=records, classes=Classes(self.classes, max_images=1))
 
     # --- Decoding -------------------------------------------------------------------------------------------------
 

@@ -28,8 +28,8 @@ class WarningNote(str):
 
 # A remedy: ask for a model that takes "measured" pixel values, such as Hounsfield units, instead of 8-bit images.
 REQUEST_MEASURED_MODEL = (
-    "ask the aggregator's operator for a base model of measured values; "
-    "a check with --values measured --percentiles 1 99 previews its input"
+    "ask the aggregator's operator for a base model of raw intensities; "
+    "a check with --pixel-type raw --percentiles 1 99 previews its input"
 )
 EMPTY_FILE_CELL = Problem("no file is named", "name it, or remove the row")
 EMPTY_ID_CELL = Problem("no patient or study is named", "name it, or remove the row")
@@ -133,8 +133,8 @@ def check_frame_number(frame_count: int, frame: int) -> Problem | None:
     if not frame and frame_count > 1:
         return Problem(
             f"holds {frame_count} frames, and the labelled one is not specified",
-            "specify it in a manifest's column frame (1 is the first; `datavector check --list` writes such a "
-            "manifest), or export single images",
+            "specify it in a manifest's column frame (1 is the first; `datavector check --write-manifest` writes "
+            "such a manifest), or export single images",
             DataErrorCode.FRAME_REQUIRED,
         )
     return None

@@ -19,7 +19,9 @@ from datavector.utils.names import may_show_label, resembles
 
 MANIFEST_EXTENSIONS: Final = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls", ".ods")
 SERIES_FILTER_KEY: Final = "SeriesDescription"  # in `ManifestOptions.filters`: selects the DICOM series of each case
-AMBIGUOUS_PATIENT_SUFFIX: Final = "?"  # in the output of `check --list`: this patient ID may stand for several people
+AMBIGUOUS_PATIENT_SUFFIX: Final = (
+    "?"  # in the output of `check --write-manifest`: this patient ID may stand for several people
+)
 OTHER_LABELS_KEY: Final = "*"  # in `ManifestOptions.labels`: every label that is neither a class nor mapped
 MANIFEST_FILE: Final = "manifest.csv"
 SPLIT_ALIASES: Final = {
@@ -204,9 +206,9 @@ def collect_classes(records: Iterable[ImageRecord], template: Classes = UNNAMED_
     labels = count_classes(records)
     if template.is_multilabel:
         return multilabel_classes(
-            sorted({label.removeprefix(NEGATIVE_PREFIX) for label in labels}), pictures=template.pictures
+            sorted({label.removeprefix(NEGATIVE_PREFIX) for label in labels}), max_images=template.max_images
         )
-    return Classes(sorted(labels), pictures=template.pictures)
+    return Classes(sorted(labels), max_images=template.max_images)
 
 
 def require_known_labels(records: Iterable[ImageRecord], classes: Sequence[str]) -> None:

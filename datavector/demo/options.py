@@ -25,7 +25,7 @@ class DemoOptions:
     Attributes:
         data: a manifest, or a folder with a manifest.csv. None generates synthetic images.
         split_column: the manifest's column that names the hospital of each image.
-        site: the value in that column which marks the aggregator's images; "" for rows without a value.
+        reference_value: the value in that column which marks the aggregator's images; "" for rows without a value.
         values: the kind of pixel values.
         hospitals: the maximum number of hospitals.
         images: the maximum number of training images per hospital.
@@ -38,7 +38,7 @@ class DemoOptions:
     output: Path
     data: Path | None
     split_column: str
-    site: str
+    reference_value: str
     values: PixelType
     hospitals: int
     images: int
@@ -77,7 +77,7 @@ def _read_images(data: Path, options: DemoOptions) -> DemoImages:
     return divide_manifest(
         manifest,
         column=options.split_column,
-        aggregator_value=options.site,
+        aggregator_value=options.reference_value,
         max_hospitals=options.hospitals,
         max_images=options.images,
         seed=options.seed,

@@ -88,7 +88,7 @@ def divide_manifest(
     reference = [record for record in records_by_value.get(aggregator_value, ()) if record.split != "test"]
     if aggregator_value and not reference:
         message = f"{path}: no image has {aggregator_value!r} in column {column!r}"
-        raise UsageError(message, remedy="give one of its values to --site")
+        raise UsageError(message, remedy="give one of its values to --reference-value")
     reference = [replace(record, split="") for record in _sample(reference, max_images, seed)]
     if len(reference) < MIN_REFERENCE_IMAGES or not _has_several_classes(reference):
         reference = []  # not enough to train a base model

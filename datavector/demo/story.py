@@ -133,7 +133,7 @@ class Consortium:
         options = self.options
         hospitals = [*images.hospitals]
         # Without `again`, an agent retrains only when the demo asks it to.
-        training = {"epochs": options.epochs, "seed": options.seed, "again": False, "device": options.device}
+        training = {"epochs": options.epochs, "seed": options.seed, "retrain": False, "device": options.device}
         about = ABOUT_SYNTHETIC_IMAGES if options.data is None else {}
         for hospital in hospitals:
             manifest = self.deployment.folder / hospital / "manifest.csv"
@@ -142,7 +142,7 @@ class Consortium:
         # Before a withdrawal they take turns, because the order of uploads decides who shares a cohort.
         for group in [[hospital] for hospital in hospitals] if options.withdrawal else [hospitals]:
             with spinner(partial(self.deployment.last_log_line, group)):
-                self.deployment.run(group, "agent", "--once", "--set", "visits.enabled=false")
+                self.deployment.run(group, "agent", "--once", "--set", "evaluation.enabled=false")
             for hospital in group:
                 megabytes = self.deployment.vector(hospital).stat().st_size / 1e6
                 print_detail(
@@ -187,7 +187,7 @@ class Consortium:
             newest, status = wait_for_cohorts(self.registry, hospitals)
         if status.alone:
             print_detail(f"Not merged, for lack of a cohort: the new vectors of {format_list(status.alone)}")
-        if newest is None or newest.spec.body == model.spec.body:
+        if newest is None or newest.spec.backbone_id == model.spec.backbone_id:
             return model
         print_detail(f"Model {newest.name} (generation {newest.spec.generation}) is ready")
         self._keep_weights(newest, "Merged, after retraining")
@@ -200,14 +200,14 @@ class Consortium:
 
     def refit_head(self, model: ModelVersion, hospitals: Sequence[str]) -> ModelVersion:
         """Wait for the model whose head is refitted from feature statistics, and let the hospitals evaluate it."""
-        contributors = set(self.store.visits(model.spec.body))
+        contributors = set(self.store.visits(model.spec.backbone_id))
         if len(contributors) < 2:
             print_detail("Skipped: fewer than two hospitals have enough images to upload feature statistics")
             return model
 
         def has_all_statistics(version: ModelVersion) -> bool:
             visitors = {visit.hospital for visit in version.spec.visits}
-            return version.spec.body == model.spec.body and visitors == contributors
+            return version.spec.backbone_id == model.spec.backbone_id and visitors == contributors
 
         with spinner(lambda: "the aggregator is refitting"):
             refitted = wait_for_model(self.registry, has_all_statistics)
@@ -224,7 +224,7 @@ class Consortium:
         with spinner(lambda: "downloading"):
             wait_for_model(self.registry, lambda version: version.name == model.name and version.is_served)
             # The test images are from all hospitals, so one hospital's prevalence would mislead.
-            options = ("--output", str(self.options.output / "release"), "--set", "export_frequencies=false")
+            options = ("--output", str(self.options.output / "release"), "--set", "export_class_counts=false")
             self.deployment.run([hospital], "release", "fetch", *options)
         print_detail(f"{hospital} downloaded {model.name} and verified its signature")
 
@@ -232,7 +232,7 @@ class Consortium:
         """Run these hospitals' agents with retraining enabled, and return those that have uploaded a vector."""
         earlier = {vector.name for vector in self.registry.vectors()}
         with spinner(partial(self.deployment.last_log_line, hospitals)):
-            self.deployment.run(hospitals, "agent", "--once", "--set", "training.again=true")
+            self.deployment.run(hospitals, "agent", "--once", "--set", "training.retrain=true")
             wait_for_inbox(Inbox(self.store.root))
         uploaders = {vector.spec.hospital for vector in self.registry.vectors() if vector.name not in earlier}
         return [hospital for hospital in hospitals if hospital in uploaders]

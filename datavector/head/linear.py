@@ -35,7 +35,7 @@ def one_vs_rest_classes(classes: Classes) -> Classes:
     names = []
     for name in classes:
         names += [f"other than {name}", name]
-    return Classes(names, is_multilabel=True, pictures=classes.pictures)
+    return Classes(names, is_multilabel=True, max_images=classes.max_images)
 
 
 def one_vs_rest_labels(labels: Labels, classes: Classes) -> Labels:

@@ -68,7 +68,7 @@ def listen(settings: ArchiveSettings, studies: StudySpool) -> ThreadedAssociatio
     This deletes partly received files of an earlier run, and makes pynetdicom write incoming files to `arriving/` for
     the whole process. It raises UsageError if it cannot listen on the address.
     """
-    arriving = settings.folder / "arriving"
+    arriving = settings.spool_dir / "arriving"
     arriving.mkdir(parents=True, exist_ok=True)
     for leftover in arriving.iterdir():
         leftover.unlink()
@@ -93,11 +93,11 @@ def listen(settings: ArchiveSettings, studies: StudySpool) -> ThreadedAssociatio
         address = requestor.address
         called = requestor.primitive.called_ae_title.strip()  # type: ignore[union-attr]
         if not _resolves_to(address, settings.senders.get(title)):
-            logger.warning("refused: %r at %s is not among archive.senders", title, address)
+            logger.warning("refused: %r at %s is not among `senders`", title, address)
             event.assoc.acse.send_reject(*UNKNOWN_CALLER)
             event.assoc.kill()
-        elif called != settings.title:
-            logger.warning("refused: %r called the AE title %r instead of %r", title, called, settings.title)
+        elif called != settings.ae_title:
+            logger.warning("refused: %r called the AE title %r instead of %r", title, called, settings.ae_title)
             event.assoc.acse.send_reject(*UNKNOWN_CALLED)
             event.assoc.kill()
         elif rejected := _negotiate(event.assoc):
@@ -112,7 +112,7 @@ def listen(settings: ArchiveSettings, studies: StudySpool) -> ThreadedAssociatio
     def report_other_protocol(event: evt.Event) -> None:
         if (event.current_state, event.fsm_event) == NOT_DICOM:
             logger.warning(
-                "refused: %s does not speak plain DICOM; if it uses TLS, set archive.tls", event.assoc.requestor.address
+                "refused: %s does not speak plain DICOM; if it uses TLS, set `tls`", event.assoc.requestor.address
             )
 
     def report_tls(address: str, cause: str) -> None:
@@ -121,7 +121,7 @@ def listen(settings: ArchiveSettings, studies: StudySpool) -> ThreadedAssociatio
         )
 
     tls = tls_context(settings.tls, report_tls, server=True)
-    entity = AE(settings.title)
+    entity = AE(settings.ae_title)
     # An idle sender is disconnected only after its study has come to count as complete.
     entity.network_timeout = MAX_IDLE_SECONDS + TIMEOUT_SECONDS
     entity.maximum_associations = MAX_ASSOCIATIONS
@@ -141,7 +141,7 @@ def listen(settings: ArchiveSettings, studies: StudySpool) -> ThreadedAssociatio
         server = entity.start_server((host.strip("[]"), int(port)), block=False, evt_handlers=handlers, ssl_context=tls)
     except (OSError, OverflowError) as error:
         raise UsageError(
-            f"archive.listen is {settings.listen}, which cannot be listened on ({error})",
+            f"`listen` is {settings.listen}, which cannot be listened on ({error})",
             remedy="give a free HOST:PORT; ports below 1024 need privileges",
         ) from error
     assert isinstance(server, ThreadedAssociationServer)  # noqa: S101
@@ -231,7 +231,7 @@ def find_study(study: str, settings: ArchiveSettings) -> Dataset:
         if matches := [identifier for _, identifier in responses if identifier]:
             return matches[0]
     raise DataVectorError(
-        f"{settings.results.title} has no study {study}, or does not answer queries from {settings.title}",
+        f"{settings.results.ae_title} has no study {study}, or does not answer queries from {settings.ae_title}",
         remedy="allow C-FIND queries from this DICOM listener, or mark the result by hand",
     )
 
@@ -243,7 +243,7 @@ def _associate(settings: ArchiveSettings, *sop_classes: str) -> Iterator[Associa
     tls_failures = list[str]()
     connections = list[evt.Event]()
     tls = tls_context(settings.tls, lambda _, cause: tls_failures.append(cause), server=False)
-    entity = AE(settings.title)
+    entity = AE(settings.ae_title)
     for sop_class in sop_classes:
         entity.add_requested_context(sop_class)
     entity.acse_timeout = entity.dimse_timeout = entity.network_timeout = entity.connection_timeout = TIMEOUT_SECONDS
@@ -251,26 +251,24 @@ def _associate(settings: ArchiveSettings, *sop_classes: str) -> Iterator[Associa
     host = host.strip("[]")
     handlers: Any = [(evt.EVT_CONN_OPEN, connections.append)]
     tls_args = (tls, host) if tls else None
-    association = entity.associate(host, int(port), ae_title=peer.title, tls_args=tls_args, evt_handlers=handlers)
+    association = entity.associate(host, int(port), ae_title=peer.ae_title, tls_args=tls_args, evt_handlers=handlers)
     if tls_failures:
         raise TryAgain(
-            f"TLS with {peer.title} at {peer.address} failed ({tls_failures[0]})",
+            f"TLS with {peer.ae_title} at {peer.address} failed ({tls_failures[0]})",
             remedy=f"it must use TLS on that port, trust the listener's CA, and have a tls.ca certificate for {host}",
         )
     if not association.is_established:
-        remedy = f"check that it is running, and knows the AE title {settings.title}"
+        remedy = f"check that it is running, and knows the AE title {settings.ae_title}"
         if association.is_rejected:
             reason = "rejects the association"
         elif association.rejected_contexts:
             reason = "accepts none of the proposed SOP classes"
         elif connections:
             reason = "accepts the connection, but no association"
-            remedy += (
-                "; it may refuse the listener's TLS certificate" if tls else "; if it requires TLS, set archive.tls"
-            )
+            remedy += "; it may refuse the listener's TLS certificate" if tls else "; if it requires TLS, set `tls`"
         else:
             reason = "does not answer"
-        raise TryAgain(f"{peer.title} at {peer.address} {reason}", remedy=remedy)
+        raise TryAgain(f"{peer.ae_title} at {peer.address} {reason}", remedy=remedy)
     try:
         yield association
     finally:

@@ -73,8 +73,8 @@ class Predictor(Protocol):
 
 async def run_listener(settings: ArchiveSettings, models: Predictor) -> None:
     """Run the DICOM listener until it is cancelled."""
-    with open_spool(settings.folder) as studies:
-        start_inventories(settings.folder, studies.results)
+    with open_spool(settings.spool_dir) as studies:
+        start_inventories(settings.spool_dir, studies.results)
         await _Listener(settings, models, studies).run()
 
 
@@ -94,7 +94,7 @@ class _Listener:
     async def run(self) -> None:
         """Receive studies, and process up to MAX_CONCURRENT_STUDIES at a time."""
         server = listen(self._settings, self._studies)
-        logger.info("receiving studies as %s on %s", self._settings.title, self._settings.listen)
+        logger.info("receiving studies as %s on %s", self._settings.ae_title, self._settings.listen)
         try:
             while True:
                 self._tasks = {study: task for study, task in self._tasks.items() if not task.done()}
@@ -144,7 +144,7 @@ class _Listener:
         series = self._settings.series
         images = await asyncio.to_thread(read_images, files)
         primary = await asyncio.to_thread(primary_images, images, series)
-        inventory = await asyncio.to_thread(Inventory.read, self._settings.folder, study.name)
+        inventory = await asyncio.to_thread(Inventory.read, self._settings.spool_dir, study.name)
         earlier_instances = inventory.instances(series)
         present_instances = {file.stem for file in primary}
         lacks_series = bool(series and images and not earlier_instances)  # the result will say that it is missing
@@ -239,7 +239,7 @@ class _Listener:
         Raises:
             TryAgain: the PACS is unreachable, or, if `retry` is set, cannot store an object at the moment.
         """
-        title = self._settings.results.title
+        title = self._settings.results.ae_title
         settled = self._settled.setdefault(study, {})
         pending = list[str]()
         for name, dataset in (("page", result.page), ("report", result.report)):

@@ -32,7 +32,7 @@ def revoke(settings: ArchiveSettings, version: str) -> Iterator[str]:
         UsageError: there are no results of that version.
         TryAgain: some results could not be marked. The next call resumes with those.
     """
-    results = ResultLog(settings.folder)
+    results = ResultLog(settings.spool_dir)
     failures = 0
     if not any(record.version == version for record in results.latest_records()):
         raise UsageError(
@@ -88,7 +88,7 @@ def _mark(record: ResultRecord, settings: ArchiveSettings) -> str:
         copy_identification(identification, dataset)
     page_response = store(page, settings)
     note_response = store(note, settings)
-    title = settings.results.title
+    title = settings.results.ae_title
     if page_response.outcome is not Outcome.STORED:
         raise TryAgain(f"{title} did not store the page ({page_response.reason})", remedy="see its log")
     if note_response.outcome is Outcome.BUSY:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 from pydantic import Field
 
@@ -14,7 +14,7 @@ Title = Annotated[str, Field(pattern=r"^[\x20-\x5B\x5D-\x7E]{1,16}$")]  # PS3.5,
 HostPort = Annotated[str, Field(pattern=r"^([A-Za-z0-9_.-]+|\[[0-9a-fA-F:]+\]):[0-9]{1,5}$")]
 
 
-PACS_ENV_PREFIX = "DATAVECTOR_ARCHIVE_"
+PACS_ENV_PREFIX = "DATAVECTOR_PACS_"
 
 
 class Tls(Section):
@@ -28,21 +28,24 @@ class Tls(Section):
 class Peer(Section):
     """The PACS that receives the results."""
 
-    title: Title = Field(description="AE title of the PACS.")
+    ae_title: Title = Field(description="AE title of the PACS.")
     address: HostPort = Field(description="Its host:port, such as pacs.example.org:104.")
 
 
 class ArchiveSettings(Section):
     """The settings of the DICOM listener."""
 
-    folder: Path = Field(
+    OLD_NAMES: ClassVar = {"ae_title": "title", "results.ae_title": "results.title", "spool_dir": "folder"}
+    OLD_ENV_PREFIX = "DATAVECTOR_ARCHIVE_"
+
+    spool_dir: Path = Field(
         description="Spool folder for this DICOM listener alone, where studies wait for their results."
     )
     results: Peer
     senders: Mapping[Title, str] = Field(
         min_length=1, description='Allowed senders: AE titles, each with its address, such as PACS = "10.0.0.7".'
     )
-    title: Title = Field(default="DATAVECTOR", description="AE title of the DICOM listener.")
+    ae_title: Title = Field(default="DATAVECTOR", description="AE title of the DICOM listener.")
     listen: HostPort = Field(
         default="127.0.0.1:11112", description="Address at which to receive studies, as host:port."
     )

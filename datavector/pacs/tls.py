@@ -24,7 +24,7 @@ def tls_context(tls: Tls | None, on_failure: OnFailure, *, server: bool) -> ssl.
         context.load_cert_chain(tls.certificate, tls.key)
     except OSError as error:  # includes ssl.SSLError
         raise CertificateError(
-            f"archive.tls cannot be used ({error.strerror or error})",
+            f"`tls` cannot be used ({error.strerror or error})",
             remedy="give a certificate, its key without a password, and the CA of the PACS, as PEM files",
         ) from error
     context.verify_mode = ssl.CERT_REQUIRED

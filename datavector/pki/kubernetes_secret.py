@@ -75,7 +75,7 @@ def _missing_file_remedy(missing: Path, role: str, subject: str) -> str:
     if role == HOSPITAL:
         return f"copy it there: the aggregator's team sends it in reply to {subject}.csr"
     if (missing.parent / "ca.key").exists():
-        return f"create it first: datavector certs issue --authority {missing.parent} --{role} {subject}".rstrip()
+        return f"create it first: datavector certs issue --ca-dir {missing.parent} --{role} {subject}".rstrip()
     if role == READER:
         return "copy it there: the aggregator's team issues and sends it"
     return f"create it first: datavector certs init --output {missing.parent} --server-name HOST"

@@ -21,4 +21,4 @@ def read_case(paths: Iterable[Path], input: Input, most: int, series: str = "") 
         DataError: there is no image, or there are several studies.
         UnreadableData: no image can be read.
     """
-    return ImageDataset.from_case_files(paths, Classes(pictures=most), series).load_case(input)
+    return ImageDataset.from_case_files(paths, Classes(max_images=most), series).load_case(input)

@@ -1,8 +1,8 @@
 """Local class prevalence, and prevalence-adjusted predictions.
 
 A released model assumes that all classes are equally common, which keeps it sensitive to rare ones. Given the local
-prevalence, its output can be adjusted to the local population. The prevalence never leaves the hospital. File names and
-messages call it "frequencies".
+prevalence, its output can be adjusted to the local population. The prevalence never leaves the hospital. File names
+call it "frequencies".
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from datavector.utils.names import normalize_label
 FORMAT = "datavector-frequencies/1"
 MAX_PATIENTS = 10**9  # per class
 PSEUDO_COUNT = 0.5  # added to each class: an unobserved class is rare, not impossible
-EXAMPLE = '{"of": "outpatients", "patients": {"melanoma": 5, "nevus": 95}}'
+EXAMPLE = '{"population": "outpatients", "patients": {"melanoma": 5, "nevus": 95}}'
 
 _NUMBER = re.compile(r"[0-9]+(\.[0-9]+)?([eE][+]?[0-9]+)?")
 _THOUSANDS = re.compile(r"[0-9]{1,3}\.[0-9]{3}")
@@ -95,11 +95,13 @@ class Prevalence:
         try:
             content = _read_json(path)
             reject_newer_format(path, content, FORMAT, UsageError)
-            for key, expected_type in (("of", (str, int)), ("patients", dict)):
+            if content.setdefault("population", content.get("of")) != content.get("of", content["population"]):
+                raise ValueError('"population" differs from its old name "of"')
+            for key, expected_type in (("population", (str, int)), ("patients", dict)):
                 if not isinstance(content.get(key), expected_type):
                     raise ValueError(f'"{key}" is missing, or not as in the example')
             patients = {label: _parse_patient_count(label, number) for label, number in content["patients"].items()}
-            population = " ".join(str(content["of"]).split())
+            population = " ".join(str(content["population"]).split())
             return cls(population, patients, content.get("base", ""), int(content.get("smallest_class", 0)))
         except (OSError, ValueError, TypeError, AttributeError) as error:
             raise UsageError(
@@ -156,7 +158,7 @@ class Prevalence:
         else:
             return replace(self, patients=dict(zip(labels, self.patients.values(), strict=True)))
         raise UsageError(
-            f"the frequencies in {path} {fault}",
+            f"the class counts in {path} {fault}",
             remedy=f"say how many patients have each of {', '.join(classes)}; 0 where nobody has",
         )
 

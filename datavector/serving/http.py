@@ -188,7 +188,7 @@ def write_dicom(files: Sequence[UploadedFile], prediction: Prediction, input: In
     try:
         from datavector.pacs.result_objects import build_result
     except ImportError as error:
-        reason = f"the package {error.name} is missing; {install_remedy('archive')}"
+        reason = f"the package {error.name} is missing; {install_remedy('pacs')}"
         raise HTTPException(406, f"this server can only return JSON: {reason}") from error
     with as_files(files) as names:
         paths = {name: path for path, name in names.items()}

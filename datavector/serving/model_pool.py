@@ -352,7 +352,7 @@ class ModelPool:
         is_case_level = served.model.classes.is_case_level
         file_count = len(await in_thread(lambda: [*study.iterdir()]))
         async with self._opening:
-            classes = model.classes if is_case_level else Classes(model.labels, pictures=MAX_IMAGES_PER_STUDY)
+            classes = model.classes if is_case_level else Classes(model.labels, max_images=MAX_IMAGES_PER_STUDY)
             dataset = await in_thread(ImageDataset.from_uploaded_files, [study], classes, settings.series)
         single_images = [
             replace(dataset, records=[ImageRecord(path, (), frame=frame)], case_notes=())

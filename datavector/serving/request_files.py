@@ -81,7 +81,7 @@ def _unzip(content: bytes | bytearray, size: int, max_request_mib: int) -> Seque
                 raise UsageError(
                     f"the files have {size / MEBIBYTE:,.0f} MiB once they are unpacked, and a request may have "
                     f"{max_request_mib:,} MiB",
-                    remedy="send one series, or start the server with a higher --largest",
+                    remedy="send one series, or start the server with a higher --max-request-mib",
                 )
             members = [UploadedFile(entry.filename, archive.read(entry)) for entry in entries]
     except DataVectorError:

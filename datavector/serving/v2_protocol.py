@@ -240,7 +240,7 @@ def parse_request(body: bytearray, header_length: int | None, model: Model) -> I
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError) as error:
         raise UsageError(
             "the request does not follow the v2 inference protocol",
-            remedy=f"send an image file to /predict, or {SEE_DOCS}",
+            remedy=f"send an image file to /api/v1/predict, or {SEE_DOCS}",
         ) from error
 
 

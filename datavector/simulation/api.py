@@ -20,6 +20,7 @@ from datavector.simulation.chart import draw_chart, draw_curves
 from datavector.simulation.curves import write_csv
 from datavector.simulation.experiment import Experiment
 from datavector.simulation.notes import notes_on_test_set
+from datavector.simulation.old_names import current_flag, either_name, network_options
 from datavector.simulation.options import (
     DEFAULT_ROUNDS,
     FedAvgOptions,
@@ -33,6 +34,7 @@ from datavector.simulation.results import SimulationResult
 from datavector.simulation.schedule import Schedule
 from datavector.simulation.timeline import ScheduledRun
 from datavector.training.cpu_time import warn_if_slow
+from datavector.utils.choices import FlipChoice, PixelTypeChoice, ResizeChoice, TaskChoice
 from datavector.utils.console import print_line
 from datavector.utils.fs import atomic_write, claim_folder, locked, user_path, write_json
 
@@ -46,8 +48,8 @@ def simulate(
     output: PathLike = "simulation",
     hospital_column: str | None = None,
     hospitals: int | None = None,
-    skew: float | None = None,
-    aggregator_images: PathLike | None = None,
+    dirichlet_alpha: float | None = None,
+    reference_images: PathLike | None = None,
     rows: str | Iterable[str] | None = None,
     method: str = "auto",
     generations: int | None = None,
@@ -61,6 +63,14 @@ def simulate(
     config: PathLike | None = None,
     settings: Mapping[str, Any] | None = None,
     base: PathLike | None = None,
+    task: TaskChoice | None = None,
+    images_per_case: int | None = None,
+    pixel_type: PixelTypeChoice | None = None,
+    resize_mode: ResizeChoice | None = None,
+    flip: FlipChoice | None = None,
+    trainable_blocks: int | None = None,
+    skew: float | None = None,  # this and the next three are old names
+    aggregator_images: PathLike | None = None,
     labels: Literal["one", "multilabel"] = "one",
     pictures: int = 1,
     **network: Unpack[NetworkOptions],
@@ -74,20 +84,21 @@ def simulate(
         test: the common test set. By default the images that `data` marks as test, or else 20% of the patients.
         output: the folder for the results, predictions.csv, the training curves, release/ and work/.
         hospital_column: the manifest's column that names the hospital; by default "hospital".
-        hospitals: deal the patients to this many hospitals.
-        skew: the Dirichlet concentration for that deal, by default 0.5; smaller is more unequal.
-        aggregator_images: labelled images for the base model's head. By default a manifest's rows without a hospital.
+        hospitals: partition the patients among this many hospitals.
+        dirichlet_alpha: the concentration of that partition, by default 0.5; smaller is more unequal.
+        reference_images: labelled images for the base model's head. By default a manifest's rows without a hospital.
         rows: of the table, from base, alone, sum, first, merged, zero, random, fed3r, fedavg and pooled; by default
             all but fedavg.
         rounds, fedavg_learning_rate: of FedAvg, by default 10 and the other rows' rate. Either adds the row fedavg.
         method, generations, policy: the MergePolicy's method, `generations.most` and name.
         schedule: each hospital's training time and joining time, such as "north=10m,south=2h@7d". It adds a `timeline`.
         expect_members: in that schedule, the policy lists all hospitals as `expectedMembers`.
-        epochs, seed: the settings `training.epochs` and `training.seed`. The seed also draws the deal and the head.
-        config: an agent's TOML file, whose tables `data`, `training` and `visits` apply to every hospital.
+        epochs, seed: the settings `training.epochs` and `training.seed`. The seed also draws the partition.
+        config: an agent's TOML file, whose `data`, `training`, `evaluation` and `privacy` apply to every hospital.
         settings: overrides of that file by dotted name, such as {"training.batch_size": 16}.
         base: a base model's folder. By default one is created, with the remaining arguments.
-        labels, pictures, network: the options of `datavector base create`, such as `architecture` and `size`.
+        task, images_per_case, pixel_type, resize_mode, flip, trainable_blocks, network: the options of
+            `datavector base create`, such as `architecture` and `size`.
     Raises:
         DataVectorError: with a `message` and a `remedy`. The rows that were finished by then are saved.
 
@@ -98,6 +109,13 @@ def simulate(
         >>> [row.model for row in result.rows]
         ['north alone', 'south alone', 'Merged, generation 0']
     """
+    dirichlet_alpha = either_name("dirichlet_alpha", dirichlet_alpha, skew)
+    reference_images = either_name("reference_images", _path(reference_images), _path(aggregator_images))
+    labels = either_name("task", task, labels, "one")
+    max_images = either_name("images_per_case", images_per_case, pictures, 1)
+    network = network_options(
+        network, pixel_type=pixel_type, resize_mode=resize_mode, flip=flip, trainable_blocks=trainable_blocks
+    )
     kinds = parse_rows(rows)
     if expect_members and schedule is None:
         raise UsageError("--expect-members needs --schedule", remedy="give both, or neither")
@@ -105,18 +123,18 @@ def simulate(
     if rounds or fedavg_learning_rate:
         kinds |= {RowKind.FEDAVG}
     paths = [user_path(data)] if isinstance(data, str | os.PathLike) else [user_path(path) for path in data]
-    sources = Sources(paths, _path(test), _path(aggregator_images), hospital_column, hospitals, skew)
+    sources = Sources(paths, _path(test), _path(reference_images), hospital_column, hospitals, dirichlet_alpha)
     policy_options = PolicyOptions(policy, method, generations)
     shortcuts = {"training.epochs": epochs, "training.seed": seed}
     overrides = {**(settings or {}), **{name: value for name, value in shortcuts.items() if value is not None}}
     agent = load_agent_settings(_path(config), overrides)
-    _check_base_options(base is not None, labels, pictures, aggregator_images is not None, network)
+    _check_base_options(base is not None, labels, max_images, reference_images is not None, network)
     base_model = None if base is None else BaseModel.load(user_path(base))
     weights = network.get("weights")
     if weights is not None and str(weights).startswith("~"):
         network["weights"] = str(user_path(weights))
 
-    classes = base_model.classes if base_model else Classes(is_multilabel=labels != "one", pictures=pictures)
+    classes = base_model.classes if base_model else Classes(is_multilabel=labels != "one", max_images=max_images)
     partition = read_partition(sources, agent.require_data().manifest_options(classes), agent)
     timings = None
     if schedule is not None:
@@ -127,11 +145,11 @@ def simulate(
         work = folder / "work"
         inputs = {
             "DataVector version": version("datavector").split(".")[:2],  # a minor version may change the method
-            "base model": base_model.digest if base_model else {**network, "labels": labels, "pictures": pictures},
+            "base model": base_model.digest if base_model else {**network, "labels": labels, "pictures": max_images},
             "pretrained weights": workspace.weights_digests(network.get("weights")),
             "settings": agent.model_dump(
                 mode="json",
-                include={"data", "training", "visits"},
+                include={"data", "training", "evaluation", "privacy"},
                 exclude={"training": {"max_generation"}},  # raising it only adds generations
                 exclude_defaults=True,
             ),
@@ -192,16 +210,20 @@ def _path(path: PathLike | None) -> Path | None:
     return None if path is None else user_path(path)
 
 
-def _check_base_options(has_base: bool, labels: str, pictures: int, has_images: bool, network: NetworkOptions) -> None:
+def _check_base_options(
+    has_base: bool, labels: str, max_images: int, has_images: bool, network: NetworkOptions
+) -> None:
     unknown = sorted(network.keys() - NetworkOptions.__annotations__.keys())
     if unknown:
         raise TypeError(f"simulate() got an unexpected keyword argument {unknown[0]!r}")
     if labels not in ("one", "multilabel", "several"):
-        raise UsageError(f"--labels is {labels!r}", remedy="give one or multilabel")
-    chosen = {"labels": labels != "one", "pictures": pictures != 1, "aggregator-images": has_images}
+        raise UsageError(f"--task is {labels!r}", remedy="give task='multiclass' or 'multilabel'")
+    chosen = {"labels": labels != "one", "images_per_case": max_images != 1, "reference_images": has_images}
     conflicting = [*network, *(name for name, is_chosen in chosen.items() if is_chosen)]
     if has_base and conflicting:
-        raise UsageError(f"--base excludes --{conflicting[0]}", remedy="leave it out: the base model decides that")
+        raise UsageError(
+            f"--base excludes {current_flag(conflicting[0])}", remedy="leave it out: the base model decides that"
+        )
 
 
 def _save(result: SimulationResult, input_notes: Sequence[str], folder: Path) -> SimulationResult:

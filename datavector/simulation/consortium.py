@@ -28,7 +28,7 @@ POLL_INTERVAL = timedelta(minutes=1)
 # After the last activity, a poll gets another answer only once a timeout or a daily limit has passed.
 IDLE_POLLS = tuple(POLL_INTERVAL + timeout for timeout in (timedelta(), ONLINE_PERIOD, RESPONSE_TIMEOUT, DAY))
 MAX_STEPS = 100_000
-TOO_FAR = "visits.largest_distance"
+TOO_FAR = "privacy.max_update_norm_ratio"
 
 
 class Aggregator(Protocol):
@@ -203,16 +203,16 @@ class VirtualConsortium(ABC):
 
     def _visit(self, agent: VirtualAgent, version: ModelVersion) -> set[str]:
         """Evaluate a version if the agent's limits allow it, and return the versions that it has downloaded."""
-        limits = agent.settings.visits
+        limits = agent.settings.evaluation
         is_trained_base = version.spec.base_model_ref == agent.trained[0]
-        if not (limits.enabled and is_trained_base and self._count_today(agent.evaluated_at) < limits.a_day):
+        if not (limits.enabled and is_trained_base and self._count_today(agent.evaluated_at) < limits.max_per_day):
             return set()
         state = self.aggregator.state
         is_newest = version is state.version_to_evaluate
         agent.evaluated.add(version.name)
         if is_accepted := self.accepts(agent, version):
             agent.evaluated_at.append(self.aggregator.now)
-            is_awaited = agent.name in set(version.hospitals).difference(state.visits.get(version.spec.body, ()))
+            is_awaited = agent.name in set(version.hospitals).difference(state.visits.get(version.spec.backbone_id, ()))
             self.evaluate(agent, version, with_statistics=is_newest and is_awaited)
         if is_newest:
             status = status_after_visit(state.agents[agent.name], version.name, "" if is_accepted else TOO_FAR)

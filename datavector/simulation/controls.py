@@ -98,7 +98,7 @@ def _untrained_weights(federation: Federation, name: str) -> dict[str, FloatArra
     images = federation.hospitals[name].train
     outputs = federation.evaluator.outputs(base.path / BASE_WEIGHTS_FILE, images)
     if base.recipe.mode.has_ridge_head:  # hospitals fit their own heads before training; not the aggregator's refit
-        trained_on = without_suppressed_labels(images, base, federation.settings.visits.smallest_class)
+        trained_on = without_suppressed_labels(images, base, federation.settings.privacy.min_class_size)
         labels = mask_rare_classes(trained_on.labels.numpy(), len(base.classes))
         probe = Probe.draw(labels, images.case_sizes)
         return weights | solve_initial_head(base, outputs.features.numpy()[probe.image_indices], probe)

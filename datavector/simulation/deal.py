@@ -58,9 +58,9 @@ def deal_patients(
     for hand in hands:
         while not dealer.can_train(hand):
             if not dealer.top_up(hand):
-                shortage = describe_training_minimum(classes, agent.visits.smallest_class)
+                shortage = describe_training_minimum(classes, agent.privacy.min_class_size)
                 raise DataError(
-                    f"{len(records)} images of the classes {format_list(sorted(by_label))} cannot be dealt to "
+                    f"{len(records)} images of the classes {format_list(sorted(by_label))} cannot be split among "
                     f"{hospitals} hospitals: at some, {shortage}",
                     remedy="give fewer --hospitals, or more images",
                 )
@@ -81,11 +81,11 @@ class _Dealer:
     agent: AgentSettings
 
     def can_train(self, hand: Hand) -> bool:
-        return self._split(hand).can_train(self.agent.visits.smallest_class)
+        return self._split(hand).can_train(self.agent.privacy.min_class_size)
 
     def top_up(self, hand: Hand) -> bool:
         """Give `hand` one patient of a class that it nearly has enough of. Return False if nobody can spare any."""
-        trainable = trainable_classes(self._split(hand), self.agent.visits.smallest_class)
+        trainable = trainable_classes(self._split(hand), self.agent.privacy.min_class_size)
         lacking = [example.label for example in self.examples if not trainable.issuperset(example.labels)]
         for label in sorted(lacking, key=lambda label: -len(hand[label])):
             donors = [donor for donor in self.hands if donor is not hand and donor[label]]

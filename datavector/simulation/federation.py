@@ -135,7 +135,7 @@ class Federation:
         """The base model of the baselines. A low-rank initial head would weaken them, and hide nothing."""
         if self.base.recipe.mode is not Mode.LOW_RANK_HEAD:
             return self.base
-        return replace(self.base, recipe=replace(self.base.recipe, mode=Mode.LOCAL_HEAD))
+        return replace(self.base, recipe=replace(self.base.recipe, mode=Mode.HEAD_KEPT_LOCAL))
 
     @property
     def alone(self) -> Federation:
@@ -186,7 +186,7 @@ class Federation:
             settings = settings.model_copy(update={"seed": retraining_seed(settings.seed, start.request_name)})
         hospital = self.hospitals[name]
         checkpoints = self.folder / "training" / path.stem
-        images = without_suppressed_labels(hospital.train, base, self.settings.visits.smallest_class)
+        images = without_suppressed_labels(hospital.train, base, self.settings.privacy.min_class_size)
         with prefix_data_errors(name):
             result = train(base, images, hospital.val, settings, checkpoints, on_step=on_step)
         if (generation := curve_generation) is not None:
@@ -222,7 +222,7 @@ class Federation:
         """The feature statistics that a hospital sends for a network; None if it has too few images for them."""
         outputs = self.evaluator.outputs(weights, hospital.train)
         return statistics_to_upload(
-            outputs, hospital.train, projection, self.base.classes, hospital.disclosed_classes, self.settings.visits
+            outputs, hospital.train, projection, self.base.classes, hospital.disclosed_classes, self.settings.privacy
         )
 
     # --- The aggregator
@@ -256,7 +256,7 @@ class Federation:
         provisional = aggregator.releases[-1]
         provisional_notes = [*notes, *_untrained_notes(aggregator.store, provisional)]
         state = aggregator.state
-        visitors = [*provisional.hospitals] if self.settings.visits.enabled else []
+        visitors = [*provisional.hospitals] if self.settings.evaluation.enabled else []
         if not control:
             visitors = [name for name in visitors if self.accepts(aggregator, name, provisional)]
         requests = state.training_plan.requests(aggregator.now)
@@ -288,7 +288,7 @@ class Federation:
         """Apply a hospital's limit on the distance of a merged model from the base model."""
         weights = aggregator.store.weights(version.name)
         try:
-            require_near_base(self.base, self.vector_path(name), weights, self.settings.visits.largest_distance)
+            require_near_base(self.base, self.vector_path(name), weights, self.settings.privacy.max_update_norm_ratio)
         except VisitDeclined as refusal:
             aggregator.notes.append(f"{name} refuses the merged model: {refusal.message}")
             return False
@@ -296,14 +296,14 @@ class Federation:
 
     def send_statistics(self, aggregator: VirtualAggregator, name: str, version: ModelVersion) -> None:
         """Send a hospital's feature statistics of a version, as the receiver requests and stores them."""
-        projection = aggregator.store.load_projection(version.spec.body)
+        projection = aggregator.store.load_projection(version.spec.backbone_id)
         if projection is None or not len(projection):
             return
         print_line(f"      feature statistics of {name}")
         requested = projection[: allowed_dimensions(version.disclosed_sizes[name])]
         statistics = self.statistics(self.hospitals[name], aggregator.store.weights(version.name), requested)
         if statistics is not None:
-            aggregator.receive_statistics(name, version.spec.body, pad(statistics, len(projection)))
+            aggregator.receive_statistics(name, version.spec.backbone_id, pad(statistics, len(projection)))
 
 
 def _untrained_notes(store: Store, version: ModelVersion) -> list[str]:

@@ -36,7 +36,7 @@ class Hospital:
     def from_images(
         cls, train: DecodedImages, val: DecodedImages, base: BaseModel, settings: AgentSettings
     ) -> Hospital:
-        return cls(train, val, *disclosable_counts(train, base, settings.visits.smallest_class))
+        return cls(train, val, *disclosable_counts(train, base, settings.privacy.min_class_size))
 
     @classmethod
     def load(
@@ -52,7 +52,7 @@ class Hospital:
             images = split_for_training(ImageDataset(records, base.classes), data, settings.training.seed, base.recipe)
             images.require_known_labels()
             summary = images.summary()
-            if images.can_train(settings.visits.smallest_class):
+            if images.can_train(settings.privacy.min_class_size):
                 summary.raise_for_faults()
             print_line(" ".join((f"{name}: {summary}.", *map(str, summary.remarks))))
             train = decode(name, images.subset("train"), base, cache, data.max_corrupt)

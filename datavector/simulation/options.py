@@ -79,14 +79,14 @@ def parse_rows(rows: str | Iterable[str] | None) -> frozenset[RowKind]:
 
 
 def load_agent_settings(config: Path | None, overrides: Mapping[str, Any]) -> AgentSettings:
-    """Load the settings that all simulated agents share. Only `data`, `training` and `visits` have an effect."""
+    """Load the settings that all simulated agents share."""
     settings = load_settings(
         AgentSettings, config, {**PLACEHOLDER_CONNECTION, **overrides, "data.path": "."}, prefix="", environment={}
     )
-    if settings.visits.as_guest or not settings.training.enabled:
+    if settings.privacy.as_guest or not settings.training.enabled:
         raise UsageError(
             "with these settings no hospital would train",
-            remedy="remove visits.guarantee and training.enabled: they apply to all simulated hospitals",
+            remedy="remove privacy.dp_max_auroc and training.enabled: they apply to all simulated hospitals",
         )
     return settings
 

@@ -82,7 +82,8 @@ class Sources:
             raise UsageError(f"--hospitals is {self.num_hospitals}", remedy="give 2 or more")
         if self.skew is not None and not (self.num_hospitals and 0 < self.skew < float("inf")):
             raise UsageError(
-                f"--skew {self.skew:g} must be above 0, and needs --hospitals", remedy="try --hospitals 4 --skew 0.5"
+                f"--dirichlet-alpha {self.skew:g} must be above 0, and needs --hospitals",
+                remedy="try --hospitals 4 --dirichlet-alpha 0.5",
             )
         if len({path.resolve() for path in self.paths}) < len(self.paths):
             raise UsageError("a hospital's images are named twice", remedy="name each folder or manifest once")
@@ -258,7 +259,7 @@ def _with_hospitals(
 
 
 def _aggregator_images(given: Sequence[ImageRecord], unassigned: Sequence[ImageRecord]) -> list[ImageRecord]:
-    """The images given by --aggregator-images, or else the manifest's rows that name no hospital, if they suffice."""
+    """The images given by --reference-images, or else the manifest's rows that name no hospital, if they suffice."""
     if given:
         records = [record for record in given if record.split != "test"]
     else:

@@ -113,7 +113,7 @@ class VirtualAggregator:
             self.notes.append(version.status.message)
         if version.status.phase is Phase.READY and all(version.name != ready.name for ready in state.ready):
             self.releases.append(version)
-            released[version.spec.body] = version.added_vectors
-            self.store.record_release(version.spec.body, version.added_vectors)
+            released[version.spec.backbone_id] = version.added_vectors
+            self.store.record_release(version.spec.backbone_id, version.added_vectors)
         others = (other for other in state.versions if other.name != version.name)
         self.state = replace(state, versions=(*others, version), released=released)

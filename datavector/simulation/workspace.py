@@ -128,7 +128,7 @@ def load_federation(
     hospitals = {
         name: Hospital.load(name, records, base, settings, image_cache) for name, records in partition.hospitals.items()
     }
-    min_patients = settings.visits.smallest_class
+    min_patients = settings.privacy.min_class_size
     untrained = {name: hospital for name, hospital in hospitals.items() if not hospital.can_train(base, min_patients)}
     trained = {name: hospital for name, hospital in hospitals.items() if name not in untrained}
     if not trained:
@@ -150,7 +150,7 @@ def load_federation(
 
 def notes_on_training(federation: Federation, generations: int | None) -> list[str]:
     """Return warnings about hospitals that cannot train, and about requested generations that cannot run."""
-    shortage = describe_training_minimum(federation.base.classes, federation.settings.visits.smallest_class)
+    shortage = describe_training_minimum(federation.base.classes, federation.settings.privacy.min_class_size)
     notes = [f"{name} cannot train, and uploads no vector: {shortage}" for name in federation.untrained]
     if generations is not None and federation.last_generation < generations:
         reason = (

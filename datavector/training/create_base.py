@@ -122,7 +122,7 @@ def _resolve_classes(file: Path | None, images: Path | None, options: ManifestOp
     classes = Classes(
         read_classes(file) if file is not None else (),
         is_multilabel=options.classes.is_multilabel,
-        pictures=options.classes.pictures,
+        max_images=options.classes.max_images,
     )
     if classes and classes.is_multilabel:
         invalid = [name for name in classes if is_no_finding_label(name) or LABEL_SEPARATOR in name]
@@ -131,7 +131,7 @@ def _resolve_classes(file: Path | None, images: Path | None, options: ManifestOp
                 f"{file} names {invalid[0]!r}, which is not a single finding",
                 remedy="give one finding per line; images without findings need no class",
             )
-        classes = multilabel_classes(classes, pictures=classes.pictures)
+        classes = multilabel_classes(classes, max_images=classes.max_images)
     if images is not None:
         dataset = read_labelled_images(images, replace(options, classes=classes))
         for note in dataset.notes:

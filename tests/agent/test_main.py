@@ -38,7 +38,7 @@ def poll_args(aggregator, records, tmp_path):
     inputs = TrainingInputs(
         PolicyInfo(name=aggregator.base.name), aggregator.base, ImageDataset(records[1:], aggregator.base.classes)
     )
-    settings = settings.model_copy(update={"visits": settings.visits.model_copy(update={"smallest_class": 1})})
+    settings = settings.model_copy(update={"privacy": settings.privacy.model_copy(update={"min_class_size": 1})})
     return Agent(settings, aggregator.client, Metrics()), inputs, VectorInfo(sha256="0" * 64, class_counts=(9, 9, 8))
 
 
@@ -66,7 +66,7 @@ def test_polling_evaluates_each_release_once_until_stopped(aggregator, poll_args
         poll_releases(north, inputs, announcement, once=False)
     assert visit_outcomes(north) == {"none": 2, "done": 1}
     assert pauses == [15, 15, 15]  # the aggregator's poll interval
-    assert "evaluation of colours-1: its results on 2 images are in the evaluation" in capsys.readouterr().out
+    assert "evaluation of colours-1: results for 2 images accepted" in capsys.readouterr().out
 
 
 def test_release_is_evaluated_on_test_split_if_present(aggregator, poll_args, tmp_path, capsys):
@@ -80,7 +80,7 @@ def test_release_is_evaluated_on_test_split_if_present(aggregator, poll_args, tm
         announcement,
         once=True,
     )
-    assert "its results on 2 images are in the evaluation" in capsys.readouterr().out
+    assert "results for 2 images accepted" in capsys.readouterr().out
 
 
 def test_single_poll_returns_without_release_or_reachable_aggregator(poll_args, connect, capsys):
@@ -213,10 +213,10 @@ def test_agent_warns_of_expiring_certificate_and_resumes_after_renewal(
 def test_disabled_visits_are_logged_and_upload_no_evaluation(aggregator, poll_args, capsys):
     north, inputs, announcement = poll_args
     aggregator.release()
-    visits = north.settings.visits.model_copy(update={"enabled": False})
-    settings = north.settings.model_copy(update={"visits": visits})
+    evaluation = north.settings.evaluation.model_copy(update={"enabled": False})
+    settings = north.settings.model_copy(update={"evaluation": evaluation})
     poll_releases(Agent(settings, aggregator.client, north.metrics), inputs, announcement, once=True)
-    assert "releases are not evaluated: visits.enabled is false" in capsys.readouterr().out
+    assert "releases are not evaluated: evaluation.enabled is false" in capsys.readouterr().out
     assert visit_outcomes(north) == {"none": 1}, "it still polls for revocations"
     assert aggregator.receiver.store.load_evaluations("colours-1") == {}
 

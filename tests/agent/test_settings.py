@@ -1,17 +1,19 @@
-"""Renamed settings and commands work under both names, in every source."""
+"""Renamed settings work under both names, in every source."""
 
 from __future__ import annotations
 
 import pytest
-from typer.main import get_command
 
 from agent.settings import PLACEHOLDER_CONNECTION, PREFIX, AgentSettings
-from datavector.commands.main import command_line
 from datavector.config import load_settings
 from datavector.errors import ConfigError
+from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS
 from tests.charts.rendering import AGENT, HelmFailed, find, render
 
 ALIASES = [
+    ("visits.guarantee", "privacy.dp_max_auroc", "0.7", "1"),
+    ("visits.enabled", "evaluation.enabled", "false", "true"),
+    ("about", "datasheet", "/a", "/b"),
     ("data.fewer", "data.allow_fewer_images", "true", "false"),
     ("training.most_again", "training.max_generation", "5", "3"),
     ("training.most_again", "training.max_retrains_per_day", "5", "3"),
@@ -39,10 +41,37 @@ def test_setting_aliases_work_in_every_source_and_must_agree(tmp_path, old, new,
         load(file, {old: other})
 
 
-def test_carry_is_hidden_alias_of_relay():
-    commands = get_command(command_line()).commands
-    assert commands["carry"].callback.__wrapped__ is commands["relay"].callback.__wrapped__
-    assert (commands["carry"].hidden, commands["relay"].hidden) == (True, False)
+def test_old_and_current_names_give_equal_settings(tmp_path):
+    """So a rename starts no retraining."""
+    values = {"data.filter": '{"a": "b"}', "data.assessed_findings": '["a"]', "privacy.dp_max_auroc": "0.7"}
+    values |= dict.fromkeys(("evaluation.enabled", "training.retrain", "export_class_counts"), "0")
+    current = {new: values.get(new, "1") for new in AgentSettings.OLD_NAMES}
+    old = {AgentSettings.OLD_NAMES[new]: value for new, value in current.items()}
+    assert load(flags=old) == load(flags=current) == load(flags=old | current) != load()
+
+
+def test_misspelt_guard_under_an_old_table_is_refused():
+    with pytest.raises(ConfigError, match="unknown setting 'guarante'"):
+        load(flags={"visits.guarante": "0.7"})
+
+
+@pytest.mark.parametrize(
+    ("values", "enabled", "size"),
+    [
+        ({}, "true", str(MIN_CLASS_PATIENTS)),
+        ({"visits": {"enabled": False, "smallestClass": 40}}, "false", "40"),
+        (
+            {"evaluation": {"enabled": False}, "privacy": {"minClassSize": 50}, "visits": {"smallestClass": 40}},
+            "false",
+            "50",
+        ),
+    ],
+)
+def test_chart_passes_renamed_values_in_variables_that_older_images_know(helm, values, enabled, size):
+    (container,) = find(render(helm, "agent", AGENT | values), "Deployment")["spec"]["template"]["spec"]["containers"]
+    environment = {variable["name"].removeprefix(PREFIX): variable["value"] for variable in container["env"]}
+    assert (environment["VISITS__ENABLED"], environment["VISITS__SMALLEST_CLASS"]) == (enabled, size)
+    assert environment.keys().isdisjoint(name.upper().replace(".", "__") for name in AgentSettings.OLD_NAMES)
 
 
 @pytest.mark.parametrize(

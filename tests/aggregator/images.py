@@ -56,7 +56,7 @@ def simulate_visits(
         liar: A hospital whose labels are swapped.
         classes: The number of classes that the hospitals have images of.
     """
-    projection = store.load_projection(version.spec.body)
+    projection = store.load_projection(version.spec.backbone_id)
     assert projection is not None
     for seed, name in enumerate(hospitals, start=10):
         images, labels = synthetic_images(50, seed)
@@ -66,4 +66,4 @@ def simulate_visits(
             base, store.weights(version.name), projection, images[mask], reported_labels[mask]
         )
         store.save_evaluation(version.name, name, PatientEvaluation(results))
-        store.save_feature_statistics(version.spec.body, name, statistics)
+        store.save_feature_statistics(version.spec.backbone_id, name, statistics)

@@ -142,7 +142,7 @@ def version(
     desired = PolicyState(merge_policy, BASE, vectors).desired_version
     time = START + timedelta(seconds=at)
     if visits:
-        desired = PolicyState(merge_policy, BASE, vectors, visits={desired.spec.body: visits}).desired_version
+        desired = PolicyState(merge_policy, BASE, vectors, visits={desired.spec.backbone_id: visits}).desired_version
     if phase is Phase.READY:
         changes.setdefault("ready_at", time)
     return desired.with_phase(phase, now=time, **changes)

@@ -195,7 +195,7 @@ def test_vector_that_degrades_previous_model_is_reported_as_outlier(
     """South joins the other hospitals' model, or retrains from a model that contains it."""
     first = prepare(store, reference_base, *others)
     build_version(store, first.name)
-    store.record_release(first.spec.body, first.added_vectors)
+    store.record_release(first.spec.backbone_id, first.added_vectors)
     existing = [deliver(store, reference_base, name) for name in others]
     harmful = deliver(store, reference_base, "south", sequence=2, far=1e9)
     if generation:
@@ -241,7 +241,7 @@ def test_feature_statistics_change_only_the_head_and_improve_accuracy(store, pre
 
     def accuracy_of(version: ModelVersion) -> float:
         results, _ = evaluate_locally(
-            base, store.weights(version.name), store.load_projection(version.spec.body), images, labels
+            base, store.weights(version.name), store.load_projection(version.spec.backbone_id), images, labels
         )
         return accuracy(results.confusion)
 
@@ -284,7 +284,9 @@ def test_release_bytes_are_independent_of_input_order(tmp_path, prepare, referen
         build_version(store, (first := prepare(store, reference_base, *order)).name)
         simulate_visits(store, reference_base, first, *HOSPITALS)
         for name in order:  # as if they had been uploaded in this order
-            store.save_feature_statistics(first.spec.body, name, store.load_feature_statistics(first.spec.body, name))
+            store.save_feature_statistics(
+                first.spec.backbone_id, name, store.load_feature_statistics(first.spec.backbone_id, name)
+            )
         build_version(store, (second := prepare(store, reference_base, *order)).name)
         models = [(store.release(version.name) / "1/model.onnx").read_bytes() for version in (first, second)]
         results.append((first.name, second.name, models))

@@ -178,7 +178,7 @@ def test_knee_images_have_the_pixels_and_grade_of_their_source(data: Path):
 
 
 def test_knee_case_has_both_knees_and_the_worse_grade(data: Path):
-    cases = list(ImageDataset.read(data / "knee/cases.csv", ManifestOptions(classes=Classes((), pictures=2))))
+    cases = list(ImageDataset.read(data / "knee/cases.csv", ManifestOptions(classes=Classes((), max_images=2))))
     assert len(cases) == 22
     for case in cases:
         assert len(case.image_refs) == 2

@@ -24,7 +24,7 @@ from pydantic import BaseModel
 from pydantic.alias_generators import to_camel
 from pydantic.fields import FieldInfo
 
-from agent.settings import Data, Training, VisitSettings
+from agent.settings import PREFIX, AgentSettings, Data, EvaluationSettings, PrivacySettings, Training
 from aggregator.resources.base_model import BaseModelResource
 from aggregator.resources.policy import MergePolicy
 from aggregator.settings import Limits, OperatorSettings
@@ -40,8 +40,19 @@ END = "<!-- end -->\n"
 
 # By chart, the value groups generated from a settings class, starting at the named field. They end their group.
 WITH_VALUES: dict[str, dict[str, tuple[type[BaseModel], str]]] = {
-    "agent": {"data": (Data, "columns"), "training": (Training, "epochs"), "visits": (VisitSettings, "enabled")},
+    "agent": {
+        "data": (Data, "columns"),
+        "training": (Training, "epochs"),
+        "evaluation": (EvaluationSettings, "enabled"),
+        "privacy": (PrivacySettings, "max_update_norm_ratio"),
+    },
     "aggregator": {"limits": (Limits, "vectors_per_hospital"), "operator": (OperatorSettings, "poll_seconds")},
+}
+# Renamed settings whose values default to null, so that the old name applies. `agent.renamedSettings` has the others.
+RENAMED = {
+    new: old
+    for new, old in AgentSettings.OLD_NAMES.items()
+    if "." in new and old not in ("data.fewer", "training.most_again")
 }
 NOT_RECEIVER_ERRORS = (
     UsageError,
@@ -97,18 +108,42 @@ def insert_settings(text: str, schema: Json, group: str, kind: type[BaseModel], 
         if field.deprecated:
             schema["properties"][group]["properties"][to_camel(name)] = {"deprecated": True}
             continue
-        lines += textwrap.fill(field_schema.pop("description"), 120, initial_indent="  # ", subsequent_indent="  # ")
-        lines += f"\n  {to_camel(name)}: {json.dumps(field.get_default(call_default_factory=True))}\n"
+        description = field_schema.pop("description")
+        default = json.dumps(field.get_default(call_default_factory=True))
         constraints = {key: value for key, value in field_schema.items() if key not in ("title", "default")}
-        schema["properties"][group]["properties"][to_camel(name)] = constraints | (
-            FRACTION if field_schema["type"] == "number" else {}
-        )
+        constraints |= FRACTION if field_schema["type"] == "number" else {}
+        if f"{group}.{name}" in RENAMED:
+            description, default = f"{description} Default: {default}.", "null"
+            types = constraints["type"]
+            constraints["type"] = [*(types if isinstance(types, list) else [types]), "null"]
+        lines += textwrap.fill(description, 120, initial_indent="  # ", subsequent_indent="  # ")
+        lines += f"\n  {to_camel(name)}: {default}\n"
+        schema["properties"][group]["properties"][to_camel(name)] = constraints
     pattern = rf"^({group}:\n(?:  .*\n)*?)(?:  #.*\n)*  {to_camel(first)}:.*\n(?:  .*\n)*"
     return re.sub(pattern, lambda match: match[1] + lines, text, flags=re.MULTILINE)
 
 
+def value_name(setting: str) -> str:
+    return ".".join(map(to_camel, setting.split(".")))
+
+
+def format_renamed_values() -> str:
+    """Return the table from which the agent's chart sets the old variables of renamed values."""
+    settings = dict(fields(AgentSettings))
+    lines = ["# Made by `make values`: by variable, a value's name, its old name, and its default."]
+    for new, old in RENAMED.items():
+        default = json.dumps(settings[new].get_default(call_default_factory=True))
+        variable = PREFIX + old.upper().replace(".", "__")
+        lines.append(f"{variable}: {{name: {value_name(new)}, old: {value_name(old)}, default: {default}}}")
+    return "\n".join(lines) + "\n"
+
+
+def has_default(value: object) -> bool:
+    return any(map(has_default, value.values())) if value and isinstance(value, dict) else value is not None
+
+
 def align_schema(schema: Json, values: Json, path: str = "") -> None:
-    """Make a schema require exactly the keys of `values`, and still allow those that it marks as `deprecated`.
+    """Make a schema require the keys that have a default, and allow the other `values` and the `deprecated` ones.
 
     The schema then rejects unknown keys, and null, which helm treats as an absent key.
     A parent chart may add keys to `global`, and Helm copies `global` into the values of the subchart `crds`.
@@ -123,7 +158,8 @@ def align_schema(schema: Json, values: Json, path: str = "") -> None:
     deprecated = {name: value_schema for name, value_schema in declared.items() if value_schema.get("deprecated")}
     from_helm = {"global": {"type": "object"}} if path == "crds." else {}
     properties = current | deprecated | from_helm
-    schema |= {"additionalProperties": path == "global.", "required": list(values), "properties": properties}
+    required = [name for name, value in values.items() if has_default(value)]
+    schema |= {"additionalProperties": path == "global.", "required": required, "properties": properties}
     for name, value in values.items():
         if "properties" in current[name]:
             align_schema(current[name], value, f"{path}{name}.")
@@ -203,6 +239,7 @@ def expected_contents() -> dict[Path, str]:
     """Return the expected text of each generated file."""
     page = ROOT / "docs" / "troubleshooting.md"
     contents = {page: replace_generated_part(page, "".join(reason_lines()))}
+    contents[CHARTS / "agent" / "renamed-values.yaml"] = format_renamed_values()
     for chart, groups in WITH_VALUES.items():
         text = (CHARTS / chart / "values.yaml").read_text()
         schema = json.loads((CHARTS / chart / "values.schema.json").read_text())

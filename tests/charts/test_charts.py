@@ -187,10 +187,14 @@ def test_chart_values_reach_agent_settings(helm: Path):
     assert settings.data.manifest_options(()) == ManifestOptions(
         columns={"label": "dx"}, labels={'no "x" & <y>': "naïve", "1": ""}, root=Path("/data/images")
     )
-    assert (settings.policy, settings.base, settings.about) == ("p", DIGEST, Path("/data/b/about.toml"))
+    assert (settings.policy, settings.base, settings.datasheet) == ("p", DIGEST, Path("/data/b/about.toml"))
     assert (settings.training.epochs, settings.training.learning_rate) == (1000000, 0.0003)
     assert settings.training.device == "cuda"
-    assert (settings.visits.enabled, settings.visits.largest_distance, settings.visits.a_day) == (False, 2.5, 1)
+    assert (settings.evaluation.enabled, settings.privacy.max_update_norm_ratio, settings.evaluation.max_per_day) == (
+        False,
+        2.5,
+        1,
+    )
 
 
 @pytest.mark.parametrize(
@@ -628,7 +632,7 @@ def test_values_of_older_charts_keep_their_meaning(helm: Path):
     agent = agent_pod(render(helm, "agent", {**AGENT, **MIRROR, **older}))
     assert agent["spec"]["imagePullSecrets"] == [{"name": "registry"}]
     assert agent["spec"]["securityContext"]["supplementalGroups"] == [5000]
-    assert not load_settings(AgentSettings, None, {}, prefix=PREFIX, environment=environment(agent)).visits.enabled
+    assert not load_settings(AgentSettings, None, {}, prefix=PREFIX, environment=environment(agent)).evaluation.enabled
 
     older = {"imagePullSecrets": [{"name": "registry"}], "jobImage": {"repository": "datavector-job", "tag": ""}}
     objects = render(helm, "aggregator", {**AGGREGATOR, **older, "limits": {"meetingGraceSeconds": 3}})

@@ -28,12 +28,12 @@ RENDERING = {"install", "upgrade", "template"}
 @pytest.mark.parametrize("name", PAGES)
 def test_documented_helm_commands_have_valid_flags_and_render(helm: Path, name: str, tmp_path: Path):
     text = page(name)
-    for file, content in (*steps(page("docs/kubernetes.md")), *steps(text)):  # site.yaml is made there
+    for file, content in (*steps(page("docs/kubernetes.md")), *steps(text)):  # aggregator.yaml is made there
         if file:
             (tmp_path / file).write_text(content)
     write_hospital_values(tmp_path)
     backup_values = dict(blocks(section(page("docs/kubernetes.md"), "Backup")))["yaml"]  # which people add to it
-    with (tmp_path / "site.yaml").open("a") as values_file:
+    with (tmp_path / "aggregator.yaml").open("a") as values_file:
         values_file.write(backup_values)
     for line in commands(text, "helm"):
         command, *words = shlex.split(line.partition(" | ")[0], comments=True)
@@ -77,7 +77,7 @@ def test_steps_yields_files_and_commands_of_install_section():
     text = section(page("docs/kubernetes.md", {"base create": "base create --size 42"}), "Install")
     parsed_steps = list(steps(text))
     files = [name for name, _ in parsed_steps if name]
-    assert files == ["site.yaml"]
+    assert files == ["aggregator.yaml"]
     lines = [line for name, line in parsed_steps if not name]
     assert lines[0] == "datavector certs init --server-name merge.example.org"
     assert len(lines) == 5
@@ -86,11 +86,11 @@ def test_steps_yields_files_and_commands_of_install_section():
 
 
 def test_documented_certificate_and_gateway_match_receiver_service(helm: Path):
-    objects = render(helm, "aggregator", AGGREGATOR, "--namespace=datavector", release="site")
+    objects = render(helm, "aggregator", AGGREGATOR, "--namespace=datavector", release="aggregator")
     names = json.loads(environment(find(objects, "Pod"))["CHECK"])["exchange"]["names"]
     assert names[0] == SERVICE_NAME
 
-    service = find(objects, "Service", "site-receiver")
+    service = find(objects, "Service", "aggregator-receiver")
     port = service["spec"]["ports"][0]
     assert port["appProtocol"] == "tls"
     ((_, gateway),) = blocks(section(page("docs/kubernetes.md"), "Gateways and ingress"))

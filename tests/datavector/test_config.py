@@ -186,18 +186,18 @@ def test_invalid_agent_config_raises_descriptive_error(tmp_path, old, new, expec
 def test_legacy_task_opt_out_disables_federated_evaluation(tmp_path, capsys, task):
     file = tmp_path / "agent.toml"
     file.write_text(f"{AGENT_TOML}[tasks]\n{task} = false\n[visits]\nenabled = true\n")
-    assert not load_settings(AgentSettings, file, {}, prefix=PREFIX, environment={}).visits.enabled
+    assert not load_settings(AgentSettings, file, {}, prefix=PREFIX, environment={}).evaluation.enabled
     assert f"{file}: 'tasks' is of an older version: " in capsys.readouterr().err
     file.write_text(AGENT_TOML)
     environment = {f"{PREFIX}TASKS__{task.upper()}": "false"}
-    assert not load_settings(AgentSettings, file, {}, prefix=PREFIX, environment=environment).visits.enabled
+    assert not load_settings(AgentSettings, file, {}, prefix=PREFIX, environment=environment).evaluation.enabled
 
 
 def test_other_legacy_task_settings_leave_federated_evaluation_enabled(tmp_path):
     file = tmp_path / "agent.toml"
     tasks = "recalibrate = true\nevaluate = true\nstatistics = false\nmax_images = 9\nmeeting_wait_seconds = 5\n"
     file.write_text(f"{AGENT_TOML}[tasks]\n{tasks}")
-    assert load_settings(AgentSettings, file, {}, prefix=PREFIX, environment={}).visits.enabled
+    assert load_settings(AgentSettings, file, {}, prefix=PREFIX, environment={}).evaluation.enabled
 
 
 def test_legacy_receiver_settings_are_ignored_but_deny_list_is_an_error(capsys):

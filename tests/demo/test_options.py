@@ -120,7 +120,9 @@ def test_reference_set_is_unassigned_images_or_those_of_site_option(tmp_path: Pa
 
 
 def test_site_option_with_unknown_value_is_rejected(tmp_path: Path):
-    with pytest.raises(UsageError, match="no image has 'z' in column 'site'; give one of its values to --site"):
+    with pytest.raises(
+        UsageError, match="no image has 'z' in column 'site'; give one of its values to --reference-value"
+    ):
         validate_options(tmp_path, data=write_hospitals(tmp_path / "data"), site="z")
 
 

@@ -27,13 +27,13 @@ from tests.integration.processes import free_port
 AGGREGATOR_NAMESPACE, HOSPITAL_NAMESPACE = "datavector", "north"  # the namespaces, as the pages name them
 TEST_HOSTS = {
     "registry.example.org/": f"{AGENT.tag.partition('/')[0]}/",
-    "merge.example.org": "site-receiver.datavector.svc",
+    "merge.example.org": "aggregator-receiver.datavector.svc",
 }
 IMAGE = "melanoma/00.png"
 BACKUP_CLAIM = "backup.existingClaim=copies"
 POLICY = "mergepolicies/brain-mri"
 RESTORABLE_AGGREGATOR = (
-    "site charts/aggregator --namespace datavector --values site.yaml --wait "
+    "aggregator charts/aggregator --namespace datavector --values aggregator.yaml --wait "
     "--set serving.enabled=true,limits.pollSeconds=2,backup.schedule=@yearly"
 )
 PREDICT = """
@@ -57,7 +57,7 @@ def test_documented_aggregator_install_passes_helm_test(platform: Terminal, aggr
             "type: LoadBalancer": "type: ClusterIP",  # `--wait` would wait for an address
         },
     )
-    draw_images(platform.folder / "site-images", seed=9)
+    draw_images(platform.folder / "reference-images", seed=9)
     platform.follow(section(doc, "Install"))
     assert "Phase:          Succeeded" in platform.type(inline_command(doc, "helm test site"))
     aggregator.until(lambda: "0 of 1 hospitals" in aggregator.kubectl("get", "mergepolicies"))
@@ -72,7 +72,7 @@ def test_installed_agent_trains_and_uploads_vector(
     draw_images(images_folder, seed=0, images=25)  # enough for a test split
     data = f"data.hostPath={images_folder}" if north.cluster.is_local else "data.existingClaim=images"
     doc = hospital_page(
-        {"--set data.hostPath=/srv/images": f"--set {data} {QUICK_TRAINING} --set training.again=false"}
+        {"--set data.hostPath=/srv/images": f"--set {data} {QUICK_TRAINING} --set training.retrain=false"}
     )
     request, create_secret, install = (line for _, line in steps(section(doc, "Install")))
     sign_request(platform, hospital, fingerprint=hospital.type(request).split()[-1])
@@ -117,10 +117,12 @@ def test_inference_server_matches_hospitals_local_prediction(
 
     local, remote = aggregator.until(predict_on_both)
     assert local["here"]["of"].startswith("north ("), "the hospital adjusts for its local prevalence"
-    assert "here" not in remote, "the aggregator does not know that prevalence"
-    assert remote["label"] == local["label"]
-    assert remote["probabilities"] == pytest.approx(local["probabilities"])
-    assert aggregator.kubectl("exec", "deployment/site-serving", "--", "ls", "/store").split() == [
+    assert "prevalence_population" not in remote, "the aggregator does not know that prevalence"
+    assert remote["classes"][0]["label"] == local["label"]
+    assert {entry["label"]: entry["probability"] for entry in remote["classes"]} == pytest.approx(
+        local["probabilities"]
+    )
+    assert aggregator.kubectl("exec", "deployment/aggregator-serving", "--", "ls", "/store").split() == [
         "overview",
         "releases",
     ]
@@ -134,7 +136,9 @@ def test_agent_keeps_its_policy_when_second_one_is_added(
     (platform.folder / "second.yaml").write_text(json.dumps(second))
     platform.type("kubectl -n datavector apply -f second.yaml")
     aggregator.until(
-        lambda: "brain-mri" in aggregator.kubectl("exec", "deployment/site-receiver", "--", "cat", "/store/view.json")
+        lambda: (
+            "brain-mri" in aggregator.kubectl("exec", "deployment/aggregator-receiver", "--", "cat", "/store/view.json")
+        )
     )
     hospital.type("kubectl -n north rollout restart deployment/north")
     hospital.type("kubectl -n north rollout status deployment/north --timeout=5m")
@@ -146,9 +150,11 @@ def test_agent_keeps_its_policy_when_second_one_is_added(
 
 def test_denied_hospital_stays_denied_after_helm_rollback(platform: Terminal, hospital: Terminal, aggregator: Space):
     fetch = "kubectl -n north exec deployment/north -- datavector release fetch --output /tmp/model"
-    platform.type("helm upgrade site charts/aggregator --namespace datavector --values site.yaml --set denied={NORTH}")
+    platform.type(
+        "helm upgrade aggregator charts/aggregator --namespace datavector --values aggregator.yaml --set denied={NORTH}"
+    )
     aggregator.until(lambda: "is on the deny list" in hospital.type(f"{fetch} || true"))
-    platform.type("helm rollback site --namespace datavector")
+    platform.type("helm rollback aggregator --namespace datavector")
     guarded = "jsonpath={.status.conditions[?(@.type=='Guarded')].message}"
     aggregator.until(
         lambda: (
@@ -166,19 +172,24 @@ def test_lost_volume_is_restored_from_backup(platform: Terminal, aggregator: Spa
     all_pods = "kubectl -n datavector scale deployment --all --replicas=0; kubectl -n datavector delete pods --all"
     replacements = {
         "kubectl delete node NODE": all_pods,  # as Kubernetes does once a Node is gone
-        "pvc site-store --timeout=15m": "pvc site-store --timeout=5m",
-        "--values site.yaml --wait": f"--values site.yaml --set {BACKUP_CLAIM} --wait",
+        "pvc aggregator-store --timeout=15m": "pvc aggregator-store --timeout=5m",
+        "--values aggregator.yaml --wait": f"--values aggregator.yaml --set {BACKUP_CLAIM} --wait",
     }
     doc = page("docs/kubernetes.md", {**TEST_HOSTS, **replacements})
     aggregator.cluster.create(claim("copies"), namespace=AGGREGATOR_NAMESPACE)
-    platform.type(f"helm upgrade site charts/aggregator --namespace datavector --values site.yaml --set {BACKUP_CLAIM}")
-    platform.type("kubectl -n datavector create job now --from=cronjob/site-backup")
+    platform.type(
+        f"helm upgrade aggregator charts/aggregator --namespace datavector --values aggregator.yaml "
+        f"--set {BACKUP_CLAIM}"
+    )
+    platform.type("kubectl -n datavector create job now --from=cronjob/aggregator-backup")
     aggregator.wait("jobs/now", "condition=Complete")
     before = {version["metadata"]["name"]: version["spec"] for version in aggregator.items("modelversions")}
-    old_uid = aggregator.get("pvc/site-store")["metadata"]["uid"]
+    old_uid = aggregator.get("pvc/aggregator-store")["metadata"]["uid"]
     platform.follow(section(doc, "Restore"))
-    assert aggregator.get("pvc/site-store")["metadata"]["uid"] != old_uid
-    assert "/store is as it was at 20" in aggregator.kubectl("logs", "deployment/site-receiver", "--container=restore")
+    assert aggregator.get("pvc/aggregator-store")["metadata"]["uid"] != old_uid
+    assert "/store is as it was at 20" in aggregator.kubectl(
+        "logs", "deployment/aggregator-receiver", "--container=restore"
+    )
     aggregator.wait(
         "mergepolicies/brain-mri", 'jsonpath={.status.conditions[?(@.type=="ConsentConfirmed")].reason}=Restored'
     )
@@ -208,7 +219,7 @@ def test_emptied_volume_serves_again_from_a_backup_taken_during_a_merge(platform
     wait_for_reason(aggregator, "ModelAvailable", "StoreMissing")
     aggregator.kubectl("delete", "pods", "--selector=app.kubernetes.io/name=datavector-receiver")
     wait_for_reason(aggregator, "ModelAvailable", "Restored")
-    aggregator.kubectl("rollout", "status", "deployment/site-receiver")
+    aggregator.kubectl("rollout", "status", "deployment/aggregator-receiver")
     skip_hold(aggregator)
     wait_for_predictions(aggregator, previous)
     aggregator.wait(POLICY, "condition=ConsentConfirmed")  # by an agent that has fetched a release, and never retrains
@@ -230,22 +241,24 @@ def test_restore_after_a_mistyped_target_holds_back_the_model_of_a_denied_hospit
     platform.type(blocks(section(doc, "Withdrawal"))[0][1])
     aggregator.wait("datavectors", "condition=Erased", "--all")
     platform.type(
-        "helm uninstall site --namespace datavector --wait"
+        "helm uninstall aggregator --namespace datavector --wait"
     )  # with the next line, all but Secrets and backups
     platform.type("kubectl -n datavector delete pods,jobs,mergepolicies,modelversions,datavectors --all")
-    platform.type("kubectl -n datavector delete pvc site-store")
+    platform.type("kubectl -n datavector delete pvc aggregator-store")
 
     aggregator.apply(claim("mistyped"))
     platform.type(f"helm install {RESTORABLE_AGGREGATOR} --set denied={{north}},backup.existingClaim=mistyped")
     platform.type(next(line for _, line in steps(section(doc, "Base model and policy")) if "base import" in line))
     platform.type(f"helm upgrade {RESTORABLE_AGGREGATOR} --set denied={{north}},{BACKUP_CLAIM}")
-    assert "/store is as it was at 20" in aggregator.kubectl("logs", "deployment/site-receiver", "--container=restore")
+    assert "/store is as it was at 20" in aggregator.kubectl(
+        "logs", "deployment/aggregator-receiver", "--container=restore"
+    )
     skip_hold(aggregator)
     wait_for_reason(aggregator, "ModelAvailable", "HospitalsNotHeard")
     assert served in versions_in_phase(aggregator, "Ready")
     assert predicting_version(aggregator) is None
 
-    aggregator.patch("configmaps/site-denied", {"data": {"denied": ""}})
+    aggregator.patch("configmaps/aggregator-denied", {"data": {"denied": ""}})
     aggregator.until(lambda: "not denied any more" in in_receiver(aggregator, "datavector admit north --store /store"))
     wait_for_predictions(aggregator, served)
 
@@ -278,7 +291,7 @@ def test_aggregator_data_survives_upgrade_and_uninstall(platform: Terminal, aggr
     platform.follow(section(doc, "Certificate renewal"))
     platform.follow(section(doc, "Uninstall"))
     kept = aggregator.kubectl("get", "pvc,modelversions,datavectors", "--output=name")
-    for name in ("site-store", "brain-mri-", "north-"):
+    for name in ("aggregator-store", "brain-mri-", "north-"):
         assert name in kept
 
 
@@ -311,12 +324,12 @@ def test_complete_removal_leaves_nothing_and_crds_reinstall(platform: Terminal, 
 def in_receiver(aggregator: Space, script: str) -> str:
     """Run a shell script in the receiver's Pod, and return its output and errors."""
     return aggregator.kubectl(
-        "exec", "deployment/site-receiver", "--container=receiver", "--", "sh", "-c", script, check=False
+        "exec", "deployment/aggregator-receiver", "--container=receiver", "--", "sh", "-c", script, check=False
     )
 
 
 def back_up(aggregator: Space, job: str) -> None:
-    aggregator.kubectl("create", "job", job, "--from=cronjob/site-backup")
+    aggregator.kubectl("create", "job", job, "--from=cronjob/aggregator-backup")
     aggregator.wait(f"jobs/{job}", "condition=Complete")
 
 
@@ -337,13 +350,13 @@ def versions_in_phase(aggregator: Space, phase: str) -> list[str]:
 
 def wait_for_predictions(aggregator: Space, version: str) -> None:
     aggregator.wait(POLICY, f"jsonpath={{.status.servedVersion}}={version}")
-    aggregator.kubectl("rollout", "status", "deployment/site-serving")
+    aggregator.kubectl("rollout", "status", "deployment/aggregator-serving")
     aggregator.until(lambda: predicting_version(aggregator) == version)
 
 
 def predicting_version(aggregator: Space) -> str | None:
     """Return the version with which the inference server predicts, or None if it does not."""
-    output = aggregator.kubectl("exec", "deployment/site-serving", "--", "python", "-c", PREDICT, check=False)
+    output = aggregator.kubectl("exec", "deployment/aggregator-serving", "--", "python", "-c", PREDICT, check=False)
     match = re.search(r'"version":"([^"]+)"', output)
     return match[1] if match else None
 
@@ -399,7 +412,7 @@ def serving_section(platform: Terminal) -> Iterator[str]:
     """The manual's section on `datavector serve`, with a free port and a curl that retries."""
     port = free_port()
     replacements = {
-        "site-serving 8000 &": f"site-serving {port}:8000 &",
+        "aggregator-serving 8000 &": f"aggregator-serving {port}:8000 &",
         "curl ": "curl --silent --retry 9 --retry-connrefused --retry-max-time 20 ",
         "http://localhost:8000/predict": f"http://localhost:{port}/predict/brain-mri",  # there may be a second policy
     }

@@ -29,23 +29,25 @@ def test_late_joiner_gets_the_weight_of_the_founders(cluster, shell_environment,
 
     def use_base(policy):
         base = policy["baseModelRef"]
-        platform.type(f"tar -cf - {base} | {KUBECTL} exec -i deployment/site-receiver -- datavector base import -")
+        platform.type(
+            f"tar -cf - {base} | {KUBECTL} exec -i deployment/aggregator-receiver -- datavector base import -"
+        )
         (platform.folder / "policy.yaml").write_text(policy_file(policy))
         platform.type(f"{KUBECTL} apply -f policy.yaml")
         space.until(lambda: "0 of 2 hospitals" in (story.store / "view.json").read_text())
 
     def apply_secrets():
-        platform.type(f"datavector certs secret --site --namespace {NAMESPACE} | kubectl apply -f -")
+        platform.type(f"datavector certs secret --aggregator --namespace {NAMESPACE} | kubectl apply -f -")
 
     with ExitStack() as running:
         story = TwoYears(platform.folder, running)
         apply_secrets()
         platform.type("helm upgrade --install datavector-crds charts/crds --namespace default")
         values = f"image.repository={AGGREGATOR.tag.partition(':')[0]},tls.serverName=localhost,limits.pollSeconds=1"
-        platform.type(f"helm install site charts/aggregator --namespace {NAMESPACE} --set {values} --wait")
+        platform.type(f"helm install aggregator charts/aggregator --namespace {NAMESPACE} --set {values} --wait")
         running.callback(platform.close)
-        platform.type(f"{KUBECTL} port-forward service/site-receiver {port}:8443 &")
-        volume = cluster.get(f"pv/{space.get('pvc/site-store')['spec']['volumeName']}")
+        platform.type(f"{KUBECTL} port-forward service/aggregator-receiver {port}:8443 &")
+        volume = cluster.get(f"pv/{space.get('pvc/aggregator-store')['spec']['volumeName']}")
         story.address = f"127.0.0.1:{port}"
         story.store = Path(volume["spec"]["hostPath"]["path"])
         story.use_base = use_base

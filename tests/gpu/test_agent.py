@@ -90,14 +90,14 @@ def hospital(receiver, connect, base, hardware, tmp_path, monkeypatch):
         draw_images(tmp_path / name, seed=ord(name[0]), images=24)
         settings = make_agent_settings(tmp_path / f"{name}-state", tmp_path / name)
         training = settings.training.model_copy(update={"epochs": 2, "batch_size": 32, "precision": hardware.precision})
-        limits = settings.visits.model_copy(update={"smallest_class": 2, **visits})
+        limits = settings.privacy.model_copy(update={"smallest_class": 2, **visits})
         settings = settings.model_copy(update={"training": training, "visits": limits})
         settings.state.mkdir()
         agent = Agent(settings, connect(receiver.address, name, ledger=StateFolder(settings.state).ledger), Metrics())
         pauses = []
         monkeypatch.setattr(agent.stop, "wait", pauses.append)
         images = ImageDataset.read(tmp_path / name, ManifestOptions(classes=base.classes))
-        if settings.visits.as_guest:
+        if settings.privacy.as_guest:
             images = ImageDataset(
                 [replace(image, group=str(image.path), split="train") for image in images.records], base.classes
             )
@@ -205,7 +205,7 @@ def test_federated_evaluation_waits_for_gpu_and_runs_in_float32(gpu, north, monk
 
 def test_guest_waits_for_gpu_and_spends_one_dp_query(gpu, north, hospital, receiver, monkeypatch):
     # This base model has no reference set, from which the aggregator would compute the clipping.
-    GuestStore(receiver.store.root).save_clipping(receiver.release().spec.body, ClippingFrame(np.zeros(2), 5.0))
+    GuestStore(receiver.store.root).save_clipping(receiver.release().spec.backbone_id, ClippingFrame(np.zeros(2), 5.0))
     monkeypatch.setattr(private_visits, "FINAL_BACKBONE_AGE", timedelta(days=-1))
     guest = hospital("west", guarantee=0.7)
     gpu.failures = 2 * FAILURES_PER_INFERENCE

@@ -58,7 +58,7 @@ def gpu_dtypes(output: str) -> set[str]:
 
 
 def simulate(images, *options):
-    data = (images / "north", images / "south", "--test", images / "test", "--aggregator-images", images / "aggregator")
+    data = (images / "north", images / "south", "--test", images / "test", "--reference-images", images / "aggregator")
     return ("simulate", *data, *TINY, "--epochs", "1", "--set", "training.batch_size=32", *options)
 
 
@@ -85,7 +85,7 @@ def test_simulate_trains_on_two_gpus(run, images):
 
 
 def test_base_create_warm_starts_the_last_blocks(run, hardware, images, tmp_path):
-    options = ("--blocks", "2", "--epochs", "1", "--precision", hardware.precision)
+    options = ("--trainable-blocks", "2", "--epochs", "1", "--precision", hardware.precision)
     output = run(hardware.name, "base", "create", *TINY, *options, "--images", images / "north", "--output", "base")
     assert gpu_dtypes(output) == {str(hardware.dtype), "torch.float32"}
     assert BaseModel.load(tmp_path / "base").reference_summary

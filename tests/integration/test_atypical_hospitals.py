@@ -46,7 +46,7 @@ def test_merge_accepts_class_unique_to_one_hospital_and_hospital_with_12_images(
     aggregator.wait_for("Ready", *HOSPITALS)
     outputs = {name: consortium.agent(name, aggregator.address, "--once").succeed() for name in HOSPITALS}
     assert all("its sums make the next version's head" in output for output in outputs.values())
-    assert "its results on 2 images are in the evaluation" in outputs["west"]
+    assert "results for 2 images accepted" in outputs["west"]
     refitted = aggregator.wait_for("Ready", *HOSPITALS, visits=HOSPITALS)
     assert refitted.status.head
     head = refitted.status.head
@@ -62,7 +62,7 @@ def test_evaluation_only_hospital_does_not_train_and_counts_as_external(new_cons
         consortium.agent(hospital, aggregator.address, "--once").succeed()
     model = aggregator.wait_for("Ready", *HOSPITALS[:2])
     output = consortium.agent(HOSPITALS[2], aggregator.address, *evaluate_only).succeed()
-    assert "are in the evaluation" in output
+    assert "results for " in output
     assert "epoch" not in output
     assert "delivered" not in output
     metrics = aggregator.wait_for_evaluation(model.name, HOSPITALS[2]).hospitals[HOSPITALS[2]]
@@ -77,7 +77,7 @@ def test_hospital_that_cannot_train_uploads_no_vector_but_evaluates_and_fetches(
         for image in sorted((consortium.data / "west" / label).iterdir())[:count]:
             shutil.copy(image, tmp_path / "few" / label)
     consortium.start(
-        "certs", "issue", "--authority", consortium.certificates, "--hospital", "clinic", log="cert"
+        "certs", "issue", "--ca-dir", consortium.certificates, "--hospital", "clinic", log="cert"
     ).succeed()
     aggregator = consortium.aggregator(POLICY)
     model = aggregator.wait_for("Ready", *HOSPITALS)
@@ -108,7 +108,7 @@ def test_invalid_feature_statistics_are_rejected_and_mislabelled_ones_excluded(
         change(report)
         with pytest.raises(ProtocolError, match=message):
             north.tell(report)
-    assert aggregator.store.visits(first.spec.body) == {}
+    assert aggregator.store.visits(first.spec.backbone_id) == {}
 
     swap_labels(honest)
     north.tell(honest)

@@ -225,12 +225,12 @@ CASES: dict[str, BadInput] = {
     "certificate without an identity": BadInput(
         2,
         ("a certificate has exactly one identity",),
-        lambda ws: ["certs", "issue", "--authority", ws.consortium.certificates],
+        lambda ws: ["certs", "issue", "--ca-dir", ws.consortium.certificates],
     ),
     "certificate with two identities": BadInput(
         2,
         ("a certificate has exactly one identity",),
-        lambda ws: ["certs", "issue", "--hospital", "north", "--aggregator", "--authority", ws.consortium.certificates],
+        lambda ws: ["certs", "issue", "--hospital", "north", "--aggregator", "--ca-dir", ws.consortium.certificates],
     ),
     "a hospital with a server name": BadInput(
         2,
@@ -242,14 +242,14 @@ CASES: dict[str, BadInput] = {
             "north",
             "--server-name",
             "a.example",
-            "--authority",
+            "--ca-dir",
             ws.consortium.certificates,
         ],
     ),
     "invalid hospital name": BadInput(
         2,
         ("'North_1' is not a valid hospital name",),
-        lambda ws: ["certs", "issue", "--hospital", "North_1", "--authority", ws.consortium.certificates],
+        lambda ws: ["certs", "issue", "--hospital", "North_1", "--ca-dir", ws.consortium.certificates],
     ),
     # settings and flags
     "an unknown key in agent.toml": BadInput(

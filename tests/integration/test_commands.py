@@ -127,7 +127,7 @@ def test_certs_init_with_invalid_server_name_leaves_no_ca_behind(tmp_path: Path)
 
 
 def test_check_rejects_preprocessing_options_together_with_base():
-    for option in (["--classes", "x"], ["--values", "grey"], ["--window", "0", "1"], ["--percentiles", "1", "99"]):
+    for option in (["--classes", "x"], ["--pixel-type", "gray"], ["--window", "0", "1"], ["--percentiles", "1", "99"]):
         result = CliRunner().invoke(command_line(), ["check", "IMAGES", "--base", "DIR", *option])
         assert "--base excludes --classes, --values, --window and --percentiles" in str(result.exception)
 
@@ -138,11 +138,11 @@ def test_aggregator_certificate_renewal_keeps_ca_and_server_names(tmp_path: Path
     assert CliRunner().invoke(command_line(), init).exit_code == 0
     ca_before = (folder / "ca.crt").read_bytes()
     before = (folder / "aggregator.crt").read_bytes()
-    command = ["certs", "issue", "--aggregator", "--authority", str(folder), "--days", "30"]
-    result = CliRunner().invoke(command_line(), [*command, "--server-name", "site-receiver.datavector.svc"])
+    command = ["certs", "issue", "--aggregator", "--ca-dir", str(folder), "--days", "30"]
+    result = CliRunner().invoke(command_line(), [*command, "--server-name", "aggregator-receiver.datavector.svc"])
     assert result.exit_code == 0
-    names = ["localhost", "merge.example", "site-receiver.datavector.svc"]
-    assert "merge.example, 127.0.0.1, site-receiver.datavector.svc), valid for 30 days" in result.output
+    names = ["localhost", "merge.example", "aggregator-receiver.datavector.svc"]
+    assert "merge.example, 127.0.0.1, aggregator-receiver.datavector.svc), valid for 30 days" in result.output
     assert (folder / "ca.crt").read_bytes() == ca_before
     renewed = folder / "aggregator.crt"
     assert renewed.read_bytes() != before

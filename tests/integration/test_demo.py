@@ -41,7 +41,7 @@ def finished_demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Pa
     demo = Process(
         [
             "tests.forked", "demo", "--data", "images", "--split-column", "site", "--images", "24",
-            "--architecture", ARCHITECTURE, "--values", "measured", "--epochs", "1", "--withdrawal", "--output", "out",
+            "--architecture", ARCHITECTURE, "--pixel-type", "raw", "--epochs", "1", "--withdrawal", "--output", "out",
         ],
         folder / "log",
     )  # fmt: skip

@@ -18,9 +18,7 @@ GUARANTEE = {"guarantee": 0.7}
 @pytest.fixture
 def consortium_with_guest(consortium: Consortium) -> Consortium:
     """The consortium with a fourth hospital, which has two images per patient, and many of one patient."""
-    consortium.start(
-        "certs", "issue", "--authority", consortium.certificates, "--hospital", "east", log="cert"
-    ).succeed()
+    consortium.start("certs", "issue", "--ca-dir", consortium.certificates, "--hospital", "east", log="cert").succeed()
     images_folder = consortium.folder / "images"
     draw_images(images_folder, seed=5)
     lines = [f"{label}/{number:02}.png,{label},{label} {number // 2}" for label in COLOURS for number in range(12)]

@@ -29,7 +29,9 @@ def test_consortium_lifecycle_from_first_merge_through_head_refit_to_withdrawal(
     # Two agents connect once, in turn. The third keeps running, and evaluates every new version.
     for hospital in ("north", "south"):
         output = consortium.agent(hospital, aggregator.address, "--once").succeed()
-        assert f"evaluation of {first.name}: its sums make the next version's head" in output, aggregator.process.output
+        assert (
+            f"evaluation of {first.name}: feature statistics accepted: its sums make the next version's head" in output
+        ), aggregator.process.output
     evaluation = aggregator.wait_for_evaluation(first.name, "north", "south")
     assert evaluation.all
     assert evaluation.all.images == sum(metrics.images for metrics in evaluation.hospitals.values())
@@ -46,7 +48,7 @@ def test_consortium_lifecycle_from_first_merge_through_head_refit_to_withdrawal(
     assert "FAIL" not in output
     assert set(read_description(tmp_path)["evaluation"]["hospitals"]) == {"west"}
     assert_documented_client_matches_predict(consortium, tmp_path / "release", tmp_path)
-    evaluate_command = ["evaluate", tmp_path / "release", "--all", "--page", tmp_path / "trial.html"]
+    evaluate_command = ["evaluate", tmp_path / "release", "--all", "--report", tmp_path / "trial.html"]
     output = consortium.run("north", *evaluate_command, "--ca", consortium.certificates / "ca.crt").succeed()
     assert "your own model" in output
     assert "data:image/png" in (tmp_path / "trial.html").read_text(encoding="utf-8")
@@ -66,7 +68,7 @@ def test_consortium_lifecycle_from_first_merge_through_head_refit_to_withdrawal(
     assert {aggregator.versions()[name].status.phase.value for name in earlier_versions} == {"Revoked"}
     assert not aggregator.store.blob("south", south_vector.spec.artifact.digest).exists()
     assert not aggregator.store.versions() & set(earlier_versions)
-    assert aggregator.store.visited_backbones() == {without_south.spec.body}
+    assert aggregator.store.visited_backbones() == {without_south.spec.backbone_id}
     aggregator.wait_for_evaluation(without_south.name, "west")
     assert west.terminate() == 0
     assert "Traceback" not in west.output
@@ -96,7 +98,7 @@ def test_withdrawn_hospital_uploads_nothing_until_it_rejoins(consortium: Consort
     assert refused.wait() == 1
     assert "FAIL  consent      this hospital withdrew on" in refused.output
     long_running = consortium.agent("west", aggregator.address)
-    long_running.wait_for("standing by: this hospital withdrew on")
+    long_running.wait_for("idle after withdrawal: this hospital withdrew on")
     assert long_running.terminate() == 0
     assert "takes part again" in consortium.run("west", "rejoin").succeed()
     refused = consortium.agent("west", aggregator.address, "--once")
@@ -129,7 +131,7 @@ def assert_ledger_matches_uploads(consortium: Consortium, aggregator: Aggregator
     assert (sent["vector"]["bytes"], sent["vector"]["sha256"]) == (blob.stat().st_size, sha256_file(blob))
     payload = sent["visit"]["said"]
     version = aggregator.versions()[sent["visit"]["version"]]
-    statistics = aggregator.store.load_feature_statistics(version.spec.body, hospital)
+    statistics = aggregator.store.load_feature_statistics(version.spec.backbone_id, hospital)
     assert [int(count) for count in payload["sums"]["counts"]] == statistics.counts.tolist()
     assert payload["sums"]["sums"] == statistics.sums.ravel().tolist()
     results = aggregator.store.load_evaluations(version.name)[hospital].counts

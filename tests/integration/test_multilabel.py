@@ -41,7 +41,7 @@ def test_partially_annotated_hospitals_merge_into_one_multilabel_model(new_conso
     for seed, (name, annotated) in enumerate(ANNOTATED.items()):
         draw_findings(consortium.data / name, annotated, seed)
     consortium.start(
-        "base", "create", "--labels", "several", "--architecture", "mobilenet_v3_small", "--size", "32",
+        "base", "create", "--task", "several", "--architecture", "mobilenet_v3_small", "--size", "32",
         "--name", "tiny", "--images", consortium.data / "own", "--epochs", "4", "--output", consortium.base, log="base",
     ).succeed()  # fmt: skip
     aggregator = consortium.aggregator(POLICY)
@@ -50,7 +50,7 @@ def test_partially_annotated_hospitals_merge_into_one_multilabel_model(new_conso
         assert f"The manifest does not annotate {'spot' if hospital == 'north' else 'red'}" in output
     aggregator.wait_for("Ready", "north", "south")
     for hospital in ("north", "south"):
-        assert "are in the evaluation" in consortium.agent(hospital, aggregator.address, "--once").succeed()
+        assert "results for " in consortium.agent(hospital, aggregator.address, "--once").succeed()
     model = aggregator.wait_for("Ready", "north", "south", visits=("north", "south"))
 
     release = aggregator.store.release(model.name)

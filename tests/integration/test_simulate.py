@@ -11,7 +11,7 @@ from tests.integration.conftest import draw_images
 from tests.integration.processes import until
 
 HOSPITALS = ("north", "south")
-LAST_BLOCKS = ("--blocks", "1", "--epochs", "1")
+LAST_BLOCKS = ("--trainable-blocks", "1", "--epochs", "1")
 
 
 @pytest.mark.slow

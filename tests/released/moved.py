@@ -16,6 +16,7 @@ import agent.withdrawal
 from aggregator.embedded.policy_file import load_policies
 from aggregator.store.files import Store
 from datavector.commands.main import command_line
+from datavector.labels import Classes
 from datavector.pki.certificate import CertificateReport, read_credentials
 from tests.datavector.release import samples
 
@@ -49,6 +50,8 @@ MOVED = {
     "datavector.release": {"write_release": write_release},
     "datavector.wire.certs": {"check_certificate": check_certificate},
 }
+new_classes = Classes.__new__
+Classes.__new__ = lambda *names, pictures=None, **options: new_classes(*names, **{"max_images": pictures} | options)
 original_lineage = samples.lineage
 samples.lineage = lambda *names, **changes: AttributeDict(original_lineage(*names, **changes))  # type: ignore[assignment]
 for name in ("consent", "running", "site"):  # where tests patch `withdraw`

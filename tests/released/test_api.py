@@ -16,6 +16,9 @@ SIGNATURES = {
     "aggregator_images=None, rows=None, method='auto', generations=None, policy='simulation', epochs=None, seed=None, "
     "config=None, settings=None, base=None, labels='one', pictures=1",
     "load_release": "path, *, ca=None, prevalence=None",
+    "export_release": "release, file, *, ca=None",
+    "Release.classify": "self, images, *, series=''",
+    "Release.heatmap": "self, image, *, label='', series=''",
     "Release.predict": "self, images, *, series=''",
     "compute_vector": "base, fine_tuned",
     "merge_vectors": "vectors, *, method=None, parameters=None, samples=()",
@@ -45,7 +48,13 @@ def attributes_of(class_: type) -> set[str]:
 
 def test_every_exported_name_is_pinned():
     pinned = {name.partition(".")[0] for name in (*SIGNATURES, *ATTRIBUTES)}
-    assert set(datavector.__all__) == pinned | {"DataVectorError", "Prediction", "FailedPrediction", "__version__"}
+    assert set(datavector.__all__) == pinned | {
+        "ClassificationResult",
+        "DataVectorError",
+        "Prediction",
+        "FailedPrediction",
+        "__version__",
+    }
 
 
 @pytest.mark.parametrize("name", SIGNATURES)

@@ -33,7 +33,7 @@ def upgrade(state) -> Consortium:
         aggregator.versions[version.name] = version
         if version.status.phase is Phase.READY:
             aggregator.on_disk.add(version.name)
-            aggregator.visits[version.spec.body] = {}
+            aggregator.visits[version.spec.backbone_id] = {}
             aggregator.evaluators[version.name] = frozenset(state["members"])
     for agent in map(consortium.agents.get, consortium.members):
         agent.trained, agent.is_running = (aggregator.base.digest, agent.edition), True

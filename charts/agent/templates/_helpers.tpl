@@ -72,6 +72,16 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 
 {{/* Renamed settings go by their older names wherever those can express them, so that older images keep working. */}}
 {{- define "agent.renamedSettings" -}}
+{{- range $variable, $setting := .Files.Get "renamed-values.yaml" | fromYaml }}
+{{- $value := $setting.default }}
+{{- range $name := list $setting.old $setting.name }}  {{- /* the current name wins */}}
+{{- $path := splitList "." $name }}
+{{- $given := index (index $.Values (first $path) | default dict) (last $path) }}
+{{- if not (kindIs "invalid" $given) }}{{ $value = $given }}{{ end }}
+{{- end }}
+- name: {{ $variable }}
+  value: {{ include "agent.setting" $value | quote }}
+{{- end }}
 {{- $allowFewer := include "agent.aliasedValue" (dict "group" "data" "values" .Values.data "new" "allowFewerImages" "old" "fewer" "default" "false") -}}
 {{- $generation := include "agent.aliasedValue" (dict "group" "training" "values" .Values.training "new" "maxGeneration" "old" "mostAgain" "default" "3") -}}
 {{- $perDay := include "agent.aliasedValue" (dict "group" "training" "values" .Values.training "new" "maxRetrainsPerDay" "old" "mostAgain" "default" "3") -}}
@@ -90,7 +100,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end }}
 {{- end -}}
 
-{{/* The environment: the settings of docs/reference.md. A new setting in data, training or visits needs no line here. */}}
+{{/* The environment: the settings of docs/reference.md. A new setting in data or training needs no line here. */}}
 {{- define "agent.env" -}}
 {{- $root := .root -}}
 {{- with $root.Values -}}
@@ -124,12 +134,12 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 - name: DATAVECTOR_AGENT_DATA__ROOT
   value: {{ printf "/data/%s" . | quote }}
 {{- end }}
-{{- with .about }}
+{{- with kindIs "invalid" .datasheet | ternary .about .datasheet }}
 - name: DATAVECTOR_AGENT_ABOUT
   value: {{ printf "/data/%s" . | quote }}
 {{- end }}
-{{- range $group := list "data" "training" "visits" }}
-{{- range $key, $value := omit (get $root.Values $group) "hostPath" "nfs" "existingClaim" "path" "root" "allowFewerImages" "fewer" "maxGeneration" "maxRetrainsPerDay" "mostAgain" "precision" "watch" }}
+{{- range $group := list "data" "training" }}
+{{- range $key, $value := omit (get $root.Values $group) "hostPath" "nfs" "existingClaim" "path" "root" "allowFewerImages" "fewer" "maxGeneration" "maxRetrainsPerDay" "mostAgain" "precision" "watch" "filter" "only" "assessedFindings" "known" "retrain" "again" }}
 {{- if and (eq $key "device") (eq (toString $value) "auto") (int $root.Values.gpu.count) }}{{ $value = "cuda" }}{{ end }}
 {{- $value = ternary $.device $value (and (eq $key "device") (hasKey $ "device")) }}
 - name: DATAVECTOR_AGENT_{{ upper $group }}__{{ $key | snakecase | upper }}
@@ -155,7 +165,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
   value: {{ .logLevel | quote }}
 {{- end }}
 {{- if has false (pick (.tasks | default dict) "recalibrate" "evaluate" | values) }}
-- name: DATAVECTOR_AGENT_TASKS__EVALUATE  # disabled in the values of an older chart; this disables visits
+- name: DATAVECTOR_AGENT_TASKS__EVALUATE  # disabled in the values of an older chart; this disables evaluation
   value: "false"
 {{- end }}
 {{- include "agent.proxySettings" $root }}

@@ -32,7 +32,7 @@ spec:
     - name: Method
       type: string
       jsonPath: .spec.method.name
-    - name: Min
+    - name: Min-Hospitals
       type: integer
       jsonPath: .spec.trigger.minHospitals
       description: Minimum number of hospitals.
@@ -50,10 +50,6 @@ spec:
     - name: Suspended
       type: boolean
       jsonPath: .spec.suspend
-      priority: 1
-    - name: Described
-      type: string
-      jsonPath: .status.conditions[?(@.type=="Described")].status
       priority: 1
     - name: Waiting-For
       type: string

@@ -44,10 +44,10 @@ spec:
       jsonPath: .spec.generation
       description: '0: trained from the base model.'
       priority: 1
-    - name: Head
+    - name: Head-Fitted-On
       type: string
       jsonPath: .status.head.kind
-      description: How the head was obtained.
+      description: 'site: the reference set (provisional). hospitals: their statistics (final).'
       priority: 1
     - name: Balanced-Accuracy
       type: number

@@ -97,7 +97,7 @@ def summarise(
     Args:
         classes: the base model's classes; empty if unknown.
         source: the image folder or manifest. If given, its files are checked too.
-        min_patients: the setting `visits.smallest_class`.
+        min_patients: the setting `privacy.min_class_size`.
     """
     effective_classes = classes or collect_classes(records, classes)
     records_by_split: dict[str, list[ImageRecord]] = {split: [] for split in ("train", "val", "test")}
@@ -119,7 +119,7 @@ def summarise(
         warnings = _check_class_counts(counts, effective_classes)
     faults = _collect_faults(records, effective_classes)
     suppressed = trainable_classes(records, 1) - trainable_classes(records, min_patients) if min_patients > 1 else set()
-    text = f"Fewer than {min_patients} training patients (visits.smallest_class) of {{names}}: too few to train on."
+    text = f"Fewer than {min_patients} training patients (privacy.min_class_size) of {{names}}: too few to train on."
     warnings += _warnings("", ("few patients", [name for name in effective_classes if name in suppressed], text))
     if not (faults or can_train(records, effective_classes, min_patients)):
         minimum = describe_training_minimum(effective_classes, min_patients)
@@ -164,7 +164,7 @@ def describe_training_minimum(classes: Classes, min_patients: int = 1) -> str:
     """Say what a dataset lacks for which `can_train` is false."""
     samples = f"{MIN_TRAINING_IMAGES} training {classes.unit}s"
     if min_patients > 1:
-        samples += f" and {min_patients} patients (visits.smallest_class)"
+        samples += f" and {min_patients} patients (privacy.min_class_size)"
     if classes.is_multilabel:
         return f"no finding is present in {samples}, and absent in as many"
     return f"no two classes have {samples}"

@@ -1,4 +1,4 @@
-"""The manifest that `datavector check --list` writes: one row per image or case, with the remarks about it.
+"""The manifest that `datavector check --write-manifest` writes: one row per image or case, with the remarks about it.
 
 `datavector.data.index.manifest` reads it back. To correct labels or exclude images, users edit it and give it to the
 agent in place of the folder. The columns that are not read back are there for filtering in a spreadsheet.
@@ -37,10 +37,10 @@ REPORT_COLUMNS = (
 
 
 def require_writable_report_path(path: Path) -> None:
-    """Raise UsageError if `path` has a spreadsheet extension, or is an existing file that `--list` did not write."""
+    """Raise UsageError if `path` has a spreadsheet extension, or is an existing file that the check did not write."""
     if path.suffix.lower() in MANIFEST_EXTENSIONS and path.suffix.lower() not in (".csv", ".txt"):
         raise UsageError(
-            f"--list writes a CSV file, and {path.name} has another extension",
+            f"--write-manifest writes a CSV file, and {path.name} has another extension",
             remedy=f"call it {path.with_suffix('.csv').name}: Excel opens that, too",
         )
     if path.is_file():
@@ -48,8 +48,8 @@ def require_writable_report_path(path: Path) -> None:
             first_line = file.readline(200).removeprefix(b"\xef\xbb\xbf")  # the UTF-8 byte order mark
         if first_line.strip() and not first_line.startswith(",".join(REPORT_COLUMNS[:3]).encode()):
             raise UsageError(
-                f"--list writes a manifest, and {path} already exists with other content",
-                remedy="give the file another name; to read a manifest, name it without --list",
+                f"--write-manifest writes a manifest, and {path} already exists with other content",
+                remedy="give the file another name; to read a manifest, name it without --write-manifest",
             )
 
 
@@ -133,7 +133,7 @@ def _unlabelled_cases(source: Path, classes: Classes) -> list[ImageRecord]:
             for path, image_refs in list_usable_images(files, headers, classes).items()
             for _, frame in image_refs
         ],
-        classes.pictures,
+        classes.max_images,
         lambda _: None,
     )
 

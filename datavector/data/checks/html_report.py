@@ -1,4 +1,4 @@
-"""The HTML report of `datavector check --page`: the remarks, with images as the network sees them.
+"""The HTML report of `datavector check --report`: the remarks, with images as the network sees them.
 
 The report shows patient images, so it must stay in the hospital. Its text is in `page.html`.
 """
@@ -42,8 +42,8 @@ def write_html_report(path: Path, result: CheckResult, input: Input) -> None:
     """Write the report. Only its owner may read it, because it shows patient images."""
     records = _records_to_show(result)
     classes = collect_classes(records, result.summary.classes if result.summary else UNNAMED_CLASSES)
-    # `pictures=1` (one image per sample) decodes each record singly; `max_corrupt=1` tolerates all failures.
-    images = ImageDataset(records, Classes(classes, pictures=1)).decode(input, max_corrupt=1)
+    # `max_images=1` (one image per sample) decodes each record singly; `max_corrupt=1` tolerates all failures.
+    images = ImageDataset(records, Classes(classes, max_images=1)).decode(input, max_corrupt=1)
     thumbnails = dict(zip(images.records, images.images.numpy(), strict=True))
     sizes = (
         list(map(cache(stored_size), (record.path for record in result.decode_report.records)))

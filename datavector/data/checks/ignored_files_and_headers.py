@@ -148,7 +148,7 @@ def _check_header_patients(records: Sequence[ImageRecord], owners: Mapping[Path,
         text = (
             f"By their DICOM headers, {format_count(len(leaks), 'patient has', 'patients have')} images in more than "
             "one split, which makes results look better than they are: give all images of each the same patient in a "
-            "manifest (`--list` writes one), or put them into one folder."
+            "manifest (`--write-manifest` writes one), or put them into one folder."
         )
         remarks.append(Remark("warning", "torn patients", text, tuple(leaks)))
     if merged_groups := [names for names in ids_by_group.values() if len(names) > 1]:
@@ -186,7 +186,7 @@ def _check_id_spellings(records: Sequence[ImageRecord], headers: Mapping[Path, D
     text = (
         f"{format_count(len(leaks), 'person has', 'people have')} a PatientID that is written in several ways, such "
         "as 0012 and 12, and images in more than one split, which makes results look better than they are: give all "
-        "images of each the same patient in a manifest (`--list` writes one)."
+        "images of each the same patient in a manifest (`--write-manifest` writes one)."
     )
     return [Remark("warning", "torn patients", text, tuple(leaks))]
 

@@ -29,7 +29,7 @@ VIEW_NAMES = {  # folders with such names stand for a side, a view or a series
 }  # fmt: skip
 DATE_PATTERN = re.compile(r"(?:19|20)\d\d[-_. ]?[01]\d[-_. ]?[0-3]\d|[0-3]\d[-_. ][01]\d[-_. ](?:19|20)\d\d")
 IDENTIFY_PATIENTS_REMEDY = (
-    "name the patients in a manifest with a column patient (`--list` writes one), or make a folder for each"
+    "name the patients in a manifest with a column patient (`--write-manifest` writes one), or make a folder for each"
 )
 
 RecordsByPatient = Mapping[str, Sequence[ImageRecord]]
@@ -126,8 +126,8 @@ def _check_reused_numbers(patients: RecordsByPatient, unit: str) -> list[Remark]
         return []
     text = (
         f"{format_count(len(reused), 'patient has', 'patients have')} {unit}s of several classes, and numbering "
-        "restarts in each class. If these are different people, give each a unique ID: `--list` marks them with a "
-        "question mark."
+        "restarts in each class. If these are different people, give each a unique ID: `--write-manifest` marks "
+        "them with a question mark."
     )
     return [Remark("warning", "patients", text, tuple((patients[name][0],) for name in sorted(reused)))]
 

@@ -16,7 +16,7 @@ MAX_PRINTED_EXAMPLES = 3
 Severity = Literal["fault", "warning", "note"]
 """A fault prevents training, a warning means worse or less certain results, and a note is for information."""
 
-Verdict = Literal["fit", "fit with warnings", "not fit"]
+Verdict = Literal["passed", "passed with warnings", "failed"]
 
 
 @dataclass(frozen=True)
@@ -56,8 +56,8 @@ def compute_verdict(remarks: Iterable[Remark]) -> Verdict:
     """Decide from the remarks whether a dataset is fit for training."""
     severities = {remark.severity for remark in remarks}
     if "fault" in severities:
-        return "not fit"
-    return "fit with warnings" if "warning" in severities else "fit"
+        return "failed"
+    return "passed with warnings" if "warning" in severities else "passed"
 
 
 def severity_for(unusable_count: int, total_count: int, allowed: float) -> Severity:

@@ -94,7 +94,7 @@ def check_dataset(
     classes = dataset.classes
     split_dataset = split(dataset)
     single_images = replace(
-        split_dataset, classes=Classes(split_dataset.observed_classes, pictures=classes.pictures)
+        split_dataset, classes=Classes(split_dataset.observed_classes, max_images=classes.max_images)
     ).split_into_images()
     with progress("opening images") as advance:
         decode_report = _decode_in_batches(single_images, input, advance)
@@ -124,7 +124,7 @@ def check_dataset(
         if not classes.is_multilabel and any(LABEL_SEPARATOR in record.label for record in dataset.records):
             text = (
                 f"Labels join several findings with {LABEL_SEPARATOR}: "
-                "add --labels multilabel if each is present or absent."
+                "add --task multilabel if each is present or absent."
             )
             remarks = (*remarks, Remark("warning", "several labels", text))
     return CheckResult(remarks, summary, decode_report, dataset.records)

@@ -49,7 +49,7 @@ from datavector.labels import LABEL_SEPARATOR, Classes
 from datavector.utils.console import format_count, format_list, progress
 from datavector.utils.names import fold_case
 
-CASE_LEVEL_CLASSES = Classes(pictures=2)  # `pictures` limits a case's images; above 1, volumes and videos are read
+CASE_LEVEL_CLASSES = Classes(max_images=2)  # `pictures` limits a case's images; above 1, volumes and videos are read
 
 
 def group_into_cases(
@@ -120,7 +120,7 @@ def require_series(cases: Sequence[ImageRecord], series: str) -> None:
     """Raise DataError if there are no cases because no study has the requested series."""
     if not cases:
         raise DataError(
-            f"no study has a series called {series!r}", remedy=f"correct {SERIES_FILTER_KEY} under data.only"
+            f"no study has a series called {series!r}", remedy=f"correct {SERIES_FILTER_KEY} under data.filter"
         )
 
 

@@ -152,8 +152,8 @@ def _require_layout(root: Path, contents: FolderContents, classes: Classes) -> N
     if contents.is_dicom_export:
         raise UnreadableData(
             f"{root} is an export of DICOM files (DICOMDIR), whose folders are patients and studies, not classes",
-            remedy=f"let `datavector check {root} --list images.csv` write a manifest of its images, fill in the "
-            "column label, remove the rows of other images, and give that manifest in place of the folder",
+            remedy=f"let `datavector check {root} --write-manifest images.csv` write a manifest of its images, "
+            "fill in the column label, remove the rows of other images, and give that manifest in place of the folder",
         )
     if contents.stray_folders:
         raise UnreadableData(

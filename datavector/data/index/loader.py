@@ -85,7 +85,7 @@ def read_records(
         series = _series_filter(options, columns)
         if not in_folders:
             records = separate_studies(records, add_note)
-        records = group_into_cases(records, options.classes.pictures, add_note, series=series)
+        records = group_into_cases(records, options.classes.max_images, add_note, series=series)
         require_series(records, series)
     return sorted(records)
 

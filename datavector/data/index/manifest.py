@@ -109,7 +109,7 @@ COLUMN_ALIASES: Mapping[str, tuple[str, ...]] = {  # each standard column, and t
 }  # fmt: skip
 MULTILABEL_COLUMN_ALIASES = ("finding labels", "class name")  # accepted as `label` for multi-label data only
 REQUEST_MULTILABEL_MODEL = (
-    "ask the aggregator's operator for a multi-label base model, and check the manifest with --labels multilabel"
+    "ask the aggregator's operator for a multi-label base model, and check the manifest with --task multilabel"
 )
 SINGLE_LABEL_REMEDY = f"write a column label with one class for each image, or {REQUEST_MULTILABEL_MODEL}"
 ONE_HOT_VALUES = {  # the accepted cells of a one-hot column, normalized to "0" or "1"
@@ -479,7 +479,7 @@ def _filter_rows(
         if numbered_rows and not matching:
             raise DataError(
                 f"{location} has no row whose {column!r} is {value!r}",
-                remedy="write a value of that column in data.only, or several with | between them",
+                remedy="write a value of that column in data.filter, or several with | between them",
             )
         if len(matching) < len(numbered_rows):
             add_note(

@@ -158,7 +158,7 @@ class ColumnPerFinding(LabelFormat):
 class FindingList(LabelFormat):
     """One column that lists the present findings, such as `Effusion|Nodule` or `['effusion', 'nodule']`.
 
-    If any cell has a negation such as `no nodule`, as in the output of `datavector check --list`, unlisted findings are
+    If any cell has a negation such as `no nodule`, as in a manifest that the check wrote, unlisted findings are
     unknown instead of absent.
 
     Args:

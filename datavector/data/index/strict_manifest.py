@@ -91,7 +91,7 @@ def read_strict_manifest(path: Path, options: ManifestOptions, add_note: Callabl
         for record in records:
             patients[record.group].append(record)
         series = options.filters.get(SERIES_FILTER_KEY, "")
-        max_images = options.classes.pictures
+        max_images = options.classes.max_images
         separated = [separate_studies(images, lambda _: None) for images in patients.values()]
         records = [
             case for images in separated for case in group_into_cases(images, max_images, lambda _: None, series=series)
@@ -102,9 +102,9 @@ def read_strict_manifest(path: Path, options: ManifestOptions, add_note: Callabl
 
 def _read_csv(path: Path, options: ManifestOptions) -> tuple[Mapping[str, str], Sequence[RawRow]]:
     """Return each standard column's name in the header, and the rows. Only the header determines the delimiter."""
-    remedy = "let `datavector check IMAGES --list images.csv` write the manifest, and check its columns"
+    remedy = "let `datavector check IMAGES --write-manifest images.csv` write the manifest, and check its columns"
     if path.suffix.lower() != ".csv" or not path.is_file():
-        raise DataError(f"visits.guarantee needs a CSV manifest, and {path} is not one", remedy=remedy)
+        raise DataError(f"privacy.dp_max_auroc needs a CSV manifest, and {path} is not one", remedy=remedy)
     require_manifest_size(path)
     try:
         text = path.read_bytes().decode("utf-8-sig")

@@ -26,7 +26,7 @@ def find_studies(
 ) -> list[Sequence[ImageRef]]:
     """Return the sorted images below `root` for each name; an empty sequence if it matches nothing.
 
-    A name is a PatientID, StudyInstanceUID or AccessionNumber, either plain or hashed as by `datavector check --list`,
+    A name is a PatientID, StudyInstanceUID or AccessionNumber, either plain or hashed as by `datavector check`,
     or a folder path below `root`. All names are read as the kind that matches most of them, because one patient's ID
     may be another's accession number. Non-diagnostic files, such as reports, are skipped.
 

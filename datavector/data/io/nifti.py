@@ -1,6 +1,6 @@
 """Read NIfTI volumes slice by slice, in radiological orientation: the patient's right is on the image's left.
 
-nibabel (extra `cases`) is imported lazily.
+nibabel (extra `medical-formats`) is imported lazily.
 """
 
 from __future__ import annotations
@@ -144,7 +144,7 @@ def _open(path: Path) -> Any:
             path,
             DataErrorCode.MISSING_PACKAGE,
             "is a volume (NIfTI), and the package that reads it is not installed",
-            remedy=install_remedy("cases"),
+            remedy=install_remedy("medical-formats"),
         ) from error
 
 

@@ -1,6 +1,6 @@
 """Read video files, such as ultrasound and endoscopy clips, frame by frame.
 
-OpenCV (extra `cases`) is imported lazily.
+OpenCV (extra `medical-formats`) is imported lazily.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ def _open_capture(path: Path) -> Iterator[tuple[Any, Any]]:
             path,
             DataErrorCode.MISSING_PACKAGE,
             "is a video, and the package that reads it is not installed",
-            remedy=install_remedy("cases"),
+            remedy=install_remedy("medical-formats"),
         ) from error
     capture = cv2.VideoCapture(str(path), cv2.CAP_FFMPEG)
     try:

@@ -18,9 +18,9 @@ from typing import Any
 import pytest
 
 from agent.downloads import releases
-from agent.downloads.releases import _export_frequencies
+from agent.downloads.releases import _export_class_counts
 from agent.runtime import Agent
-from agent.settings import AgentSettings, Tls, VisitSettings
+from agent.settings import AgentSettings, PrivacySettings, Tls
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
 from agent.transport.upload import upload
@@ -102,7 +102,7 @@ def test_watch_removes_revoked_release_and_downloads_next_one(
             assert verify_release(current, ca).ok
             assert Prevalence.read(Prevalence.path_beside(current)) == prevalence.suppressed(5)
             replace(prevalence, base="sha256:other").write(StateFolder(settings.state).frequencies)
-            _export_frequencies(settings, current)
+            _export_class_counts(settings, current)
             assert Prevalence.read(Prevalence.path_beside(current)).base == prevalence.base, "kept during a move"
             replace(prevalence, base="sha256:other").write(Prevalence.path_beside(current))
             wait_for(lambda: not Prevalence.path_beside(current).exists(), "another base model's prevalence is removed")
@@ -138,7 +138,7 @@ def test_prevalence_export_skips_unreadable_release(tmp_path, settings_for, desc
         folder.mkdir()
     Prevalence("west", {"a": 9}).write(state.frequencies)
     (release / "release.json").write_text(description, encoding="utf-8")
-    releases._export_frequencies(settings_for("localhost:1"), release)
+    releases._export_class_counts(settings_for("localhost:1"), release)
     assert not Prevalence.path_beside(release).exists()
 
 
@@ -158,11 +158,11 @@ def test_fetch_exports_prevalence_with_small_counts_suppressed_unless_disabled(
         return Prevalence.read(prevalence_path) if prevalence_path.exists() else None
 
     assert fetch().patients == {"a": 0, "b": 5, "c": 55}
-    assert fetch(visits=VisitSettings(smallest_class=10)).patients == {"a": 0, "b": 0, "c": 55}
-    assert fetch(export_frequencies=False) is None
+    assert fetch(privacy=PrivacySettings(min_class_size=10)).patients == {"a": 0, "b": 0, "c": 55}
+    assert fetch(export_class_counts=False) is None
     user_provided = Prevalence("outpatients", {"a": 2, "b": 3, "c": 4})
     user_provided.write(prevalence_path)
-    assert fetch() == fetch(export_frequencies=False) == user_provided
+    assert fetch() == fetch(export_class_counts=False) == user_provided
 
 
 def test_watch_unloads_release_from_triton_if_revoked_during_next_download(

@@ -139,7 +139,7 @@ def test_release_revoked_while_triton_is_down_is_removed_after_restart(server, m
     harness.triton.revoked = harness.triton.releases
     harness.triton.reconcile(None)
     assert (harness.revoked_gauge, onnx_files(models)) == (1, ["lesions/1/model.onnx"])
-    assert f"MAY STILL ANSWER WITH IT: {FIRST}; " in harness.messages[-1]
+    assert f"MAY STILL SERVE IT: {FIRST}; " in harness.messages[-1]
     server.start()
     harness.reconcile_until_stable(None)
     assert (harness.revoked_gauge, onnx_files(models)) == (0, [])

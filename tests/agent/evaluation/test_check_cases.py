@@ -20,7 +20,7 @@ from tests.dicom import write_dicom
 pytestmark = pytest.mark.slow
 
 INPUT = Input(32, IMAGENET_MEAN, IMAGENET_STD)
-CASES = Classes(pictures=8)
+CASES = Classes(max_images=8)
 
 
 @pytest.fixture
@@ -40,7 +40,7 @@ def test_check_reports_cases_in_summary_page_and_manifest(pacs_export, tmp_path,
     page = tmp_path / "check.html"
     manifest = tmp_path / "cases.csv"
     base = tmp_path / "base"
-    create_base(base, architecture="mobilenet_v3_small", classes=Classes("ab", pictures=8), size=32)
+    create_base(base, architecture="mobilenet_v3_small", classes=Classes("ab", max_images=8), size=32)
     data = Data(path=pacs_export, validation=0.3)
     result = run_check(data, TrainSettings(device="cpu"), base=base, page=page, table=manifest)
     output = capsys.readouterr().out
@@ -60,7 +60,7 @@ def test_cases_that_share_a_folder_round_trip_through_manifest(tmp_path, capsys)
     for index, name in enumerate(("a/P1/left", "a/P1/right", "a/P1/follow-up/1", "b/P2/left", "b/P2/right")):
         (images / name).parent.mkdir(parents=True, exist_ok=True)
         Image.fromarray(np.full((8, 8), 40 * index, np.uint8)).save(images / f"{name}.png")
-    result = run_check(Data(path=images), TrainSettings(), pictures=8, table=manifest)
+    result = run_check(Data(path=images), TrainSettings(), max_images=8, table=manifest)
     assert [len(case.image_refs) for case in result.records] == [1, 2, 2]
     assert len(manifest.read_text().splitlines()) == 1 + 1 + 2 + 1
     assert check_images(manifest, CASES).records == result.records
@@ -69,7 +69,7 @@ def test_cases_that_share_a_folder_round_trip_through_manifest(tmp_path, capsys)
 def test_manifest_of_pacs_export_has_one_row_to_label_per_study(pacs_export, tmp_path):
     (pacs_export / "DICOMDIR").touch()
     manifest = tmp_path / "cases.csv"
-    assert run_check(Data(path=pacs_export), TrainSettings(), pictures=8, table=manifest).verdict == "not fit"
+    assert run_check(Data(path=pacs_export), TrainSettings(), max_images=8, table=manifest).verdict == "failed"
     header, *lines = manifest.read_text("utf-8-sig").splitlines()
     manifest.write_text(
         "\n".join([header, *(line.replace(",,", f",{'xy'[index % 2]},", 1) for index, line in enumerate(lines))])
@@ -83,7 +83,7 @@ def test_manifest_has_one_row_per_folder_if_study_uid_is_placeholder(tmp_path):
         write_dicom(tmp_path / "export" / name, np.zeros((8, 8), np.uint8), StudyInstanceUID="1.2", InstanceNumber=1)
     (tmp_path / "export" / "DICOMDIR").touch()
     manifest = tmp_path / "cases.csv"
-    run_check(Data(path=tmp_path / "export"), TrainSettings(), pictures=8, table=manifest)
+    run_check(Data(path=tmp_path / "export"), TrainSettings(), max_images=8, table=manifest)
     header, *lines = manifest.read_text("utf-8-sig").splitlines()
     manifest.write_text(
         "\n".join([header, *(line.replace(",,", f",{'xy'[index]},", 1) for index, line in enumerate(lines))])

@@ -68,7 +68,7 @@ def test_valid_dataset_passes_and_training_cost_is_estimated(folder, tmp_path, c
         r"measured\), \d+\.\d GiB of memory and 0\.\d GiB of disk",
         costs,
     )
-    assert last == result.verdict == "fit"
+    assert last == result.verdict == "passed"
 
 
 def test_16_bit_images_pass_only_with_intensity_options(tmp_path, capsys):
@@ -79,9 +79,9 @@ def test_16_bit_images_pass_only_with_intensity_options(tmp_path, capsys):
         Image.fromarray(rng.integers(0, 4000, (32, 32), dtype=np.uint16)).save(path)
     data = Data(path=tmp_path)
     training = TrainSettings(batch_size=2, device="cpu")
-    assert run_check(data, training).verdict == "not fit"
-    assert "--values measured --percentiles 1 99" in capsys.readouterr().out
-    assert run_check(data, training, values="measured", percentiles=(1, 99)).verdict == "fit"
+    assert run_check(data, training).verdict == "failed"
+    assert "--pixel-type raw --percentiles 1 99" in capsys.readouterr().out
+    assert run_check(data, training, values="measured", percentiles=(1, 99)).verdict == "passed"
     assert "training here takes" in capsys.readouterr().out
 
 
@@ -98,7 +98,7 @@ def test_all_problems_are_reported_at_once_without_patient_names(folder):
         "classes": "fault", "unreadable": "fault", "two labels": "fault", "copies": "warning", "constant": "warning",
         "passed over": "note",
     }.items()  # fmt: skip
-    assert result.verdict == "not fit"
+    assert result.verdict == "failed"
     text = " ".join(map(str, result.remarks))
     assert display_name(duplicated) in text
     assert "Doe" not in text
@@ -109,12 +109,12 @@ def test_manifest_marks_every_flagged_image_and_can_be_edited_and_rechecked(fold
         shutil.copy(folder / "red" / "Doe, red 1" / "scan.png", folder / "bright" / f"{number}.png")
     training = TrainSettings(device="cpu")
     manifest = tmp_path / "images.csv"
-    assert run_check(Data(path=folder, validation=0.3), training, table=manifest).verdict == "not fit"
+    assert run_check(Data(path=folder, validation=0.3), training, table=manifest).verdict == "failed"
     lines = manifest.read_text().splitlines(keepends=True)
     assert len(lines) == 1 + 24 + 5
     assert sum("two labels 1; copies 1" in line for line in lines) == 6
     manifest.write_text("".join(line for line in lines if "/bright/" not in line or "Doe" in line))
-    assert check_images(manifest).verdict != "not fit"
+    assert check_images(manifest).verdict != "failed"
 
 
 def test_unlabelled_pacs_export_yields_manifest_with_patient_ids(tmp_path):
@@ -145,7 +145,7 @@ def test_manifest_has_one_row_per_frame_and_reads_back(tmp_path):
     first, second = (Image.fromarray(rng.integers(0, 255, (32, 32), dtype=np.uint8)) for _ in range(2))
     first.save(tmp_path / "images" / CLASSES[0] / "scan.tif", save_all=True, append_images=[second])
     manifest = tmp_path / "images.csv"
-    assert run_check(Data(path=tmp_path / "images"), TrainSettings(device="cpu"), table=manifest).verdict == "not fit"
+    assert run_check(Data(path=tmp_path / "images"), TrainSettings(device="cpu"), table=manifest).verdict == "failed"
     lines = read_manifest(manifest)
     assert len(lines) == 12 * 3 + 2
     clip = tmp_path / "images" / CLASSES[0] / "0.dcm"
@@ -159,7 +159,7 @@ def test_manifest_has_one_row_per_frame_and_reads_back(tmp_path):
     assert line["header_patient"] == line["patient"] == read_dicom_info(clip).patient
     assert [line["frame"] for line in lines if line["file"].endswith("scan.tif")] == ["1", "2"]
     rechecked = check_images(manifest)
-    assert rechecked.verdict != "not fit"
+    assert rechecked.verdict != "failed"
     assert len(rechecked.records) == len(lines)
 
 
@@ -175,7 +175,7 @@ def test_existing_or_non_csv_manifest_path_is_rejected(folder, tmp_path):
 
 def test_missing_data_folder_is_a_single_fault(tmp_path):
     result = check_images(tmp_path / "absent")
-    assert (result.verdict, severity_by_kind(result), result.summary) == ("not fit", {"data": "fault"}, None)
+    assert (result.verdict, severity_by_kind(result), result.summary) == ("failed", {"data": "fault"}, None)
 
 
 def test_dicom_patients_and_studies_are_counted_and_mixed_formats_are_flagged(tmp_path):
@@ -238,11 +238,11 @@ def test_multilabel_findings_are_counted_and_manifest_reads_back(tmp_path, capsy
     page = tmp_path / "check.html"
     path.write_text("\n".join(lines))
     training = TrainSettings(device="cpu", batch_size=4)
-    assert run_check(Data(path=path), training, is_multilabel=True).verdict == "not fit"
+    assert run_check(Data(path=path), training, is_multilabel=True).verdict == "failed"
     assert "20 images with uncertain findings (-1), and their meaning is not configured" in capsys.readouterr().out
-    data = Data(path=path, uncertain="unknown", only={"Frontal/Lateral": "Frontal"})
+    data = Data(path=path, uncertain="unknown", filter={"Frontal/Lateral": "Frontal"})
     result = run_check(data, training, is_multilabel=True, page=page, table=exported)
-    assert result.verdict == "fit with warnings"
+    assert result.verdict == "passed with warnings"
     output = capsys.readouterr().out
     assert "50 images of 50 patients, 3 findings" in output
     assert "10 rows left out, whose 'Frontal/Lateral' is not 'Frontal'" in output
@@ -252,7 +252,7 @@ def test_multilabel_findings_are_counted_and_manifest_reads_back(tmp_path, capsy
     assert "no Hernia" in page.read_text()
     rechecked = check_images(exported, Classes(is_multilabel=True))
     assert rechecked.records == result.records
-    assert "add --labels multilabel" in " ".join(map(str, check_images(exported, UNNAMED_CLASSES).remarks))
+    assert "add --task multilabel" in " ".join(map(str, check_images(exported, UNNAMED_CLASSES).remarks))
 
 
 def test_multilabel_base_model_implies_multilabel_manifest(tmp_path, capsys):
@@ -269,12 +269,12 @@ def test_multilabel_base_model_implies_multilabel_manifest(tmp_path, capsys):
     metadata = {name: getattr(template, name) for name in ("name", "architecture", "input", "head_seed", "pretrained")}
     base = save_base(tmp_path / "several", classes=classes, tensors=tensors, **metadata)
     result = run_check(Data(path=path), TrainSettings(device="cpu", batch_size=4), base=base.path)
-    assert result.verdict == "fit with warnings"
+    assert result.verdict == "passed with warnings"
     output = capsys.readouterr().out
     assert "The manifest does not annotate nodule: unknown for all its images." in output
     assert "The model lacks Mass: this counts as none of the model's findings." in output
     path.write_text("file,label\n0.png,nevus\n1.png,melanoma\n")
-    assert run_check(Data(path=path), TrainSettings(), base=base.path).verdict == "not fit"
+    assert run_check(Data(path=path), TrainSettings(), base=base.path).verdict == "failed"
     assert "has none of the model's findings (effusion, nodule), but" in capsys.readouterr().out
 
 

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-from agent.settings import VisitSettings
+from agent.settings import PrivacySettings
 from agent.training.evaluation_visit import Visitor
 from agent.transport.disclosure_ledger import Entry, read_ledger
 from datavector.artifacts.safetensors_io import FLOAT
@@ -34,7 +34,7 @@ VALIDATION = noisy_colours(9, 2)
 
 @pytest.fixture
 def evaluate(aggregator: AggregatorWithVector, train_set: DecodedImages, tmp_path: Path) -> Callable[..., str]:
-    """A function that runs north's visit and returns its log message, `evaluate(offer, a_day=1)`."""
+    """A function that runs north's visit and returns its log message, `evaluate(offer, max_per_day=1)`."""
 
     def visit(
         offer: BeginVisitReply,
@@ -42,12 +42,14 @@ def evaluate(aggregator: AggregatorWithVector, train_set: DecodedImages, tmp_pat
         validation: DecodedImages = VALIDATION,
         training: DecodedImages = train_set,
         announced: Sequence[int] = (9, 9, 8),
+        max_per_day: int = 24,
         **settings: Any,
     ) -> str:
         images = {"train": training, "val": validation}
         records = [replace(record, split=split) for split, part in images.items() for record in part.records]
         visitor = Visitor(
-            settings=VisitSettings(**{"smallest_class": 3, **settings}),
+            settings=PrivacySettings(**{"min_class_size": 3, **settings}),
+            max_per_day=max_per_day,
             client=aggregator.client,
             ledger=aggregator.client.ledger,
             base=aggregator.base,
@@ -75,7 +77,7 @@ def visit_entries(aggregator: AggregatorWithVector) -> list[Entry]:
 
 def test_visit_uploads_held_out_confusion_and_projected_training_statistics(aggregator, evaluate, train_set):
     message = evaluate(aggregator.release())
-    assert message.startswith("its sums make the next version's head")
+    assert message.startswith("feature statistics accepted: its sums make the next version's head")
     store = aggregator.receiver.store
     network = build_model(aggregator.base)
     load_weights(network, aggregator.base, store.weights(VERSION))
@@ -144,7 +146,7 @@ def test_ood_patients_are_counted_separately_from_confusion_matrix(aggregator, e
     is_ood = norms > np.sort(norms)[-3]
     empty = np.empty((0, aggregator.base.features), FLOAT)
     offer.familiar = OodDetector(empty[:0].sum(axis=0), empty, float(np.sort(norms)[-3:-1].mean() ** -2)).pack()
-    evaluate(offer, smallest_class=3)
+    evaluate(offer, min_class_size=3)
     counts = aggregator.receiver.store.load_evaluations(VERSION)["north"].counts
     labels = VALIDATION.labels.numpy()
     assert counts.ood_patients.tolist() == np.bincount(labels[is_ood], minlength=3).tolist()
@@ -176,12 +178,12 @@ def test_corrupt_ood_detector_is_refused(aggregator, evaluate):
 
 
 def test_small_class_is_excluded_from_feature_statistics(aggregator, evaluate):
-    evaluate(aggregator.release(dimensions=2), smallest_class=9)
+    evaluate(aggregator.release(dimensions=2), min_class_size=9)
     assert aggregator.receiver.store.load_feature_statistics(BACKBONE_ID, "north").counts.tolist() == [9, 9, 0]
 
 
 def test_no_evaluation_results_are_sent_if_all_held_out_classes_are_small(aggregator, evaluate):
-    message = evaluate(aggregator.release(dimensions=0), smallest_class=4)
+    message = evaluate(aggregator.release(dimensions=0), min_class_size=4)
     assert message == "nothing new; no evaluation results are sent, as no class has 4 held-out patients"
     assert set(visit_entries(aggregator)[0].payload) == {"version"}
 
@@ -192,7 +194,7 @@ def test_rare_class_patients_are_pooled_or_reported_as_left_out(aggregator, eval
     records = tuple(images.records[image] for image in kept)
     evaluate(
         aggregator.release(),
-        smallest_class=4,
+        min_class_size=4,
         validation=DecodedImages(images.images[kept], images.labels[kept], records, ()),
     )
     evaluation = aggregator.receiver.store.load_evaluations(VERSION)["north"]
@@ -204,7 +206,7 @@ def test_rare_class_patients_are_pooled_or_reported_as_left_out(aggregator, eval
 
 
 def test_unannounced_class_is_excluded_from_feature_statistics(aggregator, evaluate):
-    evaluate(aggregator.release(dimensions=2), announced=(9, 0, 8), smallest_class=1)
+    evaluate(aggregator.release(dimensions=2), announced=(9, 0, 8), min_class_size=1)
     assert aggregator.receiver.store.load_feature_statistics(BACKBONE_ID, "north").counts.tolist() == [9, 0, 8]
 
 
@@ -216,7 +218,7 @@ def test_aggregator_requests_only_dimensions_that_hospital_may_send(aggregator):
 
 
 @pytest.mark.parametrize(
-    ("settings", "allowed"), [({}, 2), ({"images_per_direction": 1}, 2), ({"images_per_direction": 20}, 1)]
+    ("settings", "allowed"), [({}, 2), ({"min_images_per_dimension": 1}, 2), ({"min_images_per_dimension": 20}, 1)]
 )
 def test_dimensions_beyond_limit_are_padding_even_if_requested(aggregator, evaluate, settings, allowed):
     offer = aggregator.release(dimensions=6)
@@ -230,7 +232,7 @@ def test_dimensions_beyond_limit_are_padding_even_if_requested(aggregator, evalu
 
 
 def test_no_feature_statistics_if_too_few_images_for_one_dimension(aggregator, evaluate):
-    assert evaluate(aggregator.release(), images_per_direction=27) == "its results on 9 images are in the evaluation"
+    assert evaluate(aggregator.release(), min_images_per_dimension=27) == "results for 9 images accepted"
     assert set(visit_entries(aggregator)[0].payload) == {"version", "validation", "touched", "patients", "patientIds"}
 
 
@@ -238,7 +240,7 @@ def test_only_feature_statistics_are_sent_without_held_out_images(aggregator, ev
     empty = DecodedImages(train_set.images[:0], train_set.labels[:0], (), ())
     message = evaluate(aggregator.release(), validation=empty)
     assert message.startswith(
-        "its sums make the next version's head, pooled with another hospital's feature statistics; "
+        "feature statistics accepted: its sums make the next version's head, with another hospital's; "
         "no evaluation results are sent"
     )
     assert set(visit_entries(aggregator)[0].payload) == {"version", "sums"}
@@ -309,8 +311,8 @@ def test_release_of_another_base_model_is_refused(aggregator, evaluate):
 
 def test_daily_visit_limit_is_enforced_and_excludes_refusals(aggregator, evaluate):
     offer = aggregator.release()
-    evaluate(offer, a_day=1)
-    assert evaluate(offer, a_day=1) == "enough"
+    evaluate(offer, max_per_day=1)
+    assert evaluate(offer, max_per_day=1) == "enough"
     offer.base_digest = f"sha256:{'0' * 64}"
-    refusal_reason(aggregator, evaluate(offer, a_day=2))
-    assert evaluate(offer, a_day=2) != "enough", "refusals do not count as visits"
+    refusal_reason(aggregator, evaluate(offer, max_per_day=2))
+    assert evaluate(offer, max_per_day=2) != "enough", "refusals do not count as visits"

@@ -107,16 +107,16 @@ def test_announcement_suppresses_small_class_counts(base, records, tmp_path):
     images = [record for record in records[1:] if record.split == "train"]
     settings = make_agent_settings(tmp_path / "state", tmp_path / "data")
     overrides = {"training": settings.training.model_copy(update={"epochs": 1, "device": "cpu"})}
-    overrides["visits"] = settings.visits.model_copy(update={"smallest_class": 2})
+    overrides["privacy"] = settings.privacy.model_copy(update={"min_class_size": 2})
     agent = Agent(settings.model_copy(update=overrides), None, Metrics())
     info = train_vector(agent, make_inputs(base, records[1:]))
     assert [record.label for record in images] == ["red", "dark", "red"]
     assert (list(info.class_counts), info.sample_count) == ([0, 2, 0], 2)
-    overrides["visits"] = settings.visits.model_copy(update={"smallest_class": 3})
+    overrides["privacy"] = settings.privacy.model_copy(update={"min_class_size": 3})
     agent = Agent(settings.model_copy(update=overrides), None, Metrics())
     stricter = train_vector(agent, make_inputs(base, records[1:]))
     assert (list(stricter.class_counts), stricter.sequence) == ([0, 0, 0], info.sequence)
-    overrides["visits"] = settings.visits.model_copy(update={"smallest_class": 1})
+    overrides["privacy"] = settings.privacy.model_copy(update={"min_class_size": 1})
     agent = Agent(settings.model_copy(update=overrides), None, Metrics())
     looser = train_vector(agent, make_inputs(base, records[1:]))
     assert list(looser.class_counts) == [0, 0, 0], "the aggregator keeps what was announced first"
@@ -130,7 +130,7 @@ def test_restart_that_reuses_vector_does_not_log_training(base, records, tmp_pat
     settings = make_agent_settings(tmp_path / "state", tmp_path / "data")
     inputs = make_inputs(base, records[1:])
     vectors = []
-    for limits, has_trained in (({}, True), ({"most_again": 1}, False), ({"max_generation": 7}, False)):
+    for limits, has_trained in (({}, True), ({"max_retrains_per_day": 1}, False), ({"max_generation": 7}, False)):
         training = Training(epochs=1, device="cpu", **limits)
         vectors.append(train_vector(Agent(settings.model_copy(update={"training": training}), None, Metrics()), inputs))
         assert ("trained on " in capsys.readouterr().out) == has_trained

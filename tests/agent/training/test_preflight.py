@@ -228,7 +228,7 @@ def test_data_check_rejects_large_loss_of_images_since_last_vector(base, images,
 def test_disk_check_adds_retraining_and_subtracts_stored_files(tmp_path, retrains, stored_mib, model_copies):
     model_bytes = 2**50  # no disk is large enough
     settings = make_agent_settings(tmp_path / "state")
-    settings = settings.model_copy(update={"training": settings.training.model_copy(update={"again": retrains})})
+    settings = settings.model_copy(update={"training": settings.training.model_copy(update={"retrain": retrains})})
     state = StateFolder(settings.state)
     state.training.mkdir(parents=True)
     (state.training / "checkpoint").write_bytes(bytes(stored_mib * 2**20))

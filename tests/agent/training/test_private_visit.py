@@ -14,7 +14,7 @@ import torch
 from google.protobuf.json_format import ParseDict
 
 from agent.ledger_report import describe_guarantee
-from agent.settings import VisitSettings
+from agent.settings import PrivacySettings
 from agent.training import preflight
 from agent.training.private_visit import GuestVisitor
 from agent.transport.client import Client
@@ -70,7 +70,7 @@ def publish_new_backbone(aggregator: AggregatorWithVector, number: int) -> None:
     """Publish a newer version with another backbone."""
     store, (first, *_) = aggregator.receiver.store, aggregator.receiver.records.versions()
     backbone_id = f"{number}" * 64
-    spec = first.spec.model_copy(update={"body": backbone_id, "inputs_hash": backbone_id})
+    spec = first.spec.model_copy(update={"backbone_id": backbone_id, "inputs_hash": backbone_id})
     resource = {"metadata": {"name": f"newer-{number}"}, "spec": spec.model_dump(mode="json", by_alias=True)}
     status = {"phase": "Ready", "readyAt": f"2026-12-{10 + number}T00:00:00Z"}
     aggregator.receiver.registry.add(ModelVersion.parse({**resource, "status": status}))
@@ -150,7 +150,7 @@ def test_spent_budget_survives_loss_of_state_folder(guest, aggregator, tmp_path,
     reinstalled.client.ledger = reinstalled.ledger
     (policy,) = reinstalled.client.describe().policies
     assert (
-        preflight.check_guarantee(VisitSettings(guarantee=0.7), reinstalled.ledger, policy)
+        preflight.check_guarantee(PrivacySettings(dp_max_auroc=0.7), reinstalled.ledger, policy)
         == "AUROC 0.7, 3 of 4 DP queries left"
     )
     assert "privacy budget: 2 of 4 DP queries left" in poll_releases(reinstalled, tmp_path)
@@ -188,8 +188,8 @@ def test_guest_status_ends_only_with_explicit_rejoin(guest, aggregator, tmp_path
     assert preflight.was_guest(Ledger(tmp_path / "new" / "ledger.jsonl"), remote_policy), (
         "the aggregator has a record of the queries"
     )
-    with pytest.raises(UsageError, match=r"visits\.guarantee is now unset"):
-        preflight.check_guarantee(VisitSettings(), guest.ledger, policy)
+    with pytest.raises(UsageError, match=r"privacy\.dp_max_auroc is now unset"):
+        preflight.check_guarantee(PrivacySettings(), guest.ledger, policy)
     guest.ledger.decide(EntryKind.REJOIN)
     assert not preflight.was_guest(guest.ledger, remote_policy)
     with guest.ledger.sending("vector", to="site"):
@@ -215,7 +215,7 @@ def test_guarantee_stricter_than_spent_budget_is_rejected(guest, aggregator, tmp
     poll_releases(guest, tmp_path)
     with pytest.raises(UsageError, match=r"already allow an AUROC of 0\.603"):
         preflight.check_guarantee(
-            VisitSettings(guarantee=0.6), guest.ledger, PolicyInfo(base_digest=aggregator.base.digest)
+            PrivacySettings(dp_max_auroc=0.6), guest.ledger, PolicyInfo(base_digest=aggregator.base.digest)
         )
 
 
@@ -246,16 +246,16 @@ def test_guest_uploads_nothing_to_aggregator_without_guest_support(guest, aggreg
 
 
 def test_preflight_rejects_guarantee_with_active_vector_or_without_manifest(aggregator, records, tmp_path):
-    settings: Any = VisitSettings(guarantee=0.7)
+    settings: Any = PrivacySettings(dp_max_auroc=0.7)
     policy = PolicyInfo(base_digest=aggregator.base.digest)
     with pytest.raises(UsageError, match="would not cover it; withdraw it first"):
         preflight.check_guarantee(settings, aggregator.client.ledger, policy)
     ledger = Ledger(tmp_path / "ledger.jsonl")
     assert preflight.check_guarantee(settings, ledger, policy) == "AUROC 0.7, 4 of 4 DP queries left"
     assert "it does not cover vectors" in preflight.check_guarantee(settings, ledger, PolicyInfo(last_sequence=1))
-    guest_settings = make_agent_settings(tmp_path / "state", tmp_path / "data").model_copy(update={"visits": settings})
+    guest_settings = make_agent_settings(tmp_path / "state", tmp_path / "data").model_copy(update={"privacy": settings})
     preflight.check_state(guest_settings)
-    with pytest.raises(DataError, match=r"visits\.guarantee needs a CSV manifest, and .*data is not one"):
+    with pytest.raises(DataError, match=r"privacy\.dp_max_auroc needs a CSV manifest, and .*data is not one"):
         preflight.check_data(guest_settings, aggregator.base, PolicyInfo())
 
 

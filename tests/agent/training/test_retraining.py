@@ -66,7 +66,7 @@ def receiver(start_receiver, base):
 
 @pytest.fixture
 def make_hospital(receiver, connect, base, tmp_path):
-    """A factory for a hospital's agent and training inputs, `make_hospital("north", again=False)`."""
+    """A factory for a hospital's agent and training inputs, `make_hospital("north", retrain=False)`."""
 
     def make(name: str, **training: object) -> tuple[Agent, TrainingInputs]:
         records = []
@@ -199,7 +199,7 @@ def test_hospitals_retrain_from_base_model_after_all_versions_are_revoked(receiv
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
-        ({"again": False}, ""),
+        ({"retrain": False}, ""),
         ({"max_generation": 0}, ""),
         ({"max_retrains_per_day": 0}, ""),
         ({"hours": "00:00-00:01"}, "waits for its hours, 00:00-00:01 (training.hours); it is "),
@@ -280,7 +280,7 @@ def test_replaced_vector_is_retrained_with_new_seed_when_images_return(receiver,
     assert output.count("training a new vector, with a new seed") == 2
     assert output.count("delivered: ") == 3
     assert contribute_as_usual(north, inputs) == restored
-    assert "there already: " in capsys.readouterr().out, "a restart reuses that vector"
+    assert "already uploaded: " in capsys.readouterr().out, "a restart reuses that vector"
 
 
 def test_history_is_incomplete_after_training_by_older_agent(receiver, make_hospital):
@@ -315,7 +315,7 @@ def test_repeating_lost_retraining_is_exempt_from_daily_limit(tmp_path, monkeypa
 def test_local_head_is_exported_only_on_request_predicts_and_is_revoked(
     receiver, contribute, base, tmp_path, monkeypatch
 ):
-    north, inputs, info = contribute("north", again=False)
+    north, inputs, info = contribute("north", retrain=False)
     south, _, _ = contribute("south")
     version = receiver.release().name
     poll_releases(north, inputs, info, once=True)

@@ -56,8 +56,8 @@ class ClusterAggregator:
         """Run the documented commands for `save` or `restore` locally instead of in Pods."""
         kubectl = f"{self.space.cluster.program} --kubeconfig={self.space.cluster.kubeconfig}"
         replacements = {
-            "kubectl -n datavector exec deployment/site-receiver -- ": "",
-            "kubectl -n datavector exec -i deployment/site-receiver -- ": "",
+            "kubectl -n datavector exec deployment/aggregator-receiver -- ": "",
+            "kubectl -n datavector exec -i deployment/aggregator-receiver -- ": "",
             "-C /store ": f"-C {self.store.root} ",
             "kubectl -n datavector ": f"{kubectl} --namespace={self.space.name} ",
         }
@@ -65,11 +65,11 @@ class ClusterAggregator:
         for _, line in steps(section(page("docs/kubernetes.md"), "Manual backup and restore")):
             if (" tar -cf " in line) is (operation != "save"):
                 continue
-            if "scale deployment/site-operator --replicas=0" in line:
+            if "scale deployment/aggregator-operator --replicas=0" in line:
                 self.operator.kill()
-            elif "scale deployment/site-operator --replicas=1" in line:
+            elif "scale deployment/aggregator-operator --replicas=1" in line:
                 self.operator.start()
-            elif "rollout restart deployment/site-receiver" in line:
+            elif "rollout restart deployment/aggregator-receiver" in line:
                 self.receiver.terminate()
                 self.start_receiver()
             else:

@@ -53,9 +53,9 @@ def test_namespace_admin_can_install_both_charts_and_roles_grant_expected_access
         client = client_with_role(name, kind, role)
         return [may_patch(client, plural) for plural in ("mergepolicies", "datavectors")]
 
-    assert patch_permissions("viewer", "Role", "site-viewer") == [False, False]
-    assert patch_permissions("steward", "Role", "site-steward") == [False, True]
-    assert patch_permissions("editor", "Role", "site-editor") == [True, False]
+    assert patch_permissions("viewer", "Role", "aggregator-viewer") == [False, False]
+    assert patch_permissions("steward", "Role", "aggregator-steward") == [False, True]
+    assert patch_permissions("editor", "Role", "aggregator-editor") == [True, False]
     assert patch_permissions("somebody", "ClusterRole", "edit") == [True, False]
     assert patch_permissions("anybody", "ClusterRole", "view") == [False, False]
     assert "brain" in str(client_with_role("reader", "ClusterRole", "view").get("mergepolicies"))

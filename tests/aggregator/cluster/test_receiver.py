@@ -193,7 +193,7 @@ def test_deny_list_config_map_denies_until_admitted_and_fails_closed(
     until(lambda: is_denied(south), "the denial of a certificate")
     assert is_denied(north)  # as after a rollback
     space.until(
-        lambda: has_guarded_condition(space, "True", "not on the list any more: north; `datavector admit` lifts it"),
+        lambda: has_guarded_condition(space, "True", "not on the list any more: north; `datavector unblock` lifts it"),
         why=operator.tail,
     )
     admission = Process(["admit", "north", "--store", store.root], tmp_path / "admit.log")

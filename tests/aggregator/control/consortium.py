@@ -1,6 +1,6 @@
 """The in-memory consortium, with vectors and merge jobs that have no content.
 
-What a version consists of is worked out here as the merge job does it, from start models and added vectors alone.
+What a version consists of is worked out here as the merge job does it, from parent models and added vectors alone.
 """
 
 from __future__ import annotations
@@ -73,7 +73,9 @@ class Consortium(VirtualConsortium):
     @property
     def releases(self) -> dict[str, ModelVersion]:
         versions = self.aggregator.versions
-        return {name: version for name, version in versions.items() if version.spec.body in self.aggregator.released}
+        return {
+            name: version for name, version in versions.items() if version.spec.backbone_id in self.aggregator.released
+        }
 
     @property
     def served(self) -> ModelVersion | None:

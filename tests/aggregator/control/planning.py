@@ -65,7 +65,7 @@ def state_after_visits(*hospitals: str, apart: float = 100) -> PolicyState:
     vectors = (NORTH, SOUTH, EAST)
     first = version(merge_policy, *vectors, phase=Phase.READY, at=600)
     visits = {hospital: visit(hospital, at=1000 + apart * index) for index, hospital in enumerate(hospitals)}
-    return PolicyState(merge_policy, BASE, vectors, (first,), visits={first.spec.body: visits})
+    return PolicyState(merge_policy, BASE, vectors, (first,), visits={first.spec.backbone_id: visits})
 
 
 def without_file(vector: DataVector) -> DataVector:

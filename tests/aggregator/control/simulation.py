@@ -147,7 +147,7 @@ class Aggregator:
     def receive_report(self, hospital: str, version: ModelVersion, *, with_statistics: bool) -> None:
         self.evaluators[version.name] = self.evaluators.get(version.name, frozenset()) | {hospital}
         if with_statistics:
-            body = version.spec.body
+            body = version.spec.backbone_id
             self.visits[body].setdefault(hospital, visit(f"{hospital} {body}", at=self._elapsed_seconds))
 
     def save_agent(self, hospital: str, status: AgentStatus) -> None:
@@ -169,8 +169,8 @@ class Aggregator:
             self.versions[name] = apply_job_failure(version, JobFailure(error, is_transient=is_transient, at=self.now))
         else:
             assert version.added_vectors.keys() <= self.blobs, "a job lost its input"
-            assert version.spec.start in (None, *self.on_disk), "a job lost its start model"
-            self.visits.setdefault(version.spec.body, {})  # the job stores the projection there
+            assert version.spec.start in (None, *self.on_disk), "a job lost its parent model"
+            self.visits.setdefault(version.spec.backbone_id, {})  # the job stores the projection there
             self.reports[name] = {
                 "weights_sha256": fingerprint(version),
                 "head": {"kind": "hospitals"} if version.spec.visits else PROVISIONAL_HEAD.model_dump(),
@@ -289,7 +289,7 @@ class Aggregator:
                 assert self.versions[version.name].status.phase is not Phase.REVOKED
                 self.versions[version.name] = version
                 if version.status.phase is Phase.READY:
-                    self.released[version.spec.body] = version.added_vectors
+                    self.released[version.spec.backbone_id] = version.added_vectors
                     self._record_served()
             case RecordEvaluations(name):
                 version = self.versions[name]
@@ -300,7 +300,7 @@ class Aggregator:
                 assert name not in self.running
                 assert version.added_vectors.keys() <= self.blobs
                 assert {entry.hospital for entry in version.spec.visits} <= self.visits.get(
-                    version.spec.body, {}
+                    version.spec.backbone_id, {}
                 ).keys()
                 self.running.add(name)
                 self.on_disk.add(name)
@@ -344,7 +344,7 @@ class Aggregator:
         assert len(set(fingerprints)) == len(fingerprints), "two versions have the same inputs"
         assert self.running <= pending
         assert ready <= self.on_disk <= pending | ready
-        assert self.visits.keys() <= {self.versions[name].spec.body for name in pending | ready}
+        assert self.visits.keys() <= {self.versions[name].spec.backbone_id for name in pending | ready}
         assert not withdrawn & self.blobs, "a withdrawn blob is still there"
         for merge_policy in self.policies:
             previously_served = self.served.get(merge_policy.name, "")

@@ -20,7 +20,7 @@ def state_with_guest(*hospitals: str) -> PolicyState:
     """Return the state after these hospitals, and west as a guest, uploaded feature statistics."""
     state = state_after_visits(*hospitals)
     (first,) = state.versions
-    return replace(state, guests={first.spec.body: {"west": visit("west", at=1500)}})
+    return replace(state, guests={first.spec.backbone_id: {"west": visit("west", at=1500)}})
 
 
 @pytest.mark.parametrize("hospitals", [(), ("north",)])
@@ -38,7 +38,7 @@ def state_and_version() -> tuple[PolicyState, ModelVersion]:
 
 def test_guest_statistics_enter_next_version_with_two_hospitals(state_and_version):
     state, version = state_and_version
-    assert [(guest.hospital, guest.held) for guest in version.spec.guests] == [("west", False)]
+    assert [(guest.hospital, guest.is_inherited) for guest in version.spec.guests] == [("west", False)]
     assert version.hospitals == ("east", "north", "south")
     assert plan_policy(replace(state, versions=(*state.versions, version)), at(1561)) == []
 
@@ -50,7 +50,7 @@ def test_guest_withdrawal_revokes_its_version_and_later_generations(state_and_ve
     vectors = (*state.vectors, *retrained)
     later = replace(state, base=RETRAINABLE_BASE, versions=versions, vectors=vectors)
     generation = later.desired_version
-    assert [(guest.hospital, guest.held) for guest in generation.spec.guests] == [("west", True)]
+    assert [(guest.hospital, guest.is_inherited) for guest in generation.spec.guests] == [("west", True)]
     revoked = revoke_affected({visit("west").digest}, (*versions, finished(generation, at(3000))), at(4000))
     assert [model_version.name for model_version in revoked] == [version.name, generation.name]
     assert {model_version.status.phase for model_version in revoked} == {Phase.REVOKED}

@@ -179,7 +179,7 @@ def test_head_refit_needs_statistics_of_two_hospitals_and_quiet_period():
     assert plan_policy(state, at(1159)) == [WakeAt(at(1160))]
     (create,) = plan_policy(state, at(1160))
     (first,), second = state.versions, create.version
-    assert (second.spec.inputs, second.spec.body) == (first.spec.inputs, first.spec.body)
+    assert (second.spec.inputs, second.spec.backbone_id) == (first.spec.inputs, first.spec.backbone_id)
     assert [entry.hospital for entry in second.spec.visits] == ["north", "south"]
     assert plan_policy(replace(state, versions=(first, finished(second, at(1160)))), at(1161)) == []
 
@@ -188,8 +188,10 @@ def test_late_statistics_wait_for_their_own_quiet_period():
     state = state_after_visits("north", "south")
     (create,) = plan_policy(state, at(1160))
     (first,) = state.versions
-    statistics = {**state.visits[first.spec.body], "east": visit("east", at=9000)}
-    later = replace(state, versions=(first, finished(create.version, at(1160))), visits={first.spec.body: statistics})
+    statistics = {**state.visits[first.spec.backbone_id], "east": visit("east", at=9000)}
+    later = replace(
+        state, versions=(first, finished(create.version, at(1160))), visits={first.spec.backbone_id: statistics}
+    )
     assert plan_policy(later, at(9001)) == [WakeAt(at(9060))]
 
 

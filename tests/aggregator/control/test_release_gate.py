@@ -175,7 +175,7 @@ def test_version_without_thresholds_is_held_while_served_one_has_them():
     assert newest_served(state.versions) is old
     assert explain_wait(state, at(1)).message == (
         f"{new.name} is Ready, and not served: it waits for a hospital to evaluate it, as it has no thresholds "
-        f"until then, and clients would get no alarms; clients get {old.name}"
+        f"until then, and clients would get no decisions; clients get {old.name}"
     )
     evaluated = new.model_copy(update={"status": new.status.model_copy(update={"evaluation": evaluation(west=True)})})
     state, new = settle(replace(state, versions=(old, evaluated)))
@@ -216,7 +216,7 @@ def state_with_heads(base: BaseModel, served_head: str = "hospitals", head: str 
     merge_policy = policy()
     old = version(merge_policy, NORTH, SOUTH, phase=Phase.READY, at=100, head=HeadReport(kind=served_head))
     new = version(merge_policy, NORTH, SOUTH, EAST, at=600, **newer)
-    visits = {new.spec.body: newer.get("visits", {})}
+    visits = {new.spec.backbone_id: newer.get("visits", {})}
     return PolicyState(
         merge_policy,
         base,

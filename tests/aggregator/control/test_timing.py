@@ -79,7 +79,7 @@ def assert_up_to_date(consortium: Consortium, hospitals: set[str]) -> None:
             start_data = {
                 consortium.data[other] for other in consortium.coefficients(consortium.aggregator.versions[spec.start])
             }
-            assert 5 * len(merged_data - start_data) < len(merged_data), "a start model lacks a fifth"
+            assert 5 * len(merged_data - start_data) < len(merged_data), "a parent model lacks a fifth"
 
 
 def assert_absent_hospitals_delay_nobody(consortium: Consortium) -> None:
@@ -200,7 +200,7 @@ def test_status_names_who_is_asked_and_why_while_a_hospital_joins():
     ]
     consortium.run(timedelta(minutes=10))
     assert status(consortium).split("; ")[-2:] == [
-        "asked to repeat generation 1: a, b, as their start models lack newer vectors",
+        "asked to repeat generation 1: a, b, as their parent models lack newer vectors",
         "asked to retrain for generation 1: c",
     ]
 
@@ -222,7 +222,7 @@ def test_clients_never_get_a_start_model_in_place_of_a_retrained_one():
     [start] = [
         version for name, version in consortium.releases.items() if name not in earlier and not version.spec.start
     ]
-    assert start.condition("Served").message == "it is only the start model of generation 1"
+    assert start.condition("Served").message == "it is only the parent model of generation 1"
 
 
 def test_model_from_before_a_hospital_joined_is_served_after_its_withdrawal():

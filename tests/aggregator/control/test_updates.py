@@ -201,11 +201,11 @@ def test_declined_generation_is_named_and_asked_for_again():
 
 def test_no_update_waits_for_an_agent_that_declines():
     consortium = founded()
-    consortium.agents["c"].settings = agent_settings(visits={"enabled": False})
+    consortium.agents["c"].settings = agent_settings(evaluation={"enabled": False})
     consortium.send_new_data("a")
     consortium.run(timedelta(hours=3))
     assert consortium.editions_in(consortium.served, 1)["a"] == 2
-    assert f"declined to evaluate {consortium.served.name}: c (visits.enabled)" in status(consortium)
+    assert f"declined to evaluate {consortium.served.name}: c (evaluation.enabled)" in status(consortium)
 
 
 def test_condition_names_a_hospital_that_stays_away_for_eight_updates():

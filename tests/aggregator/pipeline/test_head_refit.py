@@ -117,7 +117,7 @@ def test_head_without_reference_set_uses_only_dimensions_that_hospitals_sent(bas
 
 def test_provisional_head_detects_a_lesion_in_one_of_a_cases_healthy_slices():
     random = np.random.default_rng(0)
-    classes = Classes(["healthy", "lesion"], pictures=4)
+    classes = Classes(["healthy", "lesion"], max_images=4)
     lesion = 3 * random.standard_normal(200)
 
     def cases(count):

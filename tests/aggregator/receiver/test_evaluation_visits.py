@@ -103,8 +103,8 @@ def test_reports_of_two_hospitals_refit_next_head_and_update_current_evaluation(
     south = hospital("south")
     wake_count = receiver.wake_count
     assert north.evaluate_release() == (
-        "its sums make the next version's head, pooled with another hospital's feature statistics; "
-        "its results on 100 samples are in the evaluation"
+        "feature statistics accepted: its sums make the next version's head, with another hospital's; "
+        "results for 100 samples accepted"
     )
     assert receiver.wake_count == wake_count + 3, "for the report, and for the agent's status before and after it"
     assert receiver.release().name == first_version.name, "one hospital's feature statistics do not trigger a refit"
@@ -165,12 +165,12 @@ def test_repeated_evaluation_report_changes_nothing(receiver, hospital, first_ve
     offer = north.client.begin_visit()
     north.tell(north.report(offer))
     stored = (
-        receiver.store.visits(first_version.spec.body),
+        receiver.store.visits(first_version.spec.backbone_id),
         receiver.store.load_evaluations(first_version.name)["north"].counts.patients,
     )
     assert north.tell(north.report(offer, images=20)) == "nothing new"
     assert stored == (
-        receiver.store.visits(first_version.spec.body),
+        receiver.store.visits(first_version.spec.backbone_id),
         receiver.store.load_evaluations(first_version.name)["north"].counts.patients,
     )
 
@@ -181,8 +181,8 @@ def test_non_contributing_hospital_adds_external_evaluation_but_no_statistics(re
     assert (offer.version, offer.directions) == (first_version.name, b"")
     report = west.report(offer)
     report.sums.CopyFrom(hospital("north").report(hospital("north").client.begin_visit()).sums)
-    assert west.tell(report) == "its results on 100 samples are in the evaluation"
-    assert receiver.store.visits(first_version.spec.body) == {}
+    assert west.tell(report) == "results for 100 samples accepted"
+    assert receiver.store.visits(first_version.spec.backbone_id) == {}
     receiver.release()
     assert evaluators(receiver, first_version) == {"west": True}
 
@@ -202,7 +202,7 @@ def test_statistics_of_more_images_than_announced_are_rejected_and_not_stored(re
     north = hospital("north")
     with pytest.raises(ProtocolError, match="more images than were announced with its vector"):
         north.tell(north.report(north.client.begin_visit(), images=IMAGES + 1))
-    assert receiver.store.visits(first_version.spec.body) == {}
+    assert receiver.store.visits(first_version.spec.backbone_id) == {}
     assert receiver.store.evaluators(first_version.name) == frozenset()
 
 
@@ -211,7 +211,7 @@ def test_statistics_may_cover_image_count_announced_with_newer_vector(receiver, 
     offer = north.client.begin_visit()
     north.send(sequence=2, images=IMAGES + 1)
     north.tell(north.report(offer, images=IMAGES + 1))
-    assert set(receiver.store.visits(first_version.spec.body)) == {"north"}
+    assert set(receiver.store.visits(first_version.spec.backbone_id)) == {"north"}
 
 
 def test_no_version_is_offered_before_first_release_or_after_revocation(receiver, hospital):

@@ -59,7 +59,7 @@ class Federation:
         return self.clients[hospital].describe().policies[0].waiting_for
 
     def vector(self, hospital: str, start_model: Network | None = None) -> tuple[Path, VectorInfo]:
-        """Write a hospital's vector, which depends only on its name and on the start model."""
+        """Write a hospital's vector, which depends only on its name and on the parent model."""
         generation, start = (start_model.generation, start_model.version) if start_model else (0, "")
         repeat = start_model.last_sequence if start_model and not start else ""
         path = self.folder / f"{hospital}-{generation}{repeat and f'-anew-{repeat}'}"

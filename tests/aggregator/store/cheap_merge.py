@@ -41,7 +41,7 @@ def merge_steps(store: Store, name: str) -> Iterator[None]:
         return
     store.remove_leftovers(name)
     spec = ModelVersion.parse(store.read_version(name)).spec
-    inputs = [store.blob(entry.hospital, entry.digest) for entry in spec.inputs if not entry.held]
+    inputs = [store.blob(entry.hospital, entry.digest) for entry in spec.inputs if not entry.is_inherited]
     if spec.start:
         inputs.append(store.weights(spec.start))
     tags = join_tags(tags_in(*inputs))
@@ -50,7 +50,7 @@ def merge_steps(store: Store, name: str) -> Iterator[None]:
     yield
     with store.weights(name).open("r+b") as file:  # in place, as `replace_tensors` does
         file.write(b"fitted head")
-    store.save_projection(spec.body, np.frombuffer(tags, dtype=np.uint8))
+    store.save_projection(spec.backbone_id, np.frombuffer(tags, dtype=np.uint8))
     yield
     release = store.release(name)
     if not release.exists():

@@ -164,7 +164,7 @@ class Aggregator:
         if version is None or hospital in self.expected.denied:
             return
         statistics = {"hospital": hospital, "sums": join_tags(tags_in(self.store.weights(version.name))).decode()}
-        write_json(self.root / "visits" / version.spec.body / f"{hospital}.json", statistics)
+        write_json(self.root / "visits" / version.spec.backbone_id / f"{hospital}.json", statistics)
         evaluation = {"confusion": [[5, 0], [0, 5]], "bins": [[0, 0, 0]]}
         write_json(self.store.version(version.name) / "evaluations" / f"{hospital}.json", evaluation)
 

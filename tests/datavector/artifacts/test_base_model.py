@@ -217,7 +217,7 @@ def test_preprocessing_survives_save_and_has_readable_description(tmp_path):
     preprocessing = replace(INPUT, values="measured", window=(-160.0, 240.0), fit="crop", mirror="left-right")
     assert save_tiny_base(tmp_path, input=preprocessing).input == preprocessing
     assert str(preprocessing) == (
-        "measured values, of which -160 is black and 240 white, centre-cropped to a square, scaled to 32 x 32 pixels"
+        "raw intensities, of which -160 is black and 240 white, centre-cropped to a square, scaled to 32 x 32 pixels"
     )
 
 

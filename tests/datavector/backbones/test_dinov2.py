@@ -150,7 +150,7 @@ def test_default_recipe_freezes_only_embeddings_and_layer_scale(tmp_path):
     [
         ({"blocks": 3}, 4),
         ({"blocks": 2, "classes": multilabel_classes(("a", "b"))}, 5),
-        ({"blocks": 2, "classes": Classes("ab", pictures=4)}, 6),
+        ({"blocks": 2, "classes": Classes("ab", max_images=4)}, 6),
     ],
     ids=["blocks", "multi-label", "multi-image"],
 )

@@ -73,7 +73,7 @@ def test_measured_values_decode_unchanged_as_float32(write_image: WriteImage, va
 
 @pytest.mark.parametrize("input", [COLOUR, GREY], ids=["colour", "grey"])
 def test_8_bit_input_rejects_16_bit_greyscale_image(write_image: WriteImage, input: Input) -> None:
-    with pytest.raises(UnreadableData, match=r"has values of more than 8 bits.*a check with --values measured"):
+    with pytest.raises(UnreadableData, match=r"has values of more than 8 bits.*a check with --pixel-type raw"):
         decode(write_image("a.png", np.uint16([[0, 4095]])), input)
 
 
@@ -130,7 +130,7 @@ def test_multi_frame_16_bit_file_error_gives_both_remedies(write_image: WriteIma
     with pytest.raises(UnreadableData, match=r"holds 2 frames.*; it has values of more than 8 bits") as error:
         decode(path, COLOUR)
     assert "column frame" in error.value.remedy
-    assert "--values measured" in error.value.remedy
+    assert "--pixel-type raw" in error.value.remedy
 
 
 def test_mpo_preview_is_not_counted_as_frame(tmp_path: Path) -> None:

@@ -25,8 +25,8 @@ from datavector.labels import Classes, count_labels, multilabel_classes
 from datavector.training.inference import ModelOutputs
 from datavector.wire.evaluation_visits import from_statistics_message, to_statistics_message
 
-SINGLE_LABEL = Classes("abc", pictures=8)
-MULTILABEL = multilabel_classes("ab", pictures=8)
+SINGLE_LABEL = Classes("abc", max_images=8)
+MULTILABEL = multilabel_classes("ab", max_images=8)
 FEATURES, CASE_SIZE = 12, 8
 
 

@@ -313,7 +313,7 @@ def test_only_pytorch_output_needs_torch(files):
     assert subprocess.run([*arguments, "out.safetensors"], check=False, **options).returncode == 0
     refused = subprocess.run([*arguments, "out.pth"], capture_output=True, text=True, check=False, **options)
     assert refused.returncode == 2
-    assert "'.[merge,networks]'" in refused.stderr
+    assert "'.[merge,torch]'" in refused.stderr
 
 
 def run_merge_command(*arguments):
@@ -332,7 +332,7 @@ def test_merge_command_merges_and_compares_checkpoints(files):
     assert (merge_process.returncode, merge_process.stderr) == (0, "")
     assert "ties of 3 models" in merge_process.stdout
     assert "BatchNorm statistics are the base's" in merge_process.stdout
-    compare_process = run_merge_command("--base", base, "--compare", "--picture", plot, *model_paths(files))
+    compare_process = run_merge_command("--base", base, "--compare", "--plot", plot, *model_paths(files))
     assert compare_process.returncode == 0
     assert "1.000" in compare_process.stdout
     assert "m3.safetensors" in compare_process.stdout

@@ -21,7 +21,7 @@ WriteStudy = Callable[..., list[Path]]
 @pytest.fixture(scope="session")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A release of a case-level model of up to 5 images; never changed."""
-    return release_of(tmp_path_factory.mktemp("cases"), Classes(CLASSES, pictures=5))
+    return release_of(tmp_path_factory.mktemp("cases"), Classes(CLASSES, max_images=5))
 
 
 @pytest.fixture
@@ -59,8 +59,8 @@ def pacs() -> Iterator[Pacs]:
 @pytest.fixture
 def settings(pacs: Pacs, tmp_path: Path) -> ArchiveSettings:
     return ArchiveSettings(
-        folder=tmp_path / "node",
-        results=Peer(title="PACS", address=f"127.0.0.1:{pacs.port}"),
+        spool_dir=tmp_path / "node",
+        results=Peer(ae_title="PACS", address=f"127.0.0.1:{pacs.port}"),
         senders={"PACS": "127.0.0.1"},
         listen=f"127.0.0.1:{free_port()}",
         quiet_seconds=0.2,

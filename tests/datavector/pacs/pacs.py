@@ -80,7 +80,7 @@ class Pacs:
         self.entity.ae_title = title
         port = int(settings.listen.rpartition(":")[2])
         association = self.entity.associate(
-            "127.0.0.1", port, ae_title=settings.title, tls_args=(tls, "localhost") if tls else None
+            "127.0.0.1", port, ae_title=settings.ae_title, tls_args=(tls, "localhost") if tls else None
         )
         if not association.is_established:
             return False
@@ -117,7 +117,7 @@ def associate(settings: ArchiveSettings, *contexts: tuple[str, Sequence[str]]) -
     entity = AE("PACS")
     for sop_class, syntaxes in contexts or [(CTImageStorage, [ExplicitVRLittleEndian])]:
         entity.add_requested_context(sop_class, syntaxes)
-    return entity.associate("127.0.0.1", int(settings.listen.rpartition(":")[2]), ae_title=settings.title)
+    return entity.associate("127.0.0.1", int(settings.listen.rpartition(":")[2]), ae_title=settings.ae_title)
 
 
 @asynccontextmanager
@@ -145,13 +145,13 @@ async def wait_until(condition: Callable[[], object]) -> None:
 
 
 def spooled_files(settings: ArchiveSettings) -> list[Path]:
-    folders = os.walk(settings.folder)  # unlike rglob, tolerates a folder that is being removed
+    folders = os.walk(settings.spool_dir)  # unlike rglob, tolerates a folder that is being removed
     return [Path(folder, name) for folder, _, names in folders for name in names if name.endswith(".dcm")]
 
 
 def expire_quiet_period(settings: ArchiveSettings) -> None:
     """Backdate all spooled studies, so that they count as complete."""
-    for study in (settings.folder / "waiting").iterdir():
+    for study in (settings.spool_dir / "waiting").iterdir():
         with suppress(FileNotFoundError):
             os.utime(study, (0, 0))
 

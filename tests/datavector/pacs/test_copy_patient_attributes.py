@@ -115,7 +115,7 @@ async def test_revocation_objects_keep_patient_attributes_of_stored_study(
     async with running_listener(listener_settings, release):
         await deliver(pacs, listener_settings, [path := write_image_with_text(write_study, None, "Größe".encode())])
     await asyncio.to_thread(
-        revoke_results, listener_settings, ResultLog(listener_settings.folder).latest_records()[0].version
+        revoke_results, listener_settings, ResultLog(listener_settings.spool_dir).latest_records()[0].version
     )
     assert pacs.modalities() == ["KO", "OT", "OT", "SR"]
     for dataset in pacs.results():

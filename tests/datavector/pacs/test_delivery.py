@@ -43,7 +43,7 @@ async def test_final_store_status_for_one_object_does_not_block_the_other(
         await deliver(pacs, listener_settings, write_study())
     assert pacs.modalities() == stored
     assert len(pacs.attempts) <= 3
-    (record,) = ResultLog(listener_settings.folder).latest_records()
+    (record,) = ResultLog(listener_settings.spool_dir).latest_records()
     assert record.state == "sent"
 
 
@@ -59,7 +59,7 @@ async def test_transient_store_failure_retries_only_failed_object(
         await deliver(pacs, listener_settings, write_study())
     assert pacs.modalities() == ["OT", "SR"]
     assert len(pacs.attempts) == 5
-    assert len(ResultLog(listener_settings.folder).path.read_text().splitlines()) == 2
+    assert len(ResultLog(listener_settings.spool_dir).path.read_text().splitlines()) == 2
 
 
 async def test_retries_stop_after_max_duration_when_pacs_stays_full(
@@ -81,11 +81,11 @@ async def test_refused_result_objects_are_resent_with_next_transfer(
     pacs.open()
     async with running_listener(listener_settings, release):
         await deliver(pacs, listener_settings, write_study())
-        assert [record.state for record in ResultLog(listener_settings.folder).latest_records()] == [state]
+        assert [record.state for record in ResultLog(listener_settings.spool_dir).latest_records()] == [state]
         pacs.status = lambda _: 0
         await deliver(pacs, listener_settings, write_study())
     assert pacs.modalities() == ["OT", "SR"]
-    assert [len(record.objects) for record in ResultLog(listener_settings.folder).latest_records()] == [2]
+    assert [len(record.objects) for record in ResultLog(listener_settings.spool_dir).latest_records()] == [2]
 
 
 @pytest.mark.parametrize("status", [0x0110, ABORT])
@@ -102,7 +102,7 @@ async def test_unconfirmed_page_stays_in_result_log_and_is_resent_with_next_tran
         ):
             pacs.status = response
             await deliver(pacs, listener_settings, write_study())
-            (record,) = ResultLog(listener_settings.folder).latest_records()
+            (record,) = ResultLog(listener_settings.spool_dir).latest_records()
             assert (record.state, len(record.objects), pacs.modalities()) == (state, 2, stored)
 
 
@@ -120,7 +120,7 @@ async def deliver_and_get_version(pacs, listener_settings, release, write_study:
     pacs.open()
     async with running_listener(listener_settings, release):
         await deliver(pacs, listener_settings, write_study())
-    return ResultLog(listener_settings.folder).latest_records()[0].version
+    return ResultLog(listener_settings.spool_dir).latest_records()[0].version
 
 
 @pytest.mark.parametrize("status", [0x0122, 0xA772, 0xC000, ABORT])
@@ -131,7 +131,7 @@ async def test_revocation_page_is_stored_even_if_rejection_note_is_refused(
     pacs.status = respond("KO", status)
     await asyncio.to_thread(revoke_results, listener_settings, version)
     assert pacs.modalities() == ["OT", "OT", "SR"]
-    assert [record.state for record in ResultLog(listener_settings.folder).latest_records()] == ["revoked"]
+    assert [record.state for record in ResultLog(listener_settings.spool_dir).latest_records()] == ["revoked"]
 
 
 @pytest.mark.parametrize(("modality", "status"), [("KO", 0xA700), ("OT", 0xA700), ("OT", 0xA900)])
@@ -142,7 +142,7 @@ async def test_retried_revocation_stores_each_object_once(
     pacs.status = respond(modality, status, times=1)
     for state in ("sent", "revoked"):
         await asyncio.to_thread(revoke_results, listener_settings, version)
-        assert [record.state for record in ResultLog(listener_settings.folder).latest_records()] == [state]
+        assert [record.state for record in ResultLog(listener_settings.spool_dir).latest_records()] == [state]
     assert pacs.modalities() == ["KO", "OT", "OT", "SR"]
 
 

@@ -27,7 +27,7 @@ PRIVATE_SYNTAX, JPEG_XL = "1.2.752.24.3.7.7", "1.2.840.10008.1.2.4.110"
 
 @contextmanager
 def listening(settings: ArchiveSettings) -> Iterator[ThreadedAssociationServer]:
-    with open_spool(settings.folder) as studies:
+    with open_spool(settings.spool_dir) as studies:
         server = dimse.listen(settings, studies)
         try:
             yield server
@@ -120,13 +120,13 @@ async def test_incoming_tls_failure_is_logged_with_sender_address(
 
 def test_ae_title_may_contain_any_printable_character_but_the_backslash(settings):
     fields = dict(settings)
-    settings = ArchiveSettings(**fields | {"title": "AI+CT@WARD:1"})
+    settings = ArchiveSettings(**fields | {"ae_title": "AI+CT@WARD:1"})
     with listening(settings):
         association = associate(settings)
         assert association.is_established
         association.release()
     with pytest.raises(ValueError, match="title"):
-        ArchiveSettings(**fields | {"title": "AI\\CT"})
+        ArchiveSettings(**fields | {"ae_title": "AI\\CT"})
 
 
 def test_nonconforming_uid_is_not_logged_before_the_first_decode():

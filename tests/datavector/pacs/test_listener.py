@@ -44,14 +44,14 @@ async def test_resent_study_gets_one_result_and_spool_is_emptied(pacs, settings,
             mask = dcmread(paths[0])  # a segmentation that another program added later
             mask.Modality, mask.SOPInstanceUID = "SEG", "1.2.3.1.9"
             mask.file_meta.MediaStorageSOPInstanceUID = "1.2.3.1.9"
-            mask.save_as(settings.folder.parent / "mask.dcm", enforce_file_format=True)
-            paths.append(settings.folder.parent / "mask.dcm")
-        forwarded = settings.folder.parent / "back.dcm"  # a PACS forwards new objects of a study, including results
+            mask.save_as(settings.spool_dir.parent / "mask.dcm", enforce_file_format=True)
+            paths.append(settings.spool_dir.parent / "mask.dcm")
+        forwarded = settings.spool_dir.parent / "back.dcm"  # a PACS forwards new objects of a study, including results
         pacs.results()[0].save_as(forwarded, enforce_file_format=True)
         assert await asyncio.to_thread(pacs.send, settings, [forwarded])
         assert spooled_files(settings) == []
     assert {dataset.StudyInstanceUID for dataset in pacs.results()} == {"1.2.3"}
-    assert [record.state for record in ResultLog(settings.folder).latest_records()] == ["sent"]
+    assert [record.state for record in ResultLog(settings.spool_dir).latest_records()] == ["sent"]
 
 
 async def test_result_delivery_is_retried_until_pacs_is_reachable(
@@ -83,7 +83,7 @@ async def test_crash_before_logging_delivery_does_not_duplicate_result(
         await wait_until(lambda: not spooled_files(settings))
     assert {dataset.SOPInstanceUID for dataset in pacs.results()} == first_uids
     assert len(first_uids) == 2
-    (record,) = ResultLog(settings.folder).latest_records()
+    (record,) = ResultLog(settings.spool_dir).latest_records()
     assert record.state == "sent"
     assert {record.time[:16].replace("T", " ") in dataset.SeriesDescription for dataset in pacs.results()} == {True}
 
@@ -110,7 +110,7 @@ async def test_images_within_quiet_period_get_one_result(pacs, settings, release
         await asyncio.to_thread(pacs.send, settings, [first])
         await asyncio.to_thread(pacs.send, settings, others)
         await wait_until(lambda: expire_quiet_period(settings) or (pacs.results() and not spooled_files(settings)))
-    assert len(ResultLog(settings.folder).latest_records()) == 1
+    assert len(ResultLog(settings.spool_dir).latest_records()) == 1
 
 
 async def test_images_arriving_during_inference_are_included_in_single_result(
@@ -161,9 +161,9 @@ async def test_private_sop_class_instance_does_not_block_study(pacs, settings, r
     private = dcmread(write_study()[0])
     private.SOPClassUID = private.file_meta.MediaStorageSOPClassUID = PRIVATE_SOP_CLASS
     private.SOPInstanceUID = private.file_meta.MediaStorageSOPInstanceUID = "1.2.3.1.9"
-    private.save_as(settings.folder.parent / "own.dcm", enforce_file_format=True)
+    private.save_as(settings.spool_dir.parent / "own.dcm", enforce_file_format=True)
     async with running_listener(settings, release):
-        await asyncio.to_thread(pacs.send, settings, [settings.folder.parent / "own.dcm", *write_study()])
+        await asyncio.to_thread(pacs.send, settings, [settings.spool_dir.parent / "own.dcm", *write_study()])
         await wait_until(lambda: len(pacs.results()) == 2 and not spooled_files(settings))
 
 
@@ -192,7 +192,7 @@ async def test_stalled_connection_times_out_and_frees_association_slot(
 ):
     monkeypatch.setattr(dimse, "TIMEOUT_SECONDS", 0.2)
     monkeypatch.setattr(dimse, "MAX_ASSOCIATIONS", 1)
-    with open_spool(settings.folder) as studies:
+    with open_spool(settings.spool_dir) as studies:
         server = dimse.listen(settings, studies)
         with socket.create_connection(("127.0.0.1", int(settings.listen.rpartition(":")[2]))) as stalled:
             stalled.sendall(b"\x01\x00")
@@ -203,8 +203,8 @@ async def test_stalled_connection_times_out_and_frees_association_slot(
 
 
 def test_spool_folder_cannot_be_shared_by_two_listeners(settings):
-    with open_spool(settings.folder), pytest.raises(UsageError, match="in use by another DICOM listener"):
-        open_spool(settings.folder).__enter__()
+    with open_spool(settings.spool_dir), pytest.raises(UsageError, match="in use by another DICOM listener"):
+        open_spool(settings.spool_dir).__enter__()
 
 
 async def test_revocation_marks_each_result_in_pacs_once(pacs, settings, release, write_study: WriteStudy):
@@ -213,7 +213,7 @@ async def test_revocation_marks_each_result_in_pacs_once(pacs, settings, release
         for study in ("1.2.3", "1.2.4"):
             await asyncio.to_thread(pacs.send, settings, write_study(study))
         await wait_until(lambda: len(pacs.results()) == 4 and not spooled_files(settings))
-    results = ResultLog(settings.folder)
+    results = ResultLog(settings.spool_dir)
     (version,) = {record.version for record in results.latest_records()}
     results.add(
         ResultRecord("2026-01-01T00:00:00+00:00", version, "1.2.5", "", [["1.2", "1.3", "1.4"]])
@@ -242,7 +242,7 @@ async def test_listener_stops_scoring_with_revoked_model(pacs, settings, release
     async with running_listener(settings, release):
         await asyncio.to_thread(pacs.send, settings, write_study())
         await wait_until(lambda: pacs.results() and not spooled_files(settings))
-        (record,) = ResultLog(settings.folder).latest_records()
+        (record,) = ResultLog(settings.spool_dir).latest_records()
         await asyncio.to_thread(lambda: list(revoke(settings, record.version)))
         await asyncio.to_thread(pacs.send, settings, write_study("1.2.4"))
         await wait_until(lambda: f"the results of {record.version} were revoked" in caplog.text)

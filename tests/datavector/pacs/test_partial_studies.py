@@ -77,9 +77,9 @@ async def test_late_images_get_no_score_for_study_logged_by_version_0_13(
     paths = write_study(image_count=4)
     names = sorted(f"{digest([uid])}.dcm" for uid in instance_uids(paths[:2]))
     request_digest = digest([digest(["1.2.3"]), *names])
-    listener_settings.folder.mkdir()
-    (listener_settings.folder / ".datavector-archive").touch()
-    ResultLog(listener_settings.folder).add(
+    listener_settings.spool_dir.mkdir()
+    (listener_settings.spool_dir / ".datavector-archive").touch()
+    ResultLog(listener_settings.spool_dir).add(
         ResultRecord("2026-01-01T00:00:00+00:00", "old", "1.2.3", request_digest, [["1", "2", "3"]], "sent")
     )
     async with running_listener(listener_settings, release):
@@ -197,7 +197,7 @@ async def test_aborted_transfer_is_scored_when_require_release_is_false(
 
 
 async def test_transfer_interrupted_by_restart_gets_no_score(pacs, listener_settings, release, write_study: WriteStudy):
-    with open_spool(listener_settings.folder) as studies:
+    with open_spool(listener_settings.spool_dir) as studies:
         studies.add_file(write_study()[0], object())
     async with running_listener(listener_settings, release):
         await settle(listener_settings)

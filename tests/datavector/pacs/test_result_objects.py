@@ -116,7 +116,7 @@ def test_result_objects_are_excluded_from_model_input(sample: SamplePrediction, 
     folder = sample.images[0][0].parent
     for name, result_object in build_result([sample], replace(INPUT, size=64), NOW)._asdict().items():
         result_object.save_as(folder / f"{name}.dcm", enforce_file_format=True)
-    dataset = ImageDataset.from_case_files([folder], Classes(CLASSES, pictures=5))
+    dataset = ImageDataset.from_case_files([folder], Classes(CLASSES, max_images=5))
     assert sorted(dataset.image_refs) == sorted(sample.images)
     assert dataset.case_notes == ["Left out: 2 model predictions."]
 

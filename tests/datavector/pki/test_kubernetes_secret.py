@@ -25,11 +25,11 @@ def print_secret(*arguments: str | Path) -> dict:
 
 @pytest.mark.parametrize(
     "identity_flags",
-    [("--hospital", "north"), ("--reader", "serving"), ("--aggregator",), ("--releases",)],
+    [("--hospital", "north"), ("--read-only", "serving"), ("--aggregator",), ("--releases",)],
     ids=lambda identity_flags: identity_flags[0],
 )
 def test_tls_secret_contains_certificate_key_and_ca(authority, tmp_path, identity_flags):
-    secret = print_secret("--authority", authority, *identity_flags)
+    secret = print_secret("--ca-dir", authority, *identity_flags)
     assert (secret["apiVersion"], secret["kind"], secret["type"]) == ("v1", "Secret", "kubernetes.io/tls")
     assert secret["metadata"] == {"name": f"{identity_flags[-1].strip('-')}-tls"}
     assert sorted(secret["data"]) == ["ca.crt", "tls.crt", "tls.key"]
@@ -40,12 +40,12 @@ def test_tls_secret_contains_certificate_key_and_ca(authority, tmp_path, identit
 
 
 def test_secret_name_and_namespace_can_be_set(authority):
-    secret = print_secret("--authority", authority, "--hospital", "north", "--name", "tls", "--namespace", "datavector")
+    secret = print_secret("--ca-dir", authority, "--hospital", "north", "--name", "tls", "--namespace", "datavector")
     assert secret["metadata"] == {"name": "tls", "namespace": "datavector"}
 
 
 def test_site_flag_prints_restricted_namespace_and_both_aggregator_secrets(authority):
-    namespace, *secrets = print_secret("--authority", authority, "--site", "--namespace", "dv")["items"]
+    namespace, *secrets = print_secret("--ca-dir", authority, "--site", "--namespace", "dv")["items"]
     assert namespace["metadata"] == {"name": "dv", "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}
     assert [secret["metadata"] for secret in secrets] == [
         {"name": name, "namespace": "dv"} for name in ("aggregator-tls", "releases-tls")
@@ -60,7 +60,7 @@ def test_site_flag_prints_restricted_namespace_and_both_aggregator_secrets(autho
     ],
 )
 def test_create_namespace_flags_control_namespace_manifest(authority, flags, kinds):
-    items = print_secret("--authority", authority, "--namespace", "dv", *flags)["items"]
+    items = print_secret("--ca-dir", authority, "--namespace", "dv", *flags)["items"]
     assert [item["kind"] for item in items] == kinds
 
 

@@ -61,7 +61,7 @@ def test_hospital_enrols_by_csr_without_sharing_private_key(receiver, ca_folder,
     )
     assert (hospital / "north.key").stat().st_mode & 0o777 == 0o600
     assert "speaks for north, valid for 30 days" in run_certs(
-        "sign", hospital / "north.csr", "--hospital", "north", "--authority", ca_folder, "--days", "30"
+        "sign", hospital / "north.csr", "--hospital", "north", "--ca-dir", ca_folder, "--days", "30"
     )
     assert not (ca_folder / "north.key").exists()
     for name in ("north.crt", "ca.crt"):
@@ -71,7 +71,7 @@ def test_hospital_enrols_by_csr_without_sharing_private_key(receiver, ca_folder,
     files = CertificateFiles(*(hospital / name for name in ("north.crt", "north.key", "ca.crt")))
     with Client(receiver.address, files, patience_seconds=0) as client:
         assert client.describe().hospital == "north"
-    assert '"name": "north-tls"' in run_certs("secret", "--hospital", "north", "--authority", hospital)
+    assert '"name": "north-tls"' in run_certs("secret", "--hospital", "north", "--ca-dir", hospital)
 
 
 def test_renewal_reuses_existing_private_key(ca_folder, tmp_path):

@@ -32,7 +32,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A release of a case-level model with up to 5 images per case. Do not modify it."""
-    return release_of(tmp_path_factory.mktemp("cases"), Classes(CLASSES, pictures=5))
+    return release_of(tmp_path_factory.mktemp("cases"), Classes(CLASSES, max_images=5))
 
 
 def test_case_level_onnx_model_pools_batch_into_one_prediction(release: Path, tiny_release: Path) -> None:
@@ -96,7 +96,7 @@ def test_predict_groups_individually_listed_files_into_one_case(release: Path, t
 
 def test_case_prediction_matches_pytorch_network(tmp_path: Path) -> None:
     """Also with per-image percentile windowing in the graph, and with non-square images."""
-    release = release_of(tmp_path, Classes(CLASSES, pictures=5), values="measured", percentiles=(1, 99))
+    release = release_of(tmp_path, Classes(CLASSES, max_images=5), values="measured", percentiles=(1, 99))
     random = np.random.default_rng(0)
     folder = tmp_path / "study"
     folder.mkdir()

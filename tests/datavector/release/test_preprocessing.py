@@ -92,7 +92,7 @@ def test_ct_release_predicts_from_dicom_hounsfield_values(tmp_path: Path) -> Non
     assert list(prediction["probabilities"].values()) == pytest.approx(expected[0].tolist())
 
     card = (release / "MODEL_CARD.md").read_text()
-    assert "measured values, of which -160 is black and 240 white" in " ".join(card.split())
+    assert "raw intensities, of which -160 is black and 240 white" in " ".join(card.split())
     program = re.findall(r"```python\n(.*?)```", card, re.DOTALL)[0].replace('"1/', f'"{release}/1/')
     process = subprocess.run(
         [sys.executable, "-c", f"{program}print(probabilities.tolist())"],

@@ -48,7 +48,7 @@ def study(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def server(case_release: Path) -> Iterator[Server]:
-    with serving(case_release, "--grpc=127.0.0.1:0", "--web", "--largest=1") as running:
+    with serving(case_release, "--grpc=127.0.0.1:0", "--web", "--max-request-mib=1") as running:
         yield running
 
 

@@ -117,7 +117,7 @@ def store(make_release: Callable[[str], Path], tmp_path_factory: pytest.TempPath
 
 @pytest.fixture(scope="session")
 def web_server(store: Path) -> Iterator[Server]:
-    with serving(store, "--web", "--largest=1") as running:
+    with serving(store, "--web", "--max-request-mib=1") as running:
         yield running
 
 
@@ -237,7 +237,7 @@ def test_prediction_page_shows_prevalence_adjusted_label(
 ):
     patients = {**dict.fromkeys(CLASSES, 0), CLASSES[2]: 10**9}
     Prevalence("<north>", patients).write(tmp_path / "here.json")
-    with serving(make_release("brain-1"), "--web", "--frequencies", str(tmp_path / "here.json")) as server:
+    with serving(make_release("brain-1"), "--web", "--prevalence", str(tmp_path / "here.json")) as server:
         page = get(server.url, form(image=image.read_bytes()))[1]
     assert re.search(rf"{re.escape(CLASSES[2])} none: no thresholds yet \S+ (0.99.|1.000)", text_of(page))
     assert "This model has no out-of-distribution check" in page

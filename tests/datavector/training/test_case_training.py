@@ -27,7 +27,7 @@ SETTINGS = TrainSettings(epochs=8, batch_size=24, learning_rate=1e-3, device="cp
 
 @pytest.fixture(scope="module")
 def base(tmp_path_factory: pytest.TempPathFactory) -> BaseModel:
-    classes = Classes(CLASSES[1:], pictures=4)  # red and bright among dark images
+    classes = Classes(CLASSES[1:], max_images=4)  # red and bright among dark images
     return create_base(
         tmp_path_factory.mktemp("base"), architecture="mobilenet_v3_small", classes=classes, size=SIZE, seed=0
     )

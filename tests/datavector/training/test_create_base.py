@@ -1,4 +1,4 @@
-"""The option `--labels` of `datavector base create` and `datavector check`."""
+"""The option `--task` of `datavector base create` and `datavector check`."""
 
 import pytest
 from typer.testing import CliRunner
@@ -14,7 +14,7 @@ def test_labels_option_selects_single_label_or_multilabel_classes(tmp_path, monk
     monkeypatch.setattr("datavector.training.create_base.write_graph", lambda *_, **__: None)  # the export is slow
     (tmp_path / "classes.txt").write_text("effusion\nnodule\n")
     model_options = ["--architecture", "shufflenet_v2_x0_5", "--size", "32", "--classes", str(tmp_path / "classes.txt")]
-    arguments = ["base", "create", *model_options, "--labels", spelling, "--output", str(tmp_path / "base")]
+    arguments = ["base", "create", *model_options, "--task", spelling, "--output", str(tmp_path / "base")]
     result = CliRunner().invoke(command_line(), arguments)
     assert result.exit_code == 0
     assert "warning: each vector includes its hospital's head" in result.stderr
@@ -23,6 +23,6 @@ def test_labels_option_selects_single_label_or_multilabel_classes(tmp_path, monk
 
 @pytest.mark.parametrize("spelling", MULTILABEL_SPELLINGS)
 def test_check_command_rejects_multilabel_option_combined_with_base(tmp_path, spelling):
-    result = CliRunner().invoke(command_line(), ["check", "--base", str(tmp_path), "--labels", spelling])
+    result = CliRunner().invoke(command_line(), ["check", "--base", str(tmp_path), "--task", spelling])
     assert result.exception.exit_code == 2
-    assert "--labels" in result.exception.message  # a base model already determines the kind of labels
+    assert "--task" in result.exception.message  # a base model already determines the kind of labels

@@ -23,7 +23,7 @@ from tests.datavector.training.samples import CLASSES, noisy_colours
 
 SETTINGS = TrainSettings(epochs=2, batch_size=8, device="cpu")
 FINDINGS = multilabel_classes(["first", "second"])
-CASES = Classes(CLASSES, pictures=64)
+CASES = Classes(CLASSES, max_images=64)
 RECIPE = full_fine_tuning_recipe(any_orientation=False)
 
 
@@ -48,7 +48,7 @@ def logits_of(base, weights, images):
     return run_inference(model, base, images.images, case_sizes=images.case_sizes).logits.numpy()
 
 
-@pytest.mark.parametrize("classes", [CLASSES, FINDINGS, CASES, multilabel_classes(["first"], pictures=8)], ids=str)
+@pytest.mark.parametrize("classes", [CLASSES, FINDINGS, CASES, multilabel_classes(["first"], max_images=8)], ids=str)
 def test_every_kind_of_label_gets_the_same_recipe_in_format_9(make_base, classes):
     base = make_base(classes)
     description = json.loads((base.path / "base.json").read_bytes())
@@ -83,7 +83,7 @@ def test_finding_survives_retraining_by_hospitals_that_do_not_label_it(make_base
 
 
 def test_case_level_model_learns_the_class_of_one_image_in_a_case(make_base, tmp_path):
-    base = make_base(Classes(CLASSES[:2], pictures=4))
+    base = make_base(Classes(CLASSES[:2], max_images=4))
 
     def cases(seed):
         pool = noisy_colours(120, seed, base.input.size)

@@ -114,7 +114,7 @@ def test_warm_start_updates_probe_features_of_timm_base(base, tmp_path):
 @pytest.mark.parametrize("is_case_level", [False, True], ids=["multi-label", "cases"])
 def test_multi_label_and_case_level_models_train(tmp_path, name, is_case_level):
     if is_case_level:
-        classes = Classes(CLASSES, pictures=2)
+        classes = Classes(CLASSES, max_images=2)
         images = DecodedImages(IMAGES.images.repeat_interleave(2, dim=0), IMAGES.labels, IMAGES.records, (), (2,) * 24)
     else:
         classes = multilabel_classes(CLASSES)

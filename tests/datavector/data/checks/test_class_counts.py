@@ -61,7 +61,7 @@ def test_summary_collects_all_faults_without_raising() -> None:
     assert [remark.severity for remark in summary.remarks] == ["fault", "fault"]
     assert "no class 'nevi'" in summary.remarks[0].text
     assert "ll 4 training images have the label" in summary.remarks[1].text
-    assert compute_verdict(summary.remarks) == "not fit"
+    assert compute_verdict(summary.remarks) == "failed"
 
 
 def test_missing_rare_and_imbalanced_classes_produce_warnings() -> None:
@@ -73,12 +73,12 @@ def test_missing_rare_and_imbalanced_classes_produce_warnings() -> None:
         "Strong imbalance: a has 10 times as many training images as b.",
         "This hospital cannot train, as no two classes have 5 training images. It can evaluate models.",
     ]
-    assert compute_verdict(summary.remarks) == "fit with warnings"
+    assert compute_verdict(summary.remarks) == "passed with warnings"
 
 
 def test_case_level_warning_counts_cases_and_leaves_class_names_unchanged() -> None:
     records = make_records(**{"image artefact": 4, "no image artefact": 9})
-    summary = summarise(records, Classes(("image artefact", "no image artefact"), pictures=8))
+    summary = summarise(records, Classes(("image artefact", "no image artefact"), max_images=8))
     assert str(summary.remarks[0]) == "Fewer than 5 training cases of image artefact (4): too few to train on."
 
 

@@ -26,18 +26,19 @@ def test_series_kind_that_predicts_class_is_rejected() -> None:
     with pytest.raises(
         DataError, match=r"glioma MR axial FLAIR \(12\); meningioma MR axial T1 \(11\), MR axial T2 \(1\)"
     ):
-        require_no_series_confounding(cases, Classes(("glioma", "meningioma"), pictures=8))
+        require_no_series_confounding(cases, Classes(("glioma", "meningioma"), max_images=8))
 
 
 def test_series_confounding_is_detected_for_rare_class() -> None:
     with pytest.raises(DataError, match="cases of different classes show different kinds of images"):
         require_no_series_confounding(
-            make_cases(("normal", "CT", 200), ("tumour", "CT contrast", 10)), Classes(("normal", "tumour"), pictures=8)
+            make_cases(("normal", "CT", 200), ("tumour", "CT contrast", 10)),
+            Classes(("normal", "tumour"), max_images=8),
         )
 
 
 def test_series_confounding_is_detected_for_multilabel_finding() -> None:
-    classes = Classes(("no oedema", "oedema"), is_multilabel=True, pictures=8)
+    classes = Classes(("no oedema", "oedema"), is_multilabel=True, max_images=8)
     with pytest.raises(DataError, match="cases of different classes show different kinds of images"):
         require_no_series_confounding(make_cases(("no oedema", "CT", 12), ("oedema", "MR", 12)), classes)
 
@@ -53,7 +54,7 @@ def test_series_confounding_is_detected_for_multilabel_finding() -> None:
     ],
 )
 def test_unconfounded_or_inconclusive_series_kinds_are_accepted(cases: list[ImageRecord]) -> None:
-    require_no_series_confounding(cases, Classes("ab", pictures=8))
+    require_no_series_confounding(cases, Classes("ab", max_images=8))
 
 
 @pytest.mark.parametrize("classes", [Classes(("covid", "normal")), multilabel_classes(["covid"])])

@@ -30,26 +30,32 @@ SKIN = Classes(("melanoma", "nevus"))
 CODES = {"MEL": "melanoma", "NV": "nevus"}
 
 FOLDERS = [  # folder, model input, classes, expected verdict, expected phrases in the report
-    ("dicom", HOUNSFIELD, CHEST_XRAY, "not fit", ("16 DICOM files of 7 patients", "images have two labels")),
-    ("pacs-export", COLOUR, CHEST_XRAY, "not fit", ("an export of DICOM files (DICOMDIR)", "--list images.csv")),
-    ("dicom-and-previews", SCALED, CHEST_XRAY, "not fit", ("60 DICOM files and 6 other images are mixed",)),
-    ("png16", COLOUR, CHEST_XRAY, "not fit", ("11 files: each has values of more than 8 bits",)),
-    ("png16", SCALED, CHEST_XRAY, "not fit", ("1 image has two labels",)),
-    ("metal", HOUNSFIELD, CHEST_XRAY, "not fit", ("ll 2 training images have the label 'normal'",)),
-    ("nifti", COLOUR, CHEST_XRAY, "not fit", ("6 volumes (NIfTI), which are not read", "export the slices")),
-    ("tiff-stacks", HOUNSFIELD, CHEST_XRAY, "not fit", ("8 files: each holds 40 frames", "column frame")),
-    ("formats", COLOUR, CHEST_XRAY, "not fit", ("the file is empty", "fully transparent", "million pixels")),
-    ("near-labels", COLOUR, CHEST_XRAY, "not fit", ("no class 'Naevi (2019-2021)', 'no pneumonia'", "[data.labels]")),
-    ("patients", COLOUR, SKIN, "fit", ("80 images of 16 patients",)),
-    ("noise", COLOUR, SKIN, "fit", ("240 images of 40 patients",)),
-    ("sides", COLOUR, Classes(("left", "right")), "fit with warnings", ("Patients are not identified",)),
-    ("duplicates", COLOUR, SKIN, "not fit", ("10 images have two labels", "10 images occur more than once")),
-    ("rare", COLOUR, SKIN, "fit with warnings", ("training images of melanoma (3)", "melanoma (0)", "imbalance")),
-    ("twelve", COLOUR, SKIN, "fit with warnings", ("held out of melanoma (1), nevus (1)",)),
-    ("clutter", COLOUR, SKIN, "not fit", ("no class '_unsorted'", "not read: 1 .db, 1 .txt")),
-    ("loose", COLOUR, SKIN, "not fit", ("5 images, but none in a folder per class",)),
-    ("large/jpeg", COLOUR, SKIN, "not fit", ("1 image has two labels",)),
-    ("large/png16", SCALED, SKIN, "not fit", ("1 image has two labels",)),
+    ("dicom", HOUNSFIELD, CHEST_XRAY, "failed", ("16 DICOM files of 7 patients", "images have two labels")),
+    (
+        "pacs-export",
+        COLOUR,
+        CHEST_XRAY,
+        "failed",
+        ("an export of DICOM files (DICOMDIR)", "--write-manifest images.csv"),
+    ),
+    ("dicom-and-previews", SCALED, CHEST_XRAY, "failed", ("60 DICOM files and 6 other images are mixed",)),
+    ("png16", COLOUR, CHEST_XRAY, "failed", ("11 files: each has values of more than 8 bits",)),
+    ("png16", SCALED, CHEST_XRAY, "failed", ("1 image has two labels",)),
+    ("metal", HOUNSFIELD, CHEST_XRAY, "failed", ("ll 2 training images have the label 'normal'",)),
+    ("nifti", COLOUR, CHEST_XRAY, "failed", ("6 volumes (NIfTI), which are not read", "export the slices")),
+    ("tiff-stacks", HOUNSFIELD, CHEST_XRAY, "failed", ("8 files: each holds 40 frames", "column frame")),
+    ("formats", COLOUR, CHEST_XRAY, "failed", ("the file is empty", "fully transparent", "million pixels")),
+    ("near-labels", COLOUR, CHEST_XRAY, "failed", ("no class 'Naevi (2019-2021)', 'no pneumonia'", "[data.labels]")),
+    ("patients", COLOUR, SKIN, "passed", ("80 images of 16 patients",)),
+    ("noise", COLOUR, SKIN, "passed", ("240 images of 40 patients",)),
+    ("sides", COLOUR, Classes(("left", "right")), "passed with warnings", ("Patients are not identified",)),
+    ("duplicates", COLOUR, SKIN, "failed", ("10 images have two labels", "10 images occur more than once")),
+    ("rare", COLOUR, SKIN, "passed with warnings", ("training images of melanoma (3)", "melanoma (0)", "imbalance")),
+    ("twelve", COLOUR, SKIN, "passed with warnings", ("held out of melanoma (1), nevus (1)",)),
+    ("clutter", COLOUR, SKIN, "failed", ("no class '_unsorted'", "not read: 1 .db, 1 .txt")),
+    ("loose", COLOUR, SKIN, "failed", ("5 images, but none in a folder per class",)),
+    ("large/jpeg", COLOUR, SKIN, "failed", ("1 image has two labels",)),
+    ("large/png16", SCALED, SKIN, "failed", ("1 image has two labels",)),
 ]
 
 MANIFESTS: dict[str, tuple[dict[str, object], int]] = {  # required settings, expected number of images
@@ -120,6 +126,6 @@ def test_sample_manifest_passes_check_with_expected_image_count(datasets, name):
     if "root" in settings:
         settings = {"root": datasets / "tables"}
     result = run_check(datasets / "tables" / f"{name}.csv", ManifestOptions(classes=SKIN, **settings), COLOUR)
-    assert result.verdict != "not fit", report_text(result)
+    assert result.verdict != "failed", report_text(result)
     assert result.summary is not None
     assert result.summary.sample_count == image_count

@@ -24,7 +24,7 @@ from datavector.labels import Classes
 from tests.datavector.data.conftest import WriteImage, WriteSeries
 from tests.dicom import write_dicom
 
-CASES = Classes(pictures=64)
+CASES = Classes(max_images=64)
 INPUT = Input(16, (0.5,) * 3, (0.5,) * 3)
 MEASURED_INPUT = Input(16, (0.5,) * 3, (0.5,) * 3, values="measured", percentiles=(1, 99))
 
@@ -90,7 +90,7 @@ def test_mammography_views_in_separate_series_form_one_case(tmp_path: Path, writ
 def test_slices_above_case_limit_are_sampled_evenly(tmp_path: Path, write_series: WriteSeries) -> None:
     slices = write_series("a", 73, "1")
     notes = list[str]()
-    (case,) = read_records(tmp_path, ManifestOptions(classes=Classes(pictures=5)), notes.append)
+    (case,) = read_records(tmp_path, ManifestOptions(classes=Classes(max_images=5)), notes.append)
     assert file_paths(case) == [slices[index] for index in (0, 18, 36, 54, 72)]
     assert notes == ["1 case has more than 5 images (up to 73): 5 are taken, evenly from the first to the last."]
 
@@ -176,7 +176,7 @@ def test_manifest_defines_cases_by_study_patient_folder_or_file(
 def test_case_is_decoded_without_its_corrupt_slice(tmp_path: Path, write_series: WriteSeries) -> None:
     slices = [*write_series("a", 4, "1"), *write_series("b", 1, "2", side=12)]
     slices[1].write_bytes(slices[1].read_bytes()[:-30])
-    decoded = ImageDataset(read_records(tmp_path, ManifestOptions(classes=CASES)), Classes("ab", pictures=64)).decode(
+    decoded = ImageDataset(read_records(tmp_path, ManifestOptions(classes=CASES)), Classes("ab", max_images=64)).decode(
         INPUT, max_corrupt=0.2
     )
     assert (decoded.case_sizes, decoded.labels.tolist(), len(decoded.images), len(decoded.corrupt)) == (
@@ -342,7 +342,7 @@ def write_clip(tmp_path: Path) -> Callable[[str], Path]:
 
 def test_video_frames_are_sampled_evenly_and_decoded(tmp_path: Path, write_clip: Callable[[str], Path]) -> None:
     path = write_clip("a/clip.avi")
-    (case,) = read_records(tmp_path, ManifestOptions(classes=Classes(pictures=3)))
+    (case,) = read_records(tmp_path, ManifestOptions(classes=Classes(max_images=3)))
     assert case.image_refs == ((path, 1), (path, 13), (path, 25))
     greys = [np.mean(pixels) for pixels in decode_all([*case.image_refs, (path, 2)], INPUT)]
     np.testing.assert_allclose(greys, [0, 120, 240, 10], atol=4)
@@ -367,7 +367,7 @@ def test_trimmed_mp4_uses_only_frames_in_edit_list(tmp_path: Path, write_clip: C
     content = path.read_bytes()
     duration_offset = content.index(b"elst") + 12  # the playback duration in the edit list, in ms
     path.write_bytes(content[:duration_offset] + (600).to_bytes(4, "big") + content[duration_offset + 4 :])
-    (case,) = read_records(tmp_path, ManifestOptions(classes=Classes(pictures=3)))
+    (case,) = read_records(tmp_path, ManifestOptions(classes=Classes(max_images=3)))
     assert case.image_refs == ((path, 1), (path, 8), (path, 15))
     assert [round(np.mean(pixels), -1) for pixels in decode_all(case.image_refs, INPUT)] == [0, 70, 140]
 

@@ -16,7 +16,7 @@ from datavector.labels import Classes
 from tests.datavector.data.conftest import WriteSeries
 from tests.dicom import write_dicom
 
-CASES = ManifestOptions(classes=Classes(("x", "y"), pictures=64))
+CASES = ManifestOptions(classes=Classes(("x", "y"), max_images=64))
 IMAGES = ManifestOptions()
 
 

@@ -78,7 +78,7 @@ def test_manifest_in_folder_overrides_folder_layout(tmp_path: Path) -> None:
     [
         (["val/a/1.png"], UnreadableData, "has val, but no folder train"),
         (["train/a/1.png", "nevus/1.png"], UnreadableData, r"splits \(train\), and images in 1 others"),
-        (["DICOMDIR", "98/MR1/15820"], UnreadableData, r"is an export of DICOM files .*--list images.csv"),
+        (["DICOMDIR", "98/MR1/15820"], UnreadableData, r"is an export of DICOM files .*--write-manifest images.csv"),
         (["a/1.nii.gz", "b/2.nii"], DataError, "holds 2 volumes"),
         (["a/1.svs", "b/2.SVS"], DataError, r"holds 2 whole slides \(.svs\), which are not read.*export tiles"),
         (

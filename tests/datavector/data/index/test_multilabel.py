@@ -282,7 +282,7 @@ def test_single_label_and_multilabel_mismatch_of_manifest_and_model_is_rejected(
     with pytest.raises(UnreadableData, match=r"not exactly one class .* need a multi-label base model"):
         read_records(path, ManifestOptions(classes=Classes(FINDINGS)))
     path.write_text("file,Effusion,Nodule,No Finding\na.png,1,1,0\n")
-    with pytest.raises(UnreadableData, match=r"row 2: not exactly one class .*; .*with --labels multilabel"):
+    with pytest.raises(UnreadableData, match=r"row 2: not exactly one class .*; .*with --task multilabel"):
         read_records(path, ManifestOptions(classes=Classes(FINDINGS)))
     for text in ("image_id,rad_id,class_name\na,1,x\na,2,y\n", "Image Index,Finding Labels\na.png,x|y\n"):
         path.write_text(text)

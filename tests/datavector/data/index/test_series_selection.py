@@ -21,7 +21,7 @@ from datavector.labels import Classes
 from tests.datavector.data.conftest import WriteSeries
 from tests.dicom import write_dicom
 
-CASES = ManifestOptions(classes=Classes(pictures=64))
+CASES = ManifestOptions(classes=Classes(max_images=64))
 
 
 def series_names(record: ImageRecord) -> set[str]:
@@ -120,7 +120,7 @@ def test_raw_mammograms_are_used_only_if_study_has_no_processed_ones(tmp_path: P
 def test_frame_sampling_keeps_single_frame_images_of_case(tmp_path: Path) -> None:
     for name, shape in {"LCC": (8, 8), "LMLO": (8, 8), "stack": (50, 8, 8)}.items():
         write_dicom(tmp_path / "a" / name, np.zeros(shape, np.uint8), Modality="MG", StudyInstanceUID="1.2")
-    (case,) = read_records(tmp_path, ManifestOptions(classes=Classes(pictures=5)))
+    (case,) = read_records(tmp_path, ManifestOptions(classes=Classes(max_images=5)))
     assert [(path.name, frame) for path, frame in case.image_refs] == [
         ("LCC", 0), ("LMLO", 0), ("stack", 1), ("stack", 25), ("stack", 50),
     ]  # fmt: skip

@@ -18,7 +18,7 @@ from datavector.data.index.loader import read_records
 from datavector.labels import Classes
 from tests.dicom import write_dicom
 
-CASES = ManifestOptions(classes=Classes(pictures=64))
+CASES = ManifestOptions(classes=Classes(max_images=64))
 AXIAL = [1, 0, 0, 0, 1, 0]
 CORONAL = [1, 0, 0, 0, 0, -1]
 SAGITTAL = [0, 1, 0, 0, 0, -1]

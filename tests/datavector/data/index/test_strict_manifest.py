@@ -75,7 +75,7 @@ def test_removing_one_patient_leaves_other_dicom_cases_unchanged(tmp_path, creat
             identifiers = {"StudyInstanceUID": f"1.{patient}", "SeriesInstanceUID": f"1.{patient}.1", "Modality": "MR"}
             geometry = {"ImagePositionPatient": [0, 0, index], "ImageOrientationPatient": [1, 0, 0, 0, 1, 0]}
             write_dicom(tmp_path / patient / f"{index}.dcm", np.zeros((8, 8), np.uint8), **identifiers, **geometry)
-    options = ManifestOptions(classes=Classes(("mel", "nv"), pictures=9))
+    options = ManifestOptions(classes=Classes(("mel", "nv"), max_images=9))
     lines = ["1,mel,a", "2,nv,b", "3,nv,b"]
     all_records = read_strict(create_manifest("file,label,patient", *lines), options)
     assert [(record.group, len(record.image_refs)) for record in all_records] == [("a", 3), ("b", 2), ("b", 4)]
@@ -87,7 +87,7 @@ def test_non_dicom_files_in_dicom_case_folder_are_skipped(tmp_path, create_manif
     (tmp_path / "1" / "preview.png").touch()
     (tmp_path / "1" / "README").touch()
     (record,) = read_strict(
-        create_manifest("file,label,patient", "1,mel,a"), ManifestOptions(classes=Classes(("mel", "nv"), pictures=9))
+        create_manifest("file,label,patient", "1,mel,a"), ManifestOptions(classes=Classes(("mel", "nv"), max_images=9))
     )
     assert record.image_refs == tuple((view, 0) for view in views)
 

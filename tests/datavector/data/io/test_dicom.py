@@ -78,7 +78,7 @@ def test_monochrome1_measured_values_are_inverted_except_for_ct(tmp_path: Path) 
 
 
 def test_colour_image_is_rejected_for_measured_input() -> None:
-    with pytest.raises(UnreadableData, match="has colours, and the base model takes measured values"):
+    with pytest.raises(UnreadableData, match="has colours, and the base model takes raw intensities"):
         decode(FILES / "examples_rgb_color.dcm", WINDOW)
 
 
@@ -100,7 +100,7 @@ def test_8_bit_monochrome1_is_inverted(tmp_path: Path) -> None:
 
 
 def test_16_bit_greyscale_without_window_is_rejected_for_8_bit_input() -> None:
-    with pytest.raises(UnreadableData, match=r"no window.*a base model of measured values"):
+    with pytest.raises(UnreadableData, match=r"no window.*a base model of raw intensities"):
         decode(FILES / "CT_small.dcm", COLOUR)
 
 
