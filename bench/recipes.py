@@ -79,7 +79,7 @@ class Variant:
 
 RECIPES: Mapping[str, Variant] = {
     "default": Variant(),
-    "all-dimensions": Variant(mode=Mode.HEAD_KEPT_LOCAL),
+    "all-dimensions": Variant(mode=Mode.FULL_RANK_HEAD),
     "few-dimensions": Variant(mode=Mode.LOW_RANK_HEAD),
     "strong-penalty": Variant(fit_with_strong_penalty),
     "shared-head": Variant(keep_shared_head),

@@ -35,7 +35,7 @@ class Mode(StrEnum):
     """DINOv2's last blocks and the head, on cached activations of the frozen blocks."""
     TUNED_HEAD = "tuned-head"
     """Full fine-tuning, of the base model's head too. Only multi-label and case-level models of format 8 have it."""
-    HEAD_KEPT_LOCAL = "local-head"
+    FULL_RANK_HEAD = "local-head"
     """Full fine-tuning, from a head that each hospital fits on its own images."""
     LOW_RANK_HEAD = "low-rank-head"
     """The same, with that head fitted in a few dimensions, so that the vector reveals less about these images."""
@@ -52,7 +52,7 @@ class Mode(StrEnum):
     @property
     def has_ridge_head(self) -> bool:
         """True if training starts from a scaled ridge head, which is no part of the merged update."""
-        return self in (Mode.HEAD_KEPT_LOCAL, Mode.LOW_RANK_HEAD)
+        return self in (Mode.FULL_RANK_HEAD, Mode.LOW_RANK_HEAD)
 
 
 @dataclass(frozen=True)
@@ -234,7 +234,7 @@ def full_fine_tuning_recipe(*, any_orientation: bool) -> Recipe:
         augmentation=Augmentation(
             degrees=180 if any_orientation else 12, shift=0.04, zoom=1.1, zoom_spread=0.15, light=0.15, smooth=True
         ),
-        mode=Mode.HEAD_KEPT_LOCAL,
+        mode=Mode.FULL_RANK_HEAD,
         trains_on_validation=True,
     )
 

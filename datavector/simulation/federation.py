@@ -135,7 +135,7 @@ class Federation:
         """The base model of the baselines. A low-rank initial head would weaken them, and hide nothing."""
         if self.base.recipe.mode is not Mode.LOW_RANK_HEAD:
             return self.base
-        return replace(self.base, recipe=replace(self.base.recipe, mode=Mode.HEAD_KEPT_LOCAL))
+        return replace(self.base, recipe=replace(self.base.recipe, mode=Mode.FULL_RANK_HEAD))
 
     @property
     def alone(self) -> Federation:

@@ -113,7 +113,7 @@ def test_inference_server_matches_hospitals_local_prediction(
         hospital.type(f"{agent} release fetch --output /tmp/model")
         local = json.loads(hospital.type(f"{agent} predict --ca /tls/ca.crt /tmp/model /data/{IMAGE} 2>/dev/null"))
         remote = json.loads(platform.type(predict_command))
-        return (local, remote) if local["version"] == remote["version"] else None  # a newer version has just arrived
+        return (local, remote) if local["version"] == remote["model"]["version"] else None  # else one is newer
 
     local, remote = aggregator.until(predict_on_both)
     assert local["here"]["of"].startswith("north ("), "the hospital adjusts for its local prevalence"
@@ -414,7 +414,7 @@ def serving_section(platform: Terminal) -> Iterator[str]:
     replacements = {
         "aggregator-serving 8000 &": f"aggregator-serving {port}:8000 &",
         "curl ": "curl --silent --retry 9 --retry-connrefused --retry-max-time 20 ",
-        "http://localhost:8000/predict": f"http://localhost:{port}/predict/brain-mri",  # there may be a second policy
+        "http://localhost:8000/api/v1/predict": f"http://localhost:{port}/api/v1/predict/brain-mri",
     }
     yield section(page("docs/kubernetes.md", replacements), "Serving")
     platform.close()

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from PIL import ExifTags, Image
 
+from datavector import export_release
 from datavector.utils.fs import sha256_file
 from tests.integration.conftest import HOSPITALS, POLICY
 from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, Consortium
@@ -146,13 +147,13 @@ def assert_documented_client_matches_predict(consortium: Consortium, release: Pa
     with Image.open(next((consortium.data / "south" / "melanoma").glob("*.png"))) as upright:
         upright.save(image, exif=orientation)
     code = re.search(
-        r"```python\n(import json\nimport os\n\nimport numpy.*?)```",
+        r"```python\n(import json\nimport os\nimport warnings\n\nimport numpy.*?)```",
         (ROOT / "docs/inference.md").read_text(),
         re.DOTALL,
     )
     assert code
-    program = code[1].replace('"model/', f'"{release}/').replace('"image.jpg"', f'"{image}"')
-    assert str(release) in program
+    export_release(release, folder / "model.onnx")
+    program = code[1].replace('"image.jpg"', f'"{image}"')
     assert str(image) in program
     environment = {name: value for name, value in ENVIRONMENT.items() if name != "PYTHONPATH"}
     process = subprocess.run(

@@ -98,7 +98,7 @@ def test_quickstart_manual_setup_produces_release(tmp_path: Path, running: ExitS
     for hospital in HOSPITALS:
         agent_output = outputs[f"agent --config {hospital}/agent.toml --once --set training.epochs=4"]
         assert "its sums make the next version's" in agent_output
-    assert " visit " in outputs["agent ledger --config north/agent.toml"]
+    assert " evaluation " in outputs["agent ledger --config north/agent.toml"]
     assert "revoked: trial-" in outputs["withdraw --config south/agent.toml --yes"]
     assert "takes part again" in outputs["rejoin --config south/agent.toml"]
 

@@ -154,4 +154,4 @@ def test_baselines_are_not_weakened_by_a_low_rank_head(federation, tmp_path):
         assert len(logits) == len(SIZES)
         return logits, pooled.weights.read_bytes(), FedAvg(variant, FedAvgOptions(rounds=1)).run().read_bytes()
 
-    assert train_baselines(Mode.LOW_RANK_HEAD) == train_baselines(Mode.HEAD_KEPT_LOCAL)
+    assert train_baselines(Mode.LOW_RANK_HEAD) == train_baselines(Mode.FULL_RANK_HEAD)

@@ -38,11 +38,11 @@ def test_default_base_model_with_reference_set_has_format_10(create):
 
 
 def test_many_classes_and_last_blocks_keep_their_modes(create):
-    assert create(tuple(f"class {number}" for number in range(17))).recipe.mode is Mode.HEAD_KEPT_LOCAL
+    assert create(tuple(f"class {number}" for number in range(17))).recipe.mode is Mode.FULL_RANK_HEAD
     assert create(blocks=2).recipe.mode is Mode.LAST_BLOCKS
 
 
-@pytest.mark.parametrize("mode", [Mode.LOW_RANK_HEAD, Mode.HEAD_KEPT_LOCAL])
+@pytest.mark.parametrize("mode", [Mode.LOW_RANK_HEAD, Mode.FULL_RANK_HEAD])
 def test_initial_head_separates_classes_and_only_the_older_mode_uses_minor_components(create, mode):
     base = create()
     base = replace(base, recipe=replace(base.recipe, mode=mode))
