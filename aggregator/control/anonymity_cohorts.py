@@ -57,7 +57,10 @@ def reveals_nothing_new(added: Cohort, history: Sequence[Cohort]) -> bool:
     unreleased = set(added).difference(*history)
     if len({added[vector] for vector in unreleased}) > 1:  # see `select_releasable`
         return True
-    return revealed_hospitals([*history, added]) <= revealed_hospitals(history)
+    if added in history:  # a new head; this spares a decomposition of all releases
+        return True
+    revealed = revealed_hospitals([*_related_releases(added, history), added])
+    return not revealed or revealed <= revealed_hospitals(history)
 
 
 def find_cohorts(history: Iterable[Cohort]) -> list[Cohort]:

@@ -66,12 +66,14 @@ def assert_served(consortium: Consortium, editions: dict[str, int]) -> None:
 
 
 def assert_never_older(consortium: Consortium) -> None:
+    is_fallback = False  # after a withdrawal. The next model may lack a hospital that had to leave with its cohort.
     for (_, earlier, _), (_, later, _) in pairwise(consortium.aggregator.timeline):
         if earlier and later:
             assert later.spec.base_model_ref >= earlier.spec.base_model_ref
         if earlier and consortium.members.issuperset(earlier.hospitals):
-            editions = consortium.editions_in(later)
+            editions = (consortium.editions_in(earlier) if is_fallback else {}) | consortium.editions_in(later)
             assert all(editions[name] >= edition for name, edition in consortium.editions_in(earlier).items())
+        is_fallback = bool(earlier) and not consortium.members.issuperset(earlier.hospitals)
 
 
 def assert_only_final_models(consortium: Consortium) -> None:
