@@ -16,7 +16,7 @@ from typing import NamedTuple
 from aggregator.control.debounce import discard_future
 from aggregator.control.final_head import MIN_HOSPITALS_FOR_HEAD
 from aggregator.control.policy_state import PolicyState
-from aggregator.resources.version import ModelVersion, Phase
+from aggregator.resources.version import ModelVersion, Phase, newest_served
 from aggregator.store.updates import Stage, Update
 
 MAX_STALL = timedelta(days=35)  # long enough for agents that connect once a month
@@ -74,6 +74,7 @@ def _finishing_steps(state: PolicyState, now: datetime) -> Iterator[Step]:
     for start, row in zip(state.built, state.training_plan.rows[1:], strict=False):
         trainers = state.training_plan.trainers(row.number, now) & state.agents.keys()
         is_needed = not row.merged and len(trainers | row.hospitals) >= state.min_cohort_size
+        is_needed |= bool((trainers & _hospitals_to_move(state)) - row.hospitals)
         yield from _wait(StepName.RETRAINING, state, trainers, _same_backbone(state, start), now, is_needed=is_needed)
     if state.training_plan.waits(now):
         yield Step(StepName.RETRAINING)
@@ -96,6 +97,14 @@ def _finishing_steps(state: PolicyState, now: datetime) -> Iterator[Step]:
     if is_needed or not version.is_served:
         evaluators = _yet_to_evaluate(state, [version]) & {*version.hospitals, *state.admission.present}
         yield from _wait(StepName.THRESHOLDS, state, evaluators, [version], now, is_needed=is_needed)
+
+
+def _hospitals_to_move(state: PolicyState) -> set[str]:
+    """Return the hospitals without whose retraining clients keep the former base model."""
+    served = newest_served(state.ready)
+    if served is None or served.name in state.table.versions:
+        return set()
+    return set(served.latest_contributors).intersection(state.policy.spec.expected_members or served.hospitals)
 
 
 def _wait(

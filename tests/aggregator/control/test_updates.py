@@ -17,6 +17,7 @@ from tests.aggregator.control.test_timing import SEEDS, assert_promises, status
 from tests.aggregator.control.year import DAY, PACED, WEEK, run_year
 
 MAX_CONNECTIONS = 12  # weekly ones, until a hospital's new images are in a served final model
+HARD_SEEDS = [pytest.param(36, id="a move waits for a weekly hospital that grows", marks=pytest.mark.slow)]
 
 
 def grow(seed: int, *, plans_updates: bool = True) -> Consortium:
@@ -86,7 +87,7 @@ def assert_only_final_models(consortium: Consortium) -> None:
     assert max(Counter(number for number, _ in results).values(), default=0) <= 1, "an update serves two models"
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", [*SEEDS, *HARD_SEEDS])
 def test_new_images_of_every_hospital_reach_clients(seed):
     consortium = grow(seed)
     assert_never_older(consortium)
