@@ -14,7 +14,7 @@ from typing import Any
 
 import onnxruntime
 
-from datavector.errors import ReleaseError
+from datavector.errors import NotReady, ReleaseError
 from datavector.release.parity_probes import ImageArray, Logits
 from datavector.utils import nvidia_driver
 from datavector.utils.cpu_memory import available_cores
@@ -78,13 +78,27 @@ class Runtime:
         provider = CPU if self.session is self._cpu_session else CUDA
         return f"runs on {provider}" + (f", as the GPU is unusable: {self.gpu_failure}" if self.gpu_failure else "")
 
+    @property
+    def is_broken(self) -> bool:
+        """Whether a required GPU has failed. After most CUDA errors, only a new process can use it again."""
+        return self._requires_gpu and bool(self.gpu_failure)
+
+    def _broken_error(self) -> NotReady:
+        return NotReady(f"the required GPU has failed: {self.gpu_failure}", remedy="retry after a restart")
+
     def run(self, inputs: Mapping[str, Any]) -> list[Any]:
-        """Run the model and return all its outputs. A call that fails on the GPU is repeated on the CPU."""
+        """Run the model and return all its outputs. A call that fails on the GPU is repeated on the CPU.
+
+        Raises:
+            NotReady: a required GPU has failed on a valid input.
+        """
+        if self.is_broken:
+            raise self._broken_error()
         session = self.session
         try:
             return list(session.run(None, inputs))
         except Exception as error:
-            if session is self._cpu_session or self._requires_gpu:
+            if session is self._cpu_session:
                 raise
             return self._fall_back(inputs, error)
 
@@ -106,6 +120,9 @@ class Runtime:
         with self._lock:
             self._cpu_session = self._cpu_session or open_model(self._model)
             outputs = list(self._cpu_session.run(None, inputs))  # if this fails too, the input is at fault
+            if self._requires_gpu:
+                self.gpu_failure = _explain_gpu_failure(failure)
+                raise self._broken_error() from failure
             if self.session is not self._cpu_session:
                 self.session = self._cpu_session
                 self.gpu_failure = _explain_gpu_failure(failure)

@@ -98,7 +98,7 @@ async def _dispatch(models: ModelPool, name: str, request: Any) -> dict[str, Any
     """Return the fields of the response to the RPC `name`."""
     match name:
         case "ServerLive":
-            return {"live": not models.is_detached}
+            return {"live": models.live}
         case "ServerReady":
             return {"ready": models.ready}
         case "ServerMetadata":

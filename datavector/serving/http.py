@@ -165,7 +165,7 @@ class ApiHandlers:
         return JsonLineResponse({"name": "datavector", "version": version("datavector"), "extensions": EXTENSIONS})
 
     async def live(self, _: Request) -> Response:
-        live = not self._models.is_detached
+        live = self._models.live
         return JsonLineResponse({"live": live}, 200 if live else 503)
 
     async def ready(self, _: Request) -> Response:

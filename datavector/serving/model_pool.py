@@ -6,6 +6,8 @@ The aggregator can revoke releases, and regularly *confirms* that the served one
 from __future__ import annotations
 
 import asyncio
+import logging
+import re
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
@@ -42,6 +44,8 @@ from datavector.utils.cpu_memory import available_cores
 
 if TYPE_CHECKING:
     from datavector.pacs.settings import ArchiveSettings
+
+logger = logging.getLogger(__name__)
 
 MAX_IMAGES_PER_STUDY = 16  # an image-level model classifies at most this many images of a study from the PACS
 IMAGE_FORMATS_HINT = "send a PNG, JPEG, TIFF or DICOM file; if it has several frames, choose one, as in `?frame=1`"
@@ -140,14 +144,10 @@ class ServedModel:
             try:
                 results = await asyncio.to_thread(self._run, [images for images, _ in batch])
             except Exception as error:  # ONNX Runtime's errors have no narrower base class
+                failure = _explain_failure(error)
                 for _, future in batch:
                     if not future.done():
-                        future.set_exception(
-                            UsageError(
-                                f"the model rejects the images ({error})",
-                                remedy="send them in the type and shape of its input",
-                            )
-                        )
+                        future.set_exception(failure)
                 continue
             for (_, future), outputs in zip(batch, results, strict=True):
                 if not future.done():  # else the client has disconnected
@@ -202,7 +202,12 @@ class ModelPool:
     @property
     def ready(self) -> bool:
         """Whether at least one model accepts requests."""
-        return bool(self.served) and not self._is_stale()
+        return bool(self.served) and self.live and not self._is_stale()
+
+    @property
+    def live(self) -> bool:
+        """False if only a restart can make the server work again."""
+        return not (self.is_detached or any(served.model.runtime.is_broken for served in self.served.values()))
 
     def _is_stale(self) -> bool:
         """Return whether the aggregator's last confirmation is missing or older than the limit."""
@@ -413,6 +418,16 @@ class ModelPool:
         if np.isnan(outputs["logits"]).any():
             raise UsageError("some values are NaN or infinite", remedy="give padding the lowest value of its image")
         return outputs
+
+
+def _explain_failure(error: Exception) -> NotReady | UsageError:
+    """Blame the client for a failed batch, unless the server lacks its GPU or memory."""
+    if isinstance(error, MemoryError) or re.search("bad_alloc|Failed to allocate", str(error)):  # ONNX Runtime's words
+        error = NotReady("the server is out of memory", remedy="retry later, or send smaller images")
+    if isinstance(error, NotReady):
+        logger.error("%s", error.message)
+        return error
+    return UsageError(f"the model rejects the images ({error})", remedy="send them in the type and shape of its input")
 
 
 def _size(path: Path, frame: int) -> tuple[int, int]:

@@ -18,7 +18,7 @@ from PIL import Image
 from typer.testing import CliRunner
 
 from datavector.commands.main import command_line
-from datavector.errors import ReleaseError
+from datavector.errors import NotReady, ReleaseError, UsageError
 from datavector.release import MODEL_FILE
 from datavector.release.predict import Model
 from datavector.serving.model_pool import ModelPool
@@ -157,6 +157,20 @@ async def test_serve_falls_back_to_cpu_if_gpu_fails_between_requests(gpu: Gpu, t
     assert [await models.classify(content), await models.classify(content)] == [expected, expected]
     log = caplog.text
     assert (log.count(CUDA), log.count(CPU)) == (1, 1)
+
+
+async def test_server_whose_required_gpu_fails_asks_for_a_restart(gpu: Gpu, tiny_release: Path, monkeypatch):
+    monkeypatch.setenv("DATAVECTOR_REQUIRE_GPU", "1")
+    models = ModelPool()
+    await ReleaseWatcher(tiny_release, None).poll(models)
+    with pytest.raises(UsageError):
+        await models.find().infer(np.zeros((1, 9, 9, 7), np.uint8))
+    assert (models.live, models.ready) == (True, True), "a client cannot cause a restart"
+    gpu.fails_at = "inference"
+    for _ in range(2):
+        with pytest.raises(NotReady, match="GPU has failed"):
+            await models.find().infer(np.zeros((1, 9, 9, 3), np.uint8))
+    assert (models.live, models.ready) == (False, False)
 
 
 def test_invalid_input_does_not_trigger_cpu_fallback(gpu: Gpu, tiny_release: Path):
