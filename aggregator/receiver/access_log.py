@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import time
 from collections import Counter
 from collections.abc import Iterable
@@ -21,6 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from datavector.errors import DataVectorError, DiskFull, NotReady
+from datavector.utils.last_contacts import mark_denied, read_last_contacts, record_contact
 from datavector.utils.log import ACCESS_LOGGER, LogFields, printable
 
 logger = logging.getLogger(ACCESS_LOGGER)
@@ -110,7 +110,7 @@ def _format_value(value: object) -> object:
 class LastSeen:
     """The time of each hospital's last call, to the minute.
 
-    The times survive a restart as the modification times of empty files in `folder`. Time 0 marks a denied hospital.
+    The times survive a restart in `folder`.
 
     Attributes:
         times: Unix time by hospital.
@@ -118,15 +118,14 @@ class LastSeen:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        mtimes = {path.name: path.stat().st_mtime for path in folder.glob("*")}
-        self.times = {hospital: mtime for hospital, mtime in mtimes.items() if mtime}
+        self.times = read_last_contacts(folder)
 
     def forget(self, hospitals: Iterable[str]) -> None:
-        """Drop the times of denied hospitals, whose silence is expected. Their files stay, with time 0."""
+        """Drop the times of denied hospitals, whose silence is expected. Their files stay."""
         for hospital in self.times.keys() & set(hospitals):
             del self.times[hospital]
-            with contextlib.suppress(FileNotFoundError):
-                os.utime(self._folder / hospital, (0, 0))
+            with contextlib.suppress(OSError):
+                mark_denied(self._folder / hospital)
 
     def record_call(self, hospital: str) -> None:
         """Record that a hospital is calling now."""
@@ -135,4 +134,4 @@ class LastSeen:
             return
         self.times[hospital] = now
         with contextlib.suppress(OSError):  # a full disk must not block a withdrawal
-            (self._folder / hospital).touch()
+            record_contact(self._folder / hospital)

@@ -70,6 +70,7 @@ from aggregator.store.verifying_reader import VerifyingReader
 from datavector.errors import ArtifactError, ConfigError, NotFound, StoreMissing, TryAgain, UsageError
 from datavector.utils.console import format_count, format_list, print_line, progress
 from datavector.utils.fs import atomic_write, is_empty_folder, locked, sha256_file, write_json
+from datavector.utils.last_contacts import mark_denied
 
 logger = logging.getLogger(__name__)
 
@@ -522,7 +523,11 @@ class BackupRepository:
                         raise MissingAtTarget
             except MissingAtTarget:
                 return False
-        os.utime(destination, ns=(entry.mtime_ns, entry.mtime_ns))
+        try:
+            os.utime(destination, ns=(entry.mtime_ns, entry.mtime_ns))
+        except PermissionError:  # on an SMB share, files get the time of the restore
+            if is_under(path, ("seen",)) and not entry.mtime_ns:
+                mark_denied(destination)
         return True
 
 

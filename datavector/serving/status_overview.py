@@ -19,6 +19,7 @@ from pathlib import Path
 
 from datavector.serving.certificate_expiry import CertificateExpiry
 from datavector.utils.fs import atomic_write, write_json
+from datavector.utils.last_contacts import read_last_contacts
 
 OVERVIEW_FILE = "overview/site.json"
 DEFAULT_MODEL_FILE = "overview/usual"  # names the policy for requests that name no model
@@ -247,8 +248,8 @@ def _read_last_contacts(store: Path) -> dict[str, str]:
     That time is the modification time of its file in `seen`. It is 0 for hospitals that are denied access, which are
     omitted.
     """
-    times = sorted(((path.stat().st_mtime, path.name) for path in (store / "seen").glob("*")), reverse=True)
-    return {name: format_time(datetime.fromtimestamp(time, UTC)) for time, name in times if time}
+    times = sorted(((time, name) for name, time in read_last_contacts(store / "seen").items()), reverse=True)
+    return {name: format_time(datetime.fromtimestamp(time, UTC)) for time, name in times}
 
 
 def format_time(time: datetime) -> str:
