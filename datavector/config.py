@@ -8,6 +8,7 @@ the charts and the manual. A field marked `deprecated` is still accepted, and pr
 from __future__ import annotations
 
 import difflib
+import json
 import os
 import re
 import sys
@@ -278,6 +279,15 @@ def _nest(keys: list[str], value: Any) -> dict[str, Any]:
     return value  # type: ignore[no-any-return]
 
 
+def _table(value: object) -> dict[str, Any]:
+    """Return the entries that a setting has so far, to which `--set data.filter.COLUMN=VALUE` adds one."""
+    try:
+        entries = json.loads(value or "{}") if isinstance(value, str) else value
+    except ValueError as error:
+        raise ConfigError(f"{value!r} is not a table", remedy='write JSON, such as {"consent": "yes"}') from error
+    return dict(entries) if isinstance(entries, Mapping) else {}
+
+
 def _merge(target: dict[str, Any], override: Mapping[str, Any], *, source: str, schema: type[Section]) -> None:
     """Merge `override` into `target` in place. Raise ConfigError, naming `source`, for a key that `schema` lacks."""
     for key, value in override.items():
@@ -287,7 +297,7 @@ def _merge(target: dict[str, Any], override: Mapping[str, Any], *, source: str, 
             print(f"{source}: {key!r} {notice}", file=sys.stderr)  # on stderr, since programs may read stdout
         section = _section_type(schema, key)
         if section is None:
-            target[key] = value
+            target[key] = _table(target.get(key)) | dict(value) if isinstance(value, Mapping) else value
         elif isinstance(value, Mapping):
             _merge(target.setdefault(key, {}), value, source=source, schema=section)
         else:

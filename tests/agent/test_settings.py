@@ -96,3 +96,12 @@ def test_chart_uses_new_setting_names_only_if_old_ones_cannot_express_values(hel
 def test_chart_rejects_conflicting_aliases(helm):
     with pytest.raises(HelmFailed, match=r"training\.maxGeneration is 5, but its older name training\.mostAgain is 2"):
         render(helm, "agent", AGENT | {"training": {"maxGeneration": 5, "mostAgain": 2}})
+
+
+def test_each_source_adds_its_entry_to_a_table(tmp_path):
+    (tmp_path / "agent.toml").write_text('data.filter = {consent = "yes"}')
+    flags = {"data.filter.view": "frontal", "data.filter.age": "adult"}
+    expected = {"consent": "yes", "view": "frontal", "age": "adult"}
+    assert load(tmp_path / "agent.toml", flags).data.filter == expected
+    assert load(None, flags, {f"{PREFIX}DATA__FILTER": '{"consent": "yes"}'}).data.filter == expected
+    assert load(tmp_path / "agent.toml", {"data.filter": "{}"}).data.filter == {}

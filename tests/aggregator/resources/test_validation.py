@@ -197,3 +197,9 @@ def test_phase_change_resets_retry_state():
     failing = version(policy(), vector("north"), vector("south"), attempts=3, retry_at=at(9), message="disk full")
     status = failing.with_phase(Phase.READY, now=at(5)).status
     assert (status.attempts, status.retry_at, status.message) == (0, None, "")
+
+
+def test_policy_file_with_a_repeated_key_is_refused(tmp_path):
+    (tmp_path / "policy.yaml").write_text("kind: MergePolicy\nspec:\n  gate: {minHospitals: 3}\n  gate: {}\n")
+    with pytest.raises(ConfigError, match="'gate' is in line 3 and again in line 4"):
+        load_policies(tmp_path / "policy.yaml")
