@@ -28,7 +28,7 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
-from PIL import ExifTags, Image, ImageFile, ImageOps, TiffImagePlugin, UnidentifiedImageError
+from PIL import ExifTags, Image, ImageFile, ImageOps, PngImagePlugin, TiffImagePlugin, UnidentifiedImageError
 
 from datavector.artifacts.base_model import Input
 from datavector.artifacts.safetensors_io import FloatArray
@@ -62,6 +62,7 @@ Pixels = Image.Image | FloatArray
 """An 8-bit image of mode RGB or L; or measured values, float32 of shape (height, width)."""
 
 warnings.simplefilter("ignore", Image.DecompressionBombWarning)  # `_with_size_limit` checks the size
+PngImagePlugin.MAX_TEXT_CHUNK = 32 << 20  # also limits colour profiles; those of slide scanners exceed the default
 
 
 def decode(path: Path, input: Input, frame: int = 0) -> NDArray[Any]:

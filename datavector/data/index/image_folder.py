@@ -20,7 +20,7 @@ from datavector.data.io.formats import VOLUME_EXTENSIONS, extension, is_image, l
 from datavector.data.records import MANIFEST_FILE, SPLIT_ALIASES, ImageRecord
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import UNNAMED_CLASSES, Classes
-from datavector.utils.console import format_count
+from datavector.utils.console import format_count, format_list
 
 SYSTEM_FOLDERS = {  # folders that file servers and archives add, with thumbnails, older copies and deleted files
     "@eadir", "@recycle", "#recycle", "#snapshot", "$recycle.bin", "__macosx", "lost+found", "recycler",
@@ -181,9 +181,11 @@ def _require_layout(root: Path, contents: FolderContents, classes: Classes) -> N
             )
     misplaced_count = sum(contents.ignored_counts[suffix] for suffix in supported_extensions(classes))
     description = f"has {misplaced_count} images, but none" if misplaced_count else "holds no image"
-    mount_hint = "" if misplaced_count else "check that its drive is mounted, or "
+    ignored = [f"{count} {suffix}" for suffix, count in contents.ignored_counts.items() if count and suffix]
+    ignored_text = f" (not read: {format_list(ignored)})" if ignored and not misplaced_count else ""
+    mount_hint = "" if ignored else "check that its drive is mounted, or "
     raise DataError(
-        f"{root} {description} in a folder per class",
+        f"{root} {description} in a folder per class{ignored_text}",
         remedy=f"{mount_hint}put images (JPEG, PNG, TIFF, DICOM) into {root / 'LABEL'}, one folder per class, "
         f"{USE_MANIFEST_REMEDY}",
     )

@@ -354,7 +354,7 @@ def read_values(path: Path, frame: int, reserve: Callable[[int], None], header: 
         raise file_error(
             path,
             DataErrorCode.DICOM_IN_COLOUR,
-            "has colours, and the base model takes measured values",
+            "has colours, and the base model takes raw intensities",
             remedy="remove it, or use a base model of colour images",
         )
     values = _apply_modality_lut(header, stored)

@@ -197,3 +197,12 @@ def test_missing_file_error_includes_path_when_paths_are_shown(tmp_path: Path, m
     monkeypatch.setattr(names, "_paths_are_shown", True)
     with pytest.raises(UnreadableData, match=r"absent\.png cannot be decoded \(No such file or directory\)"):
         decode(tmp_path / "absent.png", COLOUR)
+
+
+def test_png_may_have_a_colour_profile_of_up_to_32_mib(tmp_path):
+    rgb = Input(8, (0, 0, 0), (1, 1, 1))
+    for mebibytes in (13, 33):
+        Image.new("RGB", (8, 8)).save(tmp_path / f"{mebibytes}.png", icc_profile=bytes(mebibytes << 20))
+    assert decode(tmp_path / "13.png", rgb).shape == (8, 8, 3)
+    with pytest.raises(UnreadableData, match="too large"):
+        decode(tmp_path / "33.png", rgb)

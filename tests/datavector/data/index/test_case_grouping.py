@@ -413,7 +413,7 @@ def test_missing_nibabel_or_opencv_error_names_extra_to_install(
     (tmp_path / "a" / file).touch()
     monkeypatch.setitem(sys.modules, package, None)
     monkeypatch.setattr(nifti, "_nibabel", nifti._nibabel.__wrapped__)
-    with pytest.raises(UnreadableData, match=r"is not installed; run `pip install '\.\[cases\]'`"):
+    with pytest.raises(UnreadableData, match=r"is not installed; run `pip install '\.\[medical-formats\]'`"):
         read_records(tmp_path, ManifestOptions(classes=CASES))
 
 
