@@ -52,7 +52,7 @@ class LocalHead:
     def write(self, path: Path) -> None:
         """Write the tensors to `VERSION.npz`."""
         with atomic_write(path, mode=0o600) as file:
-            np.savez(file, allow_pickle=False, **self.tensors)
+            np.savez(file, **self.tensors)  # type: ignore[arg-type]  # NumPy 2.1 would store `allow_pickle`
 
     def export(self, release: Path) -> None:
         """Write the release's model with this head beside the release."""
