@@ -18,7 +18,7 @@ from aggregator.resources.version import ModelVersion, newest_served
 from aggregator.store.updates import AgentStatus, Stage
 from datavector.wire.v1.exchange_pb2 import BeginVisitRequest, NextUpdate
 
-SETTING = re.compile(r"\b(?:data|training|visits)\.[a-z_]{1,40}")
+SETTING = re.compile(r"\b(?:data|training|evaluation|privacy|visits)\.[a-z_]{1,40}")
 UNKNOWN_CAUSE = "see its log"
 
 

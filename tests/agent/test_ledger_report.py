@@ -51,7 +51,7 @@ def test_listed_line_numbers_show_uploaded_content(state, small_base, capsys):
     assert "6  a" in show("sending announcement")
     vector = show("sending vector")
     assert all(spec.name in vector for spec in small_base.layout.tensors)
-    visit = show("sending visit")
+    visit = show("sending evaluation")
     assert "7  a -> a" in visit
     assert "2  b -> a" in visit
     assert "few  b" in visit

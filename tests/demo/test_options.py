@@ -47,7 +47,7 @@ def validate_options(folder: Path, **options: object) -> DemoImages | None:
         "images": 99,
         "epochs": 1,
     }
-    defaults |= {"site": "", "values": "colour", "seed": 0, "architecture": "", "method": "auto"}
+    defaults |= {"reference_value": "", "values": "colour", "seed": 0, "architecture": "", "method": "auto"}
     return validate(DemoOptions(**{**defaults, **options}))  # type: ignore[arg-type]
 
 
@@ -109,12 +109,12 @@ def test_reference_set_is_unassigned_images_or_those_of_site_option(tmp_path: Pa
         for number in range(20):
             file.write(f"\np-{number}.jpg,{'ab'[number % 2]},train,{hospital},")
             (data / f"p-{number}.jpg").touch()
-    source = validate_options(tmp_path, data=data, site=hospital)
+    source = validate_options(tmp_path, data=data, reference_value=hospital)
     assert source is not None
     assert list(source.hospitals) == ["x", "y"]
     assert {record.path.name[:2] for record in source.reference} == {"p-"}
     assert len(source.reference) == 20
-    too_few = validate_options(tmp_path, data=data, site=hospital, images=19)
+    too_few = validate_options(tmp_path, data=data, reference_value=hospital, images=19)
     assert too_few is not None
     assert too_few.reference == []  # too few to train a base model
 
@@ -123,7 +123,7 @@ def test_site_option_with_unknown_value_is_rejected(tmp_path: Path):
     with pytest.raises(
         UsageError, match="no image has 'z' in column 'site'; give one of its values to --reference-value"
     ):
-        validate_options(tmp_path, data=write_hospitals(tmp_path / "data"), site="z")
+        validate_options(tmp_path, data=write_hospitals(tmp_path / "data"), reference_value="z")
 
 
 @pytest.mark.parametrize("column", ["hospital", "clinic", "label", "file"])

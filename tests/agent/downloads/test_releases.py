@@ -25,7 +25,7 @@ from agent.state_folder import StateFolder
 from agent.transport.client import Client
 from agent.transport.upload import upload
 from datavector.artifacts.base_model import BaseModel
-from datavector.commands.models import verify
+from datavector.commands.inference import verify
 from datavector.errors import InternalError, NotFound, NotReady, ReleaseError, Unreachable, UsageError
 from datavector.release import LABELS_FILE, MODEL_FILE
 from datavector.release.checksums import write_checksums

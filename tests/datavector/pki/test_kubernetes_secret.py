@@ -36,7 +36,8 @@ def test_tls_secret_contains_certificate_key_and_ca(authority, tmp_path, identit
     for name, content in secret["data"].items():
         (tmp_path / name).write_bytes(b64decode(content, validate=True))
     report = read_credentials(tmp_path / "tls.crt", tmp_path / "tls.key", tmp_path / "ca.crt").report
-    assert report.identity.uri == f"spiffe://datavector.local/{'/'.join(identity_flags).strip('-')}"
+    identity = "/".join(identity_flags).strip("-").replace("read-only", "reader")
+    assert report.identity.uri == f"spiffe://datavector.local/{identity}"
 
 
 def test_secret_name_and_namespace_can_be_set(authority):

@@ -93,7 +93,7 @@ def test_frequencies_file_is_read_in_common_encodings(tmp_path: Path, encoding: 
     ("text", "message"),
     [
         ("melanoma: 5", "does not say how common each class is"),
-        ('{"patients": {"melanoma": 5}}', '"of" is missing'),
+        ('{"patients": {"melanoma": 5}}', '"population" is missing'),
         ('{"of": "x", "patients": {"melanoma": 0.05}}', "0.05 is no number of patients"),
         ('{"of": "x", "patients": {"melanoma": -1}}', "-1 is no number of patients"),
         ('{"of": "x", "patients": 7}', "does not say how common each class is"),
