@@ -252,7 +252,9 @@ securityContext:
 nodeSelector:
   {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- with .Values.tolerations }}
+{{- /* A cluster adds this toleration only to Pods that request a GPU, but the others need the same volume. */}}
+{{- $gpuTaint := dict "key" .Values.gpu.resource "operator" "Exists" "effect" "NoSchedule" }}
+{{- with concat .Values.tolerations (gt (int .Values.gpu.count) 0 | ternary (list $gpuTaint) list) | uniq }}
 tolerations:
   {{- toYaml . | nindent 2 }}
 {{- end }}

@@ -126,6 +126,17 @@ imagePullSecrets:
 {{- end }}
 {{- end -}}
 
+{{/* A part's node selector, as JSON. Pods that share a ReadWriteOnce volume need a node that suits them all. */}}
+{{- define "aggregator.nodeSelector" -}}
+{{- $selector := deepCopy ((get .root.Values .part).nodeSelector | default dict) -}}
+{{- if include "aggregator.besideStore" .root -}}
+{{- with .root.Values -}}
+{{- $selector = merge $selector .receiver.nodeSelector .operator.nodeSelector (ternary .serving.nodeSelector dict .serving.enabled) -}}
+{{- end -}}
+{{- end -}}
+{{- toJson $selector -}}
+{{- end -}}
+
 {{/* Pod spec fields common to every Pod, including that of `helm test`: pull secrets, security context, scheduling. */}}
 {{- define "aggregator.placement" -}}
 {{- $values := get .root.Values .part -}}
@@ -136,7 +147,7 @@ priorityClassName: {{ . }}
 {{- end }}
 securityContext:
   {{- toYaml .root.Values.podSecurityContext | nindent 2 }}
-{{- with $values.nodeSelector }}
+{{- with include "aggregator.nodeSelector" . | fromJson }}
 nodeSelector:
   {{- toYaml . | nindent 2 }}
 {{- end }}
@@ -154,6 +165,18 @@ podAffinity:
   requiredDuringSchedulingIgnoredDuringExecution:
     - topologyKey: kubernetes.io/hostname
       labelSelector: {matchLabels: {datavector.dev/store: "true"}}
+{{- end -}}
+{{- end -}}
+
+{{/* Non-empty if this upgrade takes the Pods of a ReadWriteOnce volume to other nodes. */}}
+{{- define "aggregator.storeMoves" -}}
+{{- if include "aggregator.besideStore" . -}}
+{{- range $part := list "receiver" "operator" "serving" -}}
+{{- $name := printf "%s-%s" $.Release.Name $part -}}
+{{- with lookup "apps/v1" "Deployment" $.Release.Namespace $name -}}
+{{- if ne (include "aggregator.nodeSelector" (dict "root" $ "part" $part)) (toJson (.spec.template.spec.nodeSelector | default dict)) }}true{{ end -}}
+{{- end -}}
+{{- end -}}
 {{- end -}}
 {{- end -}}
 

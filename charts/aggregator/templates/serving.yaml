@@ -13,7 +13,9 @@ metadata:
     {{- include "aggregator.labels" $part | nindent 4 }}
 spec:
   replicas: {{ .replicas }}
-  {{- if .gpu.enabled }}
+  {{- if include "aggregator.storeMoves" $ }}
+  strategy: {rollingUpdate: {maxSurge: 0, maxUnavailable: 100%}}  # an old Pod would tie all new ones to its node
+  {{- else if .gpu.enabled }}
   strategy: {rollingUpdate: {maxSurge: 0, maxUnavailable: 1}}  # an additional Pod might wait for a GPU forever
   {{- else }}
   strategy: {rollingUpdate: {maxUnavailable: 0}}
@@ -92,7 +94,7 @@ spec:
             periodSeconds: 1
             timeoutSeconds: 5
             failureThreshold: 300
-          livenessProbe:  # also fails once a mounted folder is deleted; the restarted container mounts the new one
+          livenessProbe:  # also fails once the GPU has failed or a mounted folder is deleted, which a restart cures
             httpGet: {path: /v2/health/live, port: http, scheme: {{ $scheme }}}
             periodSeconds: 10
             timeoutSeconds: 10
