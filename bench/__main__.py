@@ -5,5 +5,5 @@ from importlib import import_module
 
 if __name__ == "__main__":
     argparse.ArgumentParser(prog="python -m bench", description=__doc__).parse_args()
-    for name in ("upload", "merge", "latency", "operator", "threads", "network"):
+    for name in ("upload", "merge", "operator", "network"):
         import_module(f"bench.{name}").main()

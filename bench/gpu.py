@@ -60,8 +60,7 @@ def measure_training(base: BaseModel, folder: Path, device: torch.device) -> dic
     frozen_rate = "none"
     if base.caches_activations:
         started = time.perf_counter()
-        dtype = training_dtype(device, base)
-        activations = cache_activations(base, images.images, folder / "activations", device, dtype=dtype)
+        activations = cache_activations(base, images.images, folder / "activations", device)
         images = replace(images, images=activations)
         frozen_rate = f"{len(images) / (time.perf_counter() - started):.0f}"
     plain_rate = plain_training_rate(base, images, device)

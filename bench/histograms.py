@@ -154,7 +154,7 @@ def _log_likelihood_ratios(
     scores = ratios @ results.confusion.any(axis=1)
 
     predictions = candidates.probabilities.argmax(axis=1)
-    scores += _log_ratios(results.confusion, expected.confusion + 0.5)[candidates.labels, predictions]
+    scores += _log_ratios(results.confusion, expected.confusion + np.float64(0.5))[candidates.labels, predictions]
 
     if disclosure.noise:  # the reliability diagram then has groups, which its bins do not delimit
         return np.asarray(scores)
@@ -201,7 +201,7 @@ def report_figures(pools: Sequence[Patients], sizes: Sequence[int], disclosure: 
             true_area = auroc(*true_histograms)
             if area and true_area:
                 point = operating_points(*histograms)["sensitivity95"]
-                true_point = at_threshold(*true_histograms, point.threshold)
+                true_point = at_threshold(true_histograms[0], true_histograms[1], point.threshold)
                 figures.append(
                     [
                         area.value - true_area.value,

@@ -31,7 +31,7 @@ from bench.resources import cpu_seconds, resident_mib
 from datavector.artifacts.base_model import BaseModel
 from tests.cluster.aggregation import Namespace, RunningOperator, manifest
 from tests.cluster.control_plane import ControlPlane
-from tests.cluster.fixtures import establish_definitions
+from tests.cluster.fixtures import install_crds
 from tests.cluster.programs import NoCluster, install
 from tests.serving import make_base
 
@@ -63,7 +63,7 @@ def main() -> None:
         tempfile.TemporaryDirectory(prefix="dv-bench-") as folder,
         closing(ControlPlane(Path(folder) / "control-plane", programs=programs)) as plane,
     ):
-        establish_definitions(plane)
+        install_crds(plane)
         for count in [int(argument) for argument in sys.argv[1:]] or VECTOR_COUNTS:
             with closing(OperatorBenchmark(plane, Path(folder) / str(count), count)) as benchmark:
                 _print_rows(benchmark)

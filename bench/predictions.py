@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import cast
 
 from datavector.release.predict import predict
 from datavector.release.prediction_types import Prediction
@@ -14,4 +13,4 @@ def predict_or_exit(release: Path, images: Sequence[Path]) -> Iterator[Predictio
     for prediction in predict(release, images):
         if "error" in prediction:
             raise SystemExit(f"a prediction failed: {prediction}")
-        yield cast(Prediction, prediction)
+        yield prediction

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import argparse
 import shutil
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -17,14 +17,12 @@ from agent.evaluation.splits import split_for_training
 from agent.settings import AgentSettings
 from bench.cli import create_training_parser
 from bench.consortia import CONSORTIA, Consortium
-from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel, Input
+from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel
 from datavector.artifacts.local_layers import local_layers_path
 from datavector.backbones.dinov2 import CPU_INPUT_PIXELS, DINOV2_CONFIGS
-from datavector.backbones.factory import DEFAULT, NetworkOptions, build_model, create_base
+from datavector.backbones.factory import DEFAULT, NetworkOptions
 from datavector.data import DecodedImages, ImageDataset, ImageRecord
 from datavector.data.index.manifest import write_manifest
-from datavector.labels import Classes
-from datavector.release.export import write_graph
 from datavector.simulation.evaluator import Evaluator
 from datavector.simulation.federation import Federation
 from datavector.simulation.hospital import Hospital
@@ -32,7 +30,6 @@ from datavector.simulation.options import PolicyOptions, load_agent_settings
 from datavector.simulation.partition import Partition
 from datavector.training.create_base import create_and_warm_start
 from datavector.training.device import choose_device
-from datavector.training.warm_start import LabelledSplit, warm_start_base, warm_start_settings
 
 POLICY = PolicyOptions(name="bench")
 
@@ -92,7 +89,7 @@ class Run:
 
     def validation_images(self) -> DecodedImages:
         """The images of the training split on which nothing trains: the hospitals' held-out ones, and unused ones."""
-        records = {}
+        records: dict[Path, ImageRecord] = {}
         for name, held_out in self.held_out.items():
             unused = self.consortium.unused_images(self.data, self.partition, name)
             records |= {record.path: record for record in unused if record.split != "test"}
@@ -176,23 +173,6 @@ def without_visits(federation: Federation) -> Federation:
     """Switch off the hospitals' evaluation visits, so that every release keeps its provisional head."""
     evaluation = federation.settings.evaluation.model_copy(update={"enabled": False})
     return replace(federation, settings=federation.settings.model_copy(update={"evaluation": evaluation}))
-
-
-def base_model_from_pixels(
-    folder: Path, classes: Classes, reference_set: Callable[[Input], LabelledSplit], seed: int, options: TrainingOptions
-) -> BaseModel:
-    """Create a base model whose reference set is generated in memory, unless the folder has it.
-
-    Args:
-        reference_set: generates the aggregator's images for a network's input format.
-    """
-    if not (folder / "base" / BASE_GRAPH_FILE).is_file():
-        initial = create_base(folder / "initial", classes=classes, seed=seed, **options.sized_network)
-        settings = warm_start_settings(initial, options.base_epochs, seed)
-        split = reference_set(initial.input)
-        base = warm_start_base(initial, split, folder / "base", settings=settings, folder=folder / "warm-start")
-        write_graph(base, build_model(base))
-    return BaseModel.load(folder / "base")
 
 
 def _base_model(folder: Path, partition: Partition, seed: int, options: TrainingOptions) -> BaseModel:

@@ -121,6 +121,7 @@ def write_archive(folder: Path, studies: int, seed: int) -> None:
     _write_csv(folder / "diagnoses.csv", [("PatientID", "diagnosis"), *diagnoses])
     slice_lists = [(patient, " ".join(slices)) for patient, slices in lesions.items()]
     _write_csv(folder / "lesions.csv", [("PatientID", "slices"), *slice_lists])
+    print(f"{folder}: export/, diagnoses.csv and lesions.csv")
 
 
 def evaluate_release(folder: Path, release: Path) -> None:

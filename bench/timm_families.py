@@ -114,13 +114,13 @@ def run_family(member: Member, folder: Path) -> str:
     return f"{verdict}: ONNX differs from torch by {parity:.1e}, and merging changed the features by {change:.1e}"
 
 
-def main(names: list[str]) -> None:
+def main() -> None:
     """Run the named families, or any architectures of timm; by default all of FAMILIES."""
-    for name in names or FAMILIES:
+    for name in sys.argv[1:] or FAMILIES:
         member = FAMILIES.get(name, Member(name))
         with tempfile.TemporaryDirectory() as folder:
             print(f"{name} ({member.name}): {run_family(member, Path(folder))}", flush=True)
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    main()

@@ -21,7 +21,7 @@ from datavector.head.ridge import FeatureStatistics
 from datavector.labels import Classes
 from datavector.merge.vector_set import DoubleArray
 
-# Limits of a hospital's separation. bench/README.md#faulty-hospitals shows their effect.
+# Limits of a hospital's separation. bench/README.md#faulty-hospitals says what they miss.
 MIN_SEPARATION = 0.2
 MIN_SINGLE_CLASS_SEPARATION = 0.45  # if the hospital has only one class of the pair
 MAX_SEPARATION = 3.0

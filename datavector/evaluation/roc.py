@@ -21,7 +21,7 @@ ScoreHistograms = NDArray[np.int64] | NDArray[np.float64]
 
 SCORE_BINS = 100
 # The edges are evenly spaced in logits, and reach closer to 0 than to 1, as rare classes score low. Across 125
-# models of `bench.accuracy`, binning changed a class's AUROC by 0.0004 (median) and 0.009 at most; 50 bins changed it
+# real models, binning changed a class's AUROC by 0.0004 (median) and 0.009 at most; 50 bins changed it
 # by up to 0.033.
 BIN_EDGES = 1 / (1 + np.exp(-np.linspace(-16, 8, SCORE_BINS - 1)))
 BIN_CENTRES = np.convolve([0, *BIN_EDGES, 1], [0.5, 0.5], mode="valid")  # the midpoints of adjacent edges

@@ -1,0 +1,89 @@
+"""Every benchmark runs to its table, with a tiny network and few images."""
+
+import csv
+import sys
+from dataclasses import replace
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+import bench
+from bench.consortia import CONSORTIA, KNEE
+from bench.recorded import RESULTS
+from datavector.backbones.dinov2 import DINOV2_CONFIGS
+from datavector.backbones.pretrained import DEFAULT_REPOSITORIES
+from datavector.demo.images.synthetic import synthesise
+from tests.datavector.training.dinov2 import TINY_SHAPE
+
+pytestmark = pytest.mark.slow
+
+RUNS = "{data} knee-0 --output {data}/results --size 42 --epochs 1"
+TINY = {"architecture": "dinov2_small", "size": 42}
+# By benchmark: its arguments, the constants to reduce, and a part of its table.
+SMALLEST = {
+    "averaging": ("{data}/knee --updates 1", {"EPOCHS": 1}, "Best combination"),
+    "case_training": ("cost 2", {}, "MiB"),
+    "cpu": ("", {"STEPS": 4}, "Ratio"),
+    "gpu": ("", {"NETWORKS": {"all": TINY, "last": TINY | {"blocks": 2}}, "GPU_ONLY_NETWORKS": {}}, "images/s"),
+    "guarantee": ("--draws 20", {}, "0.7"),
+    "guards": (RUNS, {}, "distances"),
+    "heatmaps": ("{release} --images 2", {}, "Random weights"),
+    "histograms": (RUNS, {"DRAWS": 2}, "AUROC error"),
+    "intervals": ("{data}/skin-sites-224 --draws 2", {}, "Coverage"),
+    "job": (f"{RUNS} --hospitals 3", {}, "Peak memory"),
+    "merge": (
+        "",
+        {"VIT_WIDTH": 8, "VIT_DEPTH": 1, "REPEATS": 1, "_install_mergekit": str, "method_names": lambda: ["mean"]},
+        "ties",
+    ),
+    "near_copies": ("{data}/knee", {"MAX_IMAGES": 40}, "knee"),
+    "network": ("", {"NETWORKS": {"last": ("dinov2_small", 42, 2)}}, "On the CPU"),
+    "ood": ("{release} {data}/knee/manifest.csv", {}, "Flagged"),
+    "operator": ("20", {"POLICIES": 4, "LATE_VECTORS": 1, "REST_SECONDS": 1, "IDLE_SECONDS": 1}, "requests each"),
+    "privacy": (f"{RUNS} --hospitals north --attacks pool", {}, "north"),
+    "recipes": (f"{RUNS} --recipes default", {}, "default"),
+    "recorded": ("{data}/skin-sites-224", {}, "Verdict"),
+    "runtimes": ("{release} {image}", {"SIZES": [(60, 40)]}, "OpenVINO"),
+    "serving": ("{release} {image}", {"ROUNDS": 1, "CLIENT_COUNTS": [1]}, "gRPC"),
+    "studies": ("{data}/studies --studies 1", {}, "diagnoses.csv"),
+    "timm_families": ("test_vit", {}, "test_vit"),
+    "upload": ("", {"VECTOR_BYTES": 8 << 20, "CUT_AT_BYTES": 4 << 20, "OUTAGE_SECONDS": 0.1, "REPEATS": 1}, "refused"),
+}
+
+
+@pytest.fixture(scope="module")
+def data(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("data")
+    synthesise(folder / "knee", hospitals=2, images=400, test_images=50, size=42)
+    images = [row[0] for row in csv.reader(next(RESULTS.glob("*/*.csv")).read_text().splitlines())][1:]
+    rows = [f"{image},{('mel', 'nv')[index % 2]},test,{index},rosendahl" for index, image in enumerate(images)]
+    (folder / "skin-sites-224").mkdir()
+    (folder / "skin-sites-224/manifest.csv").write_text("\n".join(["file,label,split,patient,hospital", *rows]))
+    return folder
+
+
+def test_every_benchmark_has_a_smallest_run():
+    programs = {path.stem for path in Path(bench.__file__).parent.glob("*.py") if "\ndef main(" in path.read_text()}
+    assert programs == SMALLEST.keys()
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.kubernetes] * (name == "operator")) for name in SMALLEST]
+)
+def test_benchmark_prints_its_table(name, data, tiny_release, monkeypatch, capsys, request):
+    if name == "operator":
+        request.getfixturevalue("programs")
+    if name == "runtimes":
+        pytest.importorskip("openvino")
+    arguments, constants, expected = SMALLEST[name]
+    module = import_module(f"bench.{name}")
+    for constant, value in constants.items():
+        monkeypatch.setattr(module, constant, value)
+    monkeypatch.setitem(DINOV2_CONFIGS, "dinov2_small", TINY_SHAPE)
+    monkeypatch.delitem(DEFAULT_REPOSITORIES, "dinov2_small")
+    monkeypatch.setitem(CONSORTIA, "knee", replace(KNEE, aggregator_images=60, sizes={"north": 150, "south": 150}))
+    arguments = arguments.format(data=data, release=tiny_release, image=min(data.rglob("*.jpg")))
+    monkeypatch.setattr(sys, "argv", [name, *arguments.split()])
+    module.main()
+    assert expected in capsys.readouterr().out
