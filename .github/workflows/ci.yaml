@@ -19,9 +19,9 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with: {persist-credentials: false}
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v6
         with: {python-version: "3.11"}
       - run: make check
 
@@ -38,14 +38,17 @@ jobs:
           - {python: "3.11", target: test-released}
     env:
       CI: "true"  # property tests draw the same examples in every run
+      RELEASES: ${{ github.ref_type == 'tag' && 'promised' || 'ci' }}
     steps:
-      - uses: actions/checkout@v4
-        with: {persist-credentials: false}
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v5
+        with: {persist-credentials: false, fetch-depth: 0}  # test-released runs old commits
+      - uses: actions/setup-python@v6
         with: {python-version: "${{ matrix.python }}"}
       - if: matrix.target == 'test-all'
         run: |
           sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus
+          python -m venv .cache/signing && .cache/signing/bin/pip install model-signing certifi pyopenssl
+          echo "MODEL_SIGNING=$PWD/.cache/signing/bin/model_signing" >> "$GITHUB_ENV"
           printf 'TORCH_BACKEND=\nREQUIRE_GPU_TESTS=1\n' >> "$GITHUB_ENV"  # the emulated GPU needs torch's CUDA build
       - if: matrix.target == 'test-all' || matrix.target == 'test-oldest'  # CUDA's packages take 5.5 GB
         run: sudo rm -rf /usr/share/dotnet /usr/local/lib/android /opt/ghc
@@ -67,9 +70,9 @@ jobs:
       KUBERNETES_VERSION: ${{ matrix.kubernetes }}  # of the API server that most tests use
       KIND_NODE_IMAGE: ${{ matrix.node }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with: {persist-credentials: false}
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v6
         with: {python-version: "3.11"}
       - uses: azure/setup-helm@v4
         with: {version: v3.19.5}
@@ -82,7 +85,7 @@ jobs:
         run: sudo rm -rf /usr/share/dotnet /usr/local/lib/android /opt/ghc && df -h /
       - run: make e2e CLUSTER=here  # a control plane for most tests, kind for those that want nodes
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v6
         with:
           name: e2e-logs-${{ matrix.kubernetes }}
           path: e2e-logs

@@ -1,4 +1,4 @@
-"""The released commits, and for each a deployment that its own code has populated, once per session."""
+"""The released commits, and for each a deployment that its own code has populated."""
 
 from __future__ import annotations
 
@@ -12,48 +12,34 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import numpy as np
 import pytest
-from PIL import Image
 
 from aggregator.resources.version import ModelVersion
+from datavector.serving.status_overview import record_heartbeat
 from tests.integration.processes import ROOT, Aggregator, until
-from tests.released.deployment import EPOCHS, POLICY, Deployment, stored_resources
+from tests.released.deployment import POLICY, Deployment
+from tests.released.recording import RECORDINGS, populate, unpack
+from tests.released.tiny_networks import patch_checkout
 
 
-def read_runs() -> dict[str, list[str]]:
-    """Return the commits that get a run of all tests, each with the later ones that share it; see commits.txt."""
-    runs: dict[str, list[str]] = {}
-    for line in (Path(__file__).parent / "commits.txt").read_text().splitlines():
-        commit, mark, *_ = line.split()
-        if commit == "#":
-            continue
-        if mark == "*" or os.environ.get("RELEASES") != "promised":
-            runs[commit] = []
-        elif mark == "+":
-            runs[[*runs][-1]].append(commit)
-    return runs
+def read_commits(*, promised_only: bool) -> list[str]:
+    lines = map(str.split, (Path(__file__).parent / "commits.txt").read_text().splitlines())
+    return [commit for commit, mark, *_ in lines if commit != "#" and (mark == "*" or not promised_only)]
 
 
-COMMITS = read_runs()
+PROMISED = read_commits(promised_only=True)
+COMMITS = {  # those whose code runs
+    "ci": [PROMISED[0], *PROMISED[-2:]],
+    "promised": PROMISED,
+    "all": read_commits(promised_only=False),
+}[os.environ.get("RELEASES", "promised")]
+RECORDED = sorted({commit[:7] for commit in PROMISED} | {path.name.partition(".")[0] for path in RECORDINGS.glob("*")})
 LAST_WITH_CHAINS = "f1e9f8d73f530ef967e6781cd281e4ff56e25824"  # 0.15.0
-HOSPITALS = ("north", "south", "west", "east", "centre")
-COLOURS = {"keratosis": (150, 110, 70), "nevus": (190, 130, 120)}
-
-
-class VersionFailed(Exception):
-    """A model version has reached the phase Failed."""
 
 
 @dataclass(frozen=True)
 class Release:
-    """A released commit's code, and the state that it has left on disk.
-
-    Attributes:
-        checkout: the commit's files.
-        deployment: the aggregator has a model of north and south, which both have evaluated. West has withdrawn, east
-            was stopped during training, and centre has not started. The folder `release` is south's download.
-    """
+    """A released commit's code, and the state that it has left on disk, which recording.py describes."""
 
     checkout: Path
     deployment: Deployment
@@ -74,51 +60,44 @@ def checkout(commit: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return check_out(commit, tmp_path_factory.mktemp("code"))
 
 
-@pytest.fixture(scope="session")
-def checkouts(commit: str, checkout: Path, tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
-    """That checkout, and one of each commit that shares its run."""
-    return [checkout, *(check_out(other, tmp_path_factory.mktemp(f"code-{other[:7]}-")) for other in COMMITS[commit])]
-
-
 def check_out(commit: str, folder: Path) -> Path:
     with tarfile.open(fileobj=io.BytesIO(git_archive(commit))) as files:
         files.extractall(folder, filter="data")
+    patch_checkout(folder)
     return folder
 
 
 def git_archive(commit: str) -> bytes:
     """Return a commit's files as a tar archive. Unlike a worktree, it needs no cleanup in the clone."""
-    git = ["git", "-C", str(ROOT)]
-    if subprocess.run([*git, "cat-file", "-e", f"{commit}^{{commit}}"], capture_output=True).returncode:
-        fetched = subprocess.run([*git, "fetch", "--quiet", "--depth=1", "origin", commit], capture_output=True)
-        if fetched.returncode:
-            pytest.skip(f"this clone lacks {commit}, and cannot fetch it: {fetched.stderr.decode().strip()}")
-    return subprocess.run([*git, "archive", commit], capture_output=True, check=True).stdout
+    archived = subprocess.run(["git", "-C", ROOT, "archive", commit], capture_output=True)
+    assert not archived.returncode, f"this clone lacks {commit}: run `git fetch --unshallow`"
+    return archived.stdout
 
 
 @pytest.fixture(scope="session")
-def released_state(checkout: Path, tmp_path_factory: pytest.TempPathFactory) -> Release:
-    """The state that the released code creates. Tries three times: rounding can make 609bb02 reject its own model."""
-    for last_try in (False, False, True):
-        with ExitStack() as exit_stack:
-            deployment = Deployment(tmp_path_factory.mktemp("shared"), tmp_path_factory.mktemp("people"), exit_stack)
-            try:
-                populate(checkout, deployment)
-            except VersionFailed:
-                if last_try:
-                    raise
-            else:
-                return Release(checkout, deployment)
-    raise AssertionError("the last try returns or raises")
+def released_state(commit: str, checkout: Path, tmp_path_factory: pytest.TempPathFactory) -> Release:
+    """The commit's recording. One that is not promised has none, so its code creates that state now."""
+    folder = tmp_path_factory.mktemp("state")
+    with ExitStack() as exit_stack:
+        deployment = Deployment(folder, folder, exit_stack)
+        if commit in PROMISED:
+            unpack(commit[:7], folder)
+        else:
+            populate(checkout, deployment)
+    return Release(checkout, deployment)
 
 
-@pytest.fixture(scope="session")
-def current_aggregator(
-    released_state: Release, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[tuple[Deployment, Aggregator]]:
-    """An `upgraded` aggregator that several tests share, in any order."""
-    with upgraded(released_state, tmp_path_factory.mktemp("today")) as running:
-        yield running
+@pytest.fixture(params=RECORDED)
+def recording_name(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+@pytest.fixture
+def recorded(recording_name: str, tmp_path: Path) -> Iterator[Deployment]:
+    """A recording, unpacked for one test."""
+    unpack(recording_name, tmp_path)
+    with ExitStack() as exit_stack:
+        yield Deployment(tmp_path, tmp_path, exit_stack)
 
 
 @contextmanager
@@ -137,7 +116,8 @@ def release(released_state: Release, tmp_path: Path) -> Iterator[Release]:
 
 
 def copy_deployment(deployment: Deployment, folder: Path, exit_stack: ExitStack) -> Deployment:
-    copied = shutil.copytree(deployment.folder, folder / "people")
+    copied = shutil.copytree(deployment.folder, folder / "people", symlinks=True)
+    record_heartbeat(copied / "site/store")
     return replace(deployment, folder=copied, exit_stack=exit_stack)
 
 
@@ -149,62 +129,3 @@ def await_version_with(aggregator: Aggregator, hospital: str) -> ModelVersion:
         return next((version for version in ready if hospital in version.hospitals), None)
 
     return until(find_version, f"a version that includes {hospital}", process=aggregator.process)
-
-
-def populate(checkout: Path, deployment: Deployment) -> None:
-    """Run the released code to create the state that `Release` describes."""
-    shared = deployment.shared
-    for seed, hospital in enumerate(HOSPITALS):
-        write_synthetic_images(shared / "data" / hospital, seed)
-    (shared / "classes.txt").write_text("\n".join(COLOURS))
-    base = deployment.start(
-        checkout, "base", "create", "--architecture", "mobilenet_v3_small", "--size", "32", "--name", "tiny",
-        "--classes", shared / "classes.txt", "--output", shared / "base", log="base",
-    )  # fmt: skip
-    deployment.start(checkout, "certs", "init", "--output", shared / "certs", log="certs").succeed()
-    for hospital in HOSPITALS:
-        command = ("certs", "issue", "--authority", shared / "certs", "--hospital", hospital)
-        deployment.start(checkout, *command, log="certs").succeed()
-    base.succeed()
-
-    aggregator = deployment.start_aggregator(checkout)
-    stopped = deployment.run_hospital(checkout, "east", aggregator.address, "agent")
-    stopped.wait_for("epoch 1 of")
-    stopped.terminate()
-    assert f"epoch {EPOCHS['east']} of" not in stopped.output
-    deployment.run_hospital(checkout, "west", aggregator.address, "agent", "--once").succeed()
-    deployment.withdraw(checkout, "west", aggregator.address)
-
-    agents = [
-        deployment.run_hospital(checkout, hospital, aggregator.address, "agent") for hospital in ("north", "south")
-    ]
-    until(
-        lambda: has_evaluated_version(deployment),
-        "a model that both hospitals have evaluated",
-        process=aggregator.process,
-    )
-    for agent in agents:
-        assert agent.terminate() == 0, agent.output
-    deployment.run_hospital(
-        checkout, "south", aggregator.address, "release", "fetch", "--output", deployment.folder / "release"
-    ).succeed()
-    assert aggregator.process.terminate() == 0, aggregator.process.output
-
-
-def has_evaluated_version(deployment: Deployment) -> bool:
-    """Whether both hospitals have evaluated a Ready version. Releases without `spec.visits` always wait for both."""
-    phases = [(resource.get("status", {}).get("phase"), resource) for resource in stored_resources(deployment)]
-    if failed := [resource["status"] for phase, resource in phases if phase == "Failed"]:
-        raise VersionFailed(failed)
-    ready = [resource["spec"] for phase, resource in phases if phase == "Ready"]
-    return any("visits" not in spec or len(spec["visits"]) == 2 for spec in ready)
-
-
-def write_synthetic_images(folder: Path, seed: int) -> None:
-    """Write 24 images of 40 x 40 pixels, in one folder per class."""
-    random = np.random.default_rng(seed)
-    for label, colour in COLOURS.items():
-        (folder / label).mkdir(parents=True)
-        for number in range(12):
-            noisy = colour + random.normal(0, 20, (40, 40, 3))
-            Image.fromarray(noisy.clip(0, 255).astype(np.uint8)).save(folder / label / f"{number:02}.png")

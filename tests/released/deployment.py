@@ -14,10 +14,10 @@ from aggregator.embedded.registry import REGISTRY_FILE
 from aggregator.store.files import Store
 from datavector.demo.deployment import write_toml
 from tests.forking import start
-from tests.integration.processes import ENVIRONMENT, Aggregator, Process, policy_file
+from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, Process, policy_file
 
 POLICY = {"baseModelRef": "tiny", "trigger": {"minHospitals": 2, "quietPeriodSeconds": 0}}
-EPOCHS = {"east": 20}  # enough to stop east during training; the others train for 4
+EPOCHS = {"east": 8}  # enough to stop east during training; the others train for 4
 USAGE_EXIT_CODE = 2  # for an unknown or missing flag
 
 
@@ -28,9 +28,8 @@ class Command(Process):
         self.log = log
         log.parent.mkdir(parents=True, exist_ok=True)
         environment = ENVIRONMENT | {"PYTHONPATH": os.environ.get("PYTHONPATH", "")}
-        self._process = start(
-            "datavector", *arguments, code=checkout, output=log, environment=environment, folder=log.parent
-        )
+        module = "tests.released.tiny_networks" if checkout == ROOT else "datavector"
+        self._process = start(module, *arguments, code=checkout, output=log, environment=environment, folder=log.parent)
 
 
 @dataclass
@@ -81,8 +80,10 @@ class Deployment:
             "state": config.parent / "state",
             "tls": self._tls(name),
             "data": {"path": self.shared / "data" / name},
-            "training": {"epochs": EPOCHS.get(name, 4), "batch_size": 8, "seed": seed},
+            "training": {"epochs": EPOCHS.get(name, 4), "seed": seed},
         }
+        if name == "guest":
+            settings |= {"visits": {"guarantee": 0.9}, "data": {"path": self.shared / "data/guest/manifest.csv"}}
         write_toml(config, settings)
         return self.start(checkout, *command, "--config", config, log=f"{name}-{command[0]}")
 
@@ -93,6 +94,17 @@ class Deployment:
     def withdraw(self, checkout: Path, name: str, address: str) -> str:
         """Withdraw a hospital's vectors, and return the output."""
         return self._run_first_supported(checkout, name, address, ("withdraw",), ("withdraw", "--yes"))
+
+    def predict(self, checkout: Path) -> list[dict[str, Any]]:
+        """Return the predictions of the folder `release`, for an image of each class."""
+        images = sorted(path.relative_to(self.folder) for path in self.folder.glob("data/centre/*/*00a.png"))
+        output = self.start(checkout, "predict", *self.trust, "release", *images, log="predict").succeed()
+        return [json.loads(line) for line in output.splitlines() if line.startswith("{")]
+
+    @property
+    def trust(self) -> tuple[str, ...]:
+        """The flags that verify the signature of the folder `release`, if it has one."""
+        return ("--ca", "ca.crt") if self.signs_releases else ()
 
     @property
     def signs_releases(self) -> bool:

@@ -12,23 +12,25 @@ from pathlib import Path
 
 import pytest
 
+from aggregator.resources.version import newest_served
 from datavector.artifacts.training_recipe import Mode
 from datavector.backbones.factory import build_model
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.graph_cache import write_graph_cached
 from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, until
-from tests.released.conftest import COLOURS, Release, await_version_with, upgraded
+from tests.released.conftest import COMMITS, PROMISED, Release, await_version_with, upgraded
 from tests.released.deployment import Deployment, stored_resources
+from tests.released.recording import COLOURS
 
+READ_EVERY_FORMAT = PROMISED[8:]  # since 0.16.0
 NO_VISITS = {"609bb028900cd70a122b2335d069fd3393bc52fb": "uses tasks, which the current agent lacks"}
 
 
 def test_released_agent_uploads_evaluates_and_withdraws_at_current_aggregator(
-    checkouts: list[Path], released_state: Release, tmp_path: Path
+    checkout: Path, released_state: Release, tmp_path: Path
 ):
-    for checkout in checkouts:
-        with upgraded(released_state, tmp_path / checkout.name) as (deployment, aggregator):
-            upload_evaluate_and_withdraw(checkout, "centre", deployment, aggregator)
+    with upgraded(released_state, tmp_path) as (deployment, aggregator):
+        upload_evaluate_and_withdraw(checkout, "centre", deployment, aggregator)
 
 
 def upload_evaluate_and_withdraw(checkout: Path, name: str, deployment: Deployment, aggregator: Aggregator) -> None:
@@ -47,23 +49,26 @@ def upload_evaluate_and_withdraw(checkout: Path, name: str, deployment: Deployme
     )
 
 
-def test_joining_released_agents_are_merged_as_a_cohort(checkout: Path, release: Release):
+def test_joining_released_agents_are_merged_as_a_cohort_and_retrain(checkout: Path, release: Release):
     deployment = release.deployment
     aggregator = deployment.start_aggregator(ROOT)
-    assert (
-        "delivered: centre-"
-        in deployment.run_hospital(checkout, "centre", aggregator.address, "agent", "--once").succeed()
-    )
-    assert (
-        "delivered: east-" in deployment.run_hospital(checkout, "east", aggregator.address, "agent", "--once").succeed()
-    )
+    generation = newest_served(aggregator.versions().values()).spec.generation  # 1 since 0.2.0
+    agents = [deployment.run_hospital(checkout, name, aggregator.address, "agent") for name in ("centre", "east")]
     assert {"centre", "east", "north", "south"} == {*await_version_with(aggregator, "centre").hospitals}
 
+    def is_served() -> bool:
+        assert [agent.output for agent in agents if agent.ended] == []
+        served = newest_served(aggregator.versions().values())
+        return served.spec.generation == generation and served.latest_contributors >= {"centre", "east"}
 
-def test_legacy_tasks_only_flag_neither_trains_nor_uploads(current_aggregator: tuple[Deployment, Aggregator]):
-    deployment, aggregator = current_aggregator
+    until(is_served, f"a served model with their generation {generation}", process=aggregator.process)
+
+
+def test_legacy_tasks_only_flag_neither_trains_nor_uploads(release: Release):
+    deployment = release.deployment
+    aggregator = deployment.start_aggregator(ROOT, suspend=True)
     printed = deployment.run_hospital(ROOT, "north", aggregator.address, "agent", "--tasks-only", seed=1).succeed()
-    assert "release" in printed or "evaluation of" in printed
+    assert re.search("evaluation of trial-|there is no new release to evaluate", printed)
     assert "epoch" not in printed
     assert "delivered" not in printed
 
@@ -89,11 +94,10 @@ def test_current_agent_uploads_withdraws_and_rejoins_at_released_aggregator(comm
     await_consents(deployment, aggregator, "Withdrawn", "Granted")
 
 
+@pytest.mark.parametrize("commit", [commit for commit in COMMITS if commit not in READ_EVERY_FORMAT], indirect=True)
 def test_released_agent_rejects_newer_base_model_format_without_traceback(
     checkout: Path, release: Release, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    if any("datavector-base/10" in path.read_text() for path in (checkout / "datavector").rglob("*.py")):
-        pytest.skip("this release reads every current format")
     register_tiny_dinov2(monkeypatch)
     shared = tmp_path / "shared"
     shared.mkdir()

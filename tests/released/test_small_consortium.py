@@ -7,10 +7,11 @@ from PIL import Image
 
 from aggregator.resources.version import newest_served
 from tests.integration.processes import ROOT, until
-from tests.released.conftest import COMMITS, check_out, has_evaluated_version
+from tests.released.conftest import check_out
 from tests.released.deployment import Deployment
+from tests.released.recording import has_evaluated_version
 
-VERSION_0_14 = next(commit for commit in COMMITS if commit.startswith("889db01"))
+VERSION_0_14 = "889db01"
 CLASSES = "abcde"  # today's statistics need 64 training images for five classes, and those of 0.14.0 needed 32
 POLICY = {"generations": {"most": 0}}
 

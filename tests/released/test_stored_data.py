@@ -3,79 +3,103 @@
 from __future__ import annotations
 
 import json
+import tarfile
 from typing import Any
 
+import numpy as np
 import pytest
 import yaml
+from PIL import Image
 
 from aggregator.cluster.registry import KINDS, decode
+from aggregator.resources.version import newest_served
+from datavector import export_release
+from datavector.release.onnx_session import open_model
 from datavector.utils.fs import sha256_file
-from tests.integration.processes import ROOT, Aggregator
-from tests.released.conftest import Release, await_version_with
+from tests.integration.processes import ROOT, until
+from tests.released.conftest import RECORDED
 from tests.released.deployment import Deployment, stored_resources
+from tests.released.recording import RECORDINGS
 
 KINDS_BY_NAME = {kind.kind_name: kind for kind in KINDS}
 ESSENTIAL_FIELDS = (("spec", "hospital"), ("spec", "consent"), ("spec", "artifact"), ("status", "phase"))
-CANNOT_RESUME = {"609bb028900cd70a122b2335d069fd3393bc52fb": "its checkpoints carry a digest of settings that are gone"}
+WITHOUT_BACKUP = ("609bb02", "0d774f8", "5b3a581", "d6fc5a7", "fd211c7")
+CANNOT_RESUME = {"609bb02": "its checkpoints carry a digest of settings that are gone"}
 
 
-def test_upgraded_aggregator_keeps_resources_and_serves_same_model(release: Release):
-    deployment = release.deployment
+def test_recording_holds_no_private_key(recording_name: str):
+    with tarfile.open(RECORDINGS / f"{recording_name}.tar.xz") as archive:
+        files = (member for member in archive if member.isfile())
+        assert [file.name for file in files if b"PRIVATE KEY" in archive.extractfile(file).read()] == []
+
+
+def test_upgraded_consortium_keeps_its_model_and_goes_on_to_a_new_one(recorded: Deployment, recording_name: str):
+    assert_same_model_is_served(recorded)
+    aggregator = recorded.start_aggregator(ROOT)
+    previous = newest_served(aggregator.versions().values())
+    first_vectors = {vector.name for vector in aggregator.vectors() if not vector.spec.start}
+    agents = {name: recorded.run_hospital(ROOT, name, aggregator.address, "agent") for name in ("east", "centre")}
+
+    def has_new_model() -> bool:
+        assert [agent.output for agent in agents.values() if agent.ended] == []
+        versions = aggregator.versions().values()
+        assert [version.status.message for version in versions if version.status.phase.value == "Failed"] == []
+        served = newest_served(versions)
+        is_final = served.has_final_head and served.spec.generation >= previous.spec.generation
+        return is_final and served.hospitals == ("centre", "east", "north", "south")
+
+    agents["north"] = recorded.run_hospital(ROOT, "north", aggregator.address, "agent")
+    until(has_new_model, "a final model of four hospitals", process=aggregator.process)
+    first_training = agents["east"].output.partition("delivered: east-")[0]
+    assert ("epoch 1 of" in first_training) == (recording_name in CANNOT_RESUME)
+    if recording_name not in CANNOT_RESUME:
+        assert agents["north"].wait_for("already uploaded: ").split()[0] in first_vectors
+    assert recorded.run_hospital(ROOT, "west", aggregator.address, "agent", "--once").wait() == 1, "it has withdrawn"
+
+
+def assert_same_model_is_served(deployment: Deployment) -> None:
+    names = [resource["metadata"]["name"] for resource in stored_resources(deployment)]
     aggregator = deployment.start_aggregator(ROOT, suspend=True)  # or it might merge a newer version before the fetch
     status = deployment.start(ROOT, "status", "--store", aggregator.store.root, log="status").succeed()
-    for resource in stored_resources(deployment):
-        assert resource["metadata"]["name"] in status
-    assert "Withdrawn" in status
-    fetch = (
-        "release",
-        "fetch",
-        "--output",
-        deployment.folder / "again",
-        *(() if deployment.signs_releases else ("--unsigned",)),
-    )
+    assert [name for name in (*names, "Withdrawn") if name not in status] == []
+    fetch = ("release", "fetch", "--output", "again", *(() if deployment.signs_releases else ("--unsigned",)))
     assert "FAIL" not in deployment.run_hospital(ROOT, "south", aggregator.address, *fetch).succeed()
     after, before = (sha256_file(deployment.folder / name / "1/model.onnx") for name in ("again", "release"))
     assert after == before
+    assert aggregator.process.terminate() == 0
 
 
-def test_training_stopped_by_released_agent_resumes_and_is_merged(
-    commit: str, current_aggregator: tuple[Deployment, Aggregator]
-):
-    deployment, aggregator = current_aggregator
-    # After twenty epochs from scratch, ONNX Runtime's rounding may fail the model's parity check.
-    fewer_epochs = ("--set", "training.epochs=4") if commit in CANNOT_RESUME else ()
-    printed = deployment.run_hospital(ROOT, "east", aggregator.address, "agent", "--once", *fewer_epochs).succeed()
-    assert "delivered: east-" in printed
-    assert ("epoch 1 of" in printed) == (commit in CANNOT_RESUME)
-    model = await_version_with(aggregator, "east")
-    assert {"north", "south"} < set(model.hospitals)
-    assert "west" not in model.hospitals
+def test_release_verifies_and_predicts_as_before_also_when_exported(recorded: Deployment):
+    folder = recorded.folder
+    export_release(folder / "release", folder / "model.onnx", ca=folder / "ca.crt" if recorded.signs_releases else None)
+    session = open_model(folder / "model.onnx")
+    expected = [*map(json.loads, (folder / "predictions.jsonl").read_text().splitlines())]
+    assert expected
+    for now, before in zip(recorded.predict(ROOT), expected, strict=True):
+        assert now.keys() >= before.keys()
+        for key in before.keys() & {"label", "findings", "version"}:
+            assert now[key] == before[key]
+        assert now["probabilities"] == pytest.approx(before["probabilities"], abs=1e-5)  # from another processor
+        images = np.array([Image.open(folder / entry["image"]) for entry in now.get("pictures", [now])])
+        (exported,) = session.run(["probabilities"], {"images": images})
+        assert exported[0].tolist() == pytest.approx([*before["probabilities"].values()], abs=1e-4)
+        if now["unfamiliar"] is not None:
+            assert (session.run(["ood_score"], {"images": images})[0].max() >= 1) == now["unfamiliar"]
 
 
-def test_old_release_folder_verifies_and_predicts_as_before(release: Release):
-    deployment = release.deployment
-    folder = release.deployment.folder
-    trust = ("--ca", deployment.shared / "certs/ca.crt") if deployment.signs_releases else ()
-    verified = deployment.start(ROOT, "verify", folder / "release", *trust, log="verify").succeed()
-    assert "FAIL" not in verified
-    image = next((deployment.shared / "data/centre").rglob("*.png"))
-    before, now = (
-        json.loads(printed.splitlines()[-1])  # warnings come first
-        for checkout in (release.checkout, ROOT)
-        for printed in [
-            deployment.start(checkout, "predict", *trust, folder / "release", image, log="predict").succeed()
-        ]
-    )
-    assert now["label"] == before["label"]
-    assert now["probabilities"] == pytest.approx(before["probabilities"], abs=1e-6)
+@pytest.mark.parametrize("recording_name", [name for name in RECORDED if name[:7] not in WITHOUT_BACKUP])
+def test_backup_restores_vectors_withdrawals_and_models(recorded: Deployment):
+    recorded.start(ROOT, "restore", "--from", "backup", "--store", "restored", log="restore").succeed()
+    for pattern in ("blobs/*/*", "withdrawn/*", "releases/trial-*/1/model.onnx"):
+        restored, original = (
+            {path.relative_to(root): sha256_file(path) for path in root.glob(pattern)}
+            for root in (recorded.folder / "restored", recorded.folder / "site/store")
+        )
+        assert restored == original != {}
 
 
-def test_operator_decodes_resources_written_by_released_version(release: Release):
-    deployment = release.deployment
-    store = deployment.folder / "site/store"
-    command = ("base", "import", deployment.shared / "base", "--store", store)
-    base = yaml.safe_load(deployment.start(release.checkout, *command, log="import").succeed())
-    objects = [base, *stored_resources(deployment)]
+def test_operator_decodes_resources_written_by_released_version(recorded: Deployment):
+    objects = [yaml.safe_load((recorded.folder / "base.yaml").read_text()), *stored_resources(recorded)]
     assert {resource["kind"] for resource in objects} == set(KINDS_BY_NAME)
     for resource in objects:
         decoded = decode(KINDS_BY_NAME[resource["kind"]], pruned_by_crd(resource)).dump()

@@ -1,0 +1,18 @@
+"""Record releases: `make record RECORD="1ce9ec3 1ce9ec3-cases"`. It runs under pytest, for its fork server."""
+
+import os
+from contextlib import ExitStack
+
+import pytest
+
+from tests.released.conftest import check_out
+from tests.released.deployment import Deployment
+from tests.released.recording import pack, populate
+
+
+@pytest.mark.parametrize("name", os.environ["RECORD"].split())
+def test_record(name, tmp_path, tmp_path_factory):
+    commit, _, variant = name.partition("-")
+    with ExitStack() as running:
+        populate(check_out(commit, tmp_path_factory.mktemp("code")), Deployment(tmp_path, tmp_path, running), variant)
+    pack(tmp_path, name)
