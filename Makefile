@@ -1,12 +1,13 @@
-# Everything that a developer or a newcomer does, one target each. Needs Python >= 3.11, make and a package index.
+# Everything that a developer or a newcomer does, one target each. Needs Python 3.11 to 3.13, make and a package index.
 PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
 READY  := $(VENV)/.ready
+USABLE := $(VENV)/.usable
 LOCK   := images/requirements.txt
 OUT    ?= demo-out
 CORES  := $(shell getconf _NPROCESSORS_ONLN)
-TESTS   = pytest --numprocesses=$(shell expr $(CORES) + 1) --dist=worksteal --basetemp=.tests-$@
+TESTS   = pytest --numprocesses=$(shell expr $(CORES) + 1) --dist=worksteal --basetemp=.tests-$@ $(if $(CI),--durations=25)
 QUICK  := -m "not slow and not kubernetes"
 
 export UV_CACHE_DIR ?= $(CURDIR)/.cache
@@ -20,11 +21,11 @@ TORCH_BACKEND ?= auto
 endif
 
 # A worker for each core, and one for the time that others wait.
-test test-all test-oldest test-released e2e-api: export OMP_NUM_THREADS := 1
+test test-all test-oldest test-released record e2e-api: export OMP_NUM_THREADS := 1
 
-.PHONY: install demo test test-all test-oldest test-released e2e e2e-api e2e-node check docs reference bench bench-gpu stubs crds values lock format clean
+.PHONY: install demo test test-all test-oldest test-released record e2e e2e-api e2e-node check docs reference bench bench-gpu stubs crds values lock format clean
 
-demo: $(READY)          ## from images to one merged ONNX model, in minutes
+demo: $(USABLE)         ## from images to one merged ONNX model, in minutes
 	@$(BIN)/datavector demo --output $(OUT)
 
 install: $(READY)       ## only .venv, which the other targets set up too
@@ -47,6 +48,10 @@ test-oldest: $(READY)   ## make test with the oldest versions that pyproject.tom
 
 test-released: $(READY) ## whether released versions, and all that people have of them, go on working with this one
 	$(BIN)/$(TESTS) --dist=loadgroup tests/released
+	@rm -rf .tests-$@
+
+record: $(READY)        ## what a release writes, for test-released: make record RECORD=1ce9ec3
+	$(BIN)/$(TESTS) tests/released/record.py
 	@rm -rf .tests-$@
 
 e2e: e2e-api e2e-node   ## with Kubernetes: KUBECONFIG's, or kind; CLUSTER=here runs one on this machine
@@ -98,16 +103,24 @@ lock:                   ## the newest versions that pyproject.toml allows, with 
 	PYTHON=$(PYTHON) sh images/install.sh .cache/lock uv
 	.cache/lock/bin/uv pip compile --quiet --universal --python-version 3.11 --extra dev --extra gpu --upgrade --generate-hashes \
 	  --no-annotate --no-header --output-file $(LOCK) pyproject.toml
+	.cache/lock/bin/python tests/check_wheels.py
 
-$(READY): INSTALL_LOG := .cache/install.log
-$(READY): pyproject.toml $(LOCK) images/install.sh
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed: make demo PYTHON=python3.12")'
+INSTALL_LOG := .cache/install.log
+define install
+	@$(PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15) and "Python 3.11 to 3.13 is needed: make demo PYTHON=python3.12")'
 	@echo "Installing into $(VENV), which can take some minutes (details in $(INSTALL_LOG))"
-	@rm -rf $(VENV)
 	@mkdir -p $(dir $(INSTALL_LOG))
-	@PYTHON=$(PYTHON) TORCH_BACKEND=$(TORCH_BACKEND) sh images/install.sh $(VENV) --editable '.[dev]' \
+	@PYTHON=$(PYTHON) TORCH_BACKEND=$(TORCH_BACKEND) sh images/install.sh $(VENV) --editable '.[$(1)]' \
 	  > $(INSTALL_LOG) 2>&1 || { cat $(INSTALL_LOG) >&2; exit 1; }
-	@touch $(READY)
+	@touch $@
+endef
+
+$(USABLE): pyproject.toml $(LOCK) images/install.sh
+	@rm -rf $(VENV)
+	$(call install,demo)
+
+$(READY): $(USABLE)
+	$(call install,dev)
 
 clean:
 	rm -rf $(VENV) .venv-oldest .cache .tests-* build demo-out
