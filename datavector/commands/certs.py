@@ -31,13 +31,12 @@ def certs_init(
 ) -> None:
     """Create a CA, the aggregator's certificate and the release-signing certificate.
 
-    The aggregator's certificate is also valid for localhost, and with --server-name for
-    aggregator-receiver.datavector.svc.
+    The aggregator's certificate is also valid for localhost.
     """
     from datavector.pki.authority import init_authority, issue_aggregator, issue_releases, validate_server_names
-    from datavector.pki.helm_values import LOOPBACK_NAMES, OLD_SERVICE_NAME, SERVICE_NAME
+    from datavector.pki.helm_values import LOOPBACK_NAMES, SERVICE_NAME
 
-    default_names = [*LOOPBACK_NAMES, SERVICE_NAME, OLD_SERVICE_NAME] if server_name else [*LOOPBACK_NAMES]
+    default_names = [*LOOPBACK_NAMES, SERVICE_NAME] if server_name else [*LOOPBACK_NAMES]
     names = _combine_names(default_names, server_name)
     validate_server_names(names)  # before anything is written: the CA cannot be created twice
     init_authority(output, trust_domain=trust_domain)

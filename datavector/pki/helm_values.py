@@ -10,9 +10,8 @@ from dataclasses import dataclass
 from datavector.errors import UsageError
 
 LOOPBACK_NAMES = ("localhost", "127.0.0.1")
-# The aggregator's gRPC Service, if its Helm release is named `aggregator` and is in the namespace `datavector`.
-SERVICE_NAME = "aggregator-receiver.datavector.svc"
-OLD_SERVICE_NAME = "site-receiver.datavector.svc"  # that of earlier manuals
+# The receiver's Service in earlier manuals. Scripts that follow them rely on every certificate having this name.
+SERVICE_NAME = "site-receiver.datavector.svc"
 PORT = 8443
 
 _ADDRESS = re.compile(r"([A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?|\[[0-9a-fA-F:.]+\]):[1-9][0-9]{0,4}")
@@ -77,7 +76,8 @@ def default_address(server_names: Sequence[str]) -> str:
     """
     if not server_names:
         return ""
-    remote_names = [name for name in server_names if name not in LOOPBACK_NAMES]
-    public_names = [name for name in remote_names if not name.endswith((".svc", ".cluster.local"))]
-    host = (public_names or remote_names[-1:] or server_names)[0]  # the user's Service names follow the default ones
+    host = min(
+        server_names,
+        key=lambda name: (name in LOOPBACK_NAMES, name == SERVICE_NAME, name.endswith((".svc", ".cluster.local"))),
+    )
     return f"[{host}]:{PORT}" if ":" in host else f"{host}:{PORT}"

@@ -47,8 +47,10 @@ class ClassResult(TypedDict):
     """The model's output. It assumes that all classes are equally common, and is not the patient's risk."""
     decision: Decision
     """positive: the threshold specificity90 is reached. indeterminate: only sensitivity95 is, so the class is not ruled
-    out. negative: neither is. no_decision: the class is neither ruled in nor out. Each class is tested against all
-    others, so several can be positive, even with the task multiclass; that result is inconclusive."""
+    out. negative: neither is, which rules it out. no_decision: it is neither ruled in nor out.
+
+    Each class is tested against all others, so several can be positive, even with the task multiclass; that
+    result is inconclusive."""
     no_decision_reason: NotRequired[NoDecisionReason]
     """Present exactly if there is no decision. untrained_class: the model had too few examples of the class.
     no_thresholds: it was evaluated on too few patients. no_ood_detector: it cannot tell whether the image is of the

@@ -47,6 +47,8 @@ def export_release(release: str | Path, file: str | Path, *, ca: str | Path | No
     folder, output = user_path(release), user_path(file)
     if output.is_dir() or output.resolve().is_relative_to(folder.resolve()):
         raise UsageError(f"{output} is a folder, or inside the release", remedy="name a file such as model.onnx")
+    if output.is_file() and output.suffix != ".onnx":
+        raise UsageError(f"{output} exists, and is no ONNX file", remedy="name a file such as model.onnx")
     for check in verify_release(folder, None if ca is None else user_path(ca)).checks:
         if not check.ok:
             raise ReleaseError(f"{folder} does not verify: {check.detail}", remedy="fetch or create the release again")

@@ -111,7 +111,7 @@ def simulate(
     """
     dirichlet_alpha = either_name("dirichlet_alpha", dirichlet_alpha, skew)
     reference_images = either_name("reference_images", _path(reference_images), _path(aggregator_images))
-    labels = either_name("task", task, labels, "one")
+    labels = either_name("task", task, "multilabel" if str(labels) == "several" else labels, "one")
     max_images = either_name("images_per_case", images_per_case, pictures, 1)
     network = network_options(
         network, pixel_type=pixel_type, resize_mode=resize_mode, flip=flip, trainable_blocks=trainable_blocks
@@ -217,7 +217,7 @@ def _check_base_options(
     if unknown:
         raise TypeError(f"simulate() got an unexpected keyword argument {unknown[0]!r}")
     if labels not in ("one", "multilabel", "several"):
-        raise UsageError(f"--task is {labels!r}", remedy="give task='multiclass' or 'multilabel'")
+        raise UsageError(f"labels is {labels!r}", remedy="give task='multiclass' or 'multilabel'")
     chosen = {"labels": labels != "one", "images_per_case": max_images != 1, "reference_images": has_images}
     conflicting = [*network, *(name for name, is_chosen in chosen.items() if is_chosen)]
     if has_base and conflicting:

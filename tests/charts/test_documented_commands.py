@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from datavector.pki.helm_values import SERVICE_NAME, AgentValues
+from datavector.pki.helm_values import AgentValues
 from tests.charts.rendering import AGGREGATOR, CHARTS, MIN_KUBE_VERSION, environment, find, render, run_helm
 from tests.e2e.pages import ROOT, blocks, page, section, steps
 
@@ -23,6 +23,8 @@ PAGES = (
     *(f"charts/{chart}/README.md" for chart in ("agent", "aggregator", "crds")),
 )
 RENDERING = {"install", "upgrade", "template"}
+
+SERVICE_NAME = "aggregator-receiver.datavector.svc"
 
 
 @pytest.mark.parametrize("name", PAGES)
@@ -79,7 +81,7 @@ def test_steps_yields_files_and_commands_of_install_section():
     files = [name for name, _ in parsed_steps if name]
     assert files == ["aggregator.yaml"]
     lines = [line for name, line in parsed_steps if not name]
-    assert lines[0] == "datavector certs init --server-name merge.example.org"
+    assert lines[0] == f"datavector certs init --server-name merge.example.org --server-name {SERVICE_NAME}"
     assert len(lines) == 5
     assert any("--size 42" in line for line in lines)
     assert not any(line.startswith("docker") for line in lines), "images are built beforehand"

@@ -139,10 +139,10 @@ def test_aggregator_certificate_renewal_keeps_ca_and_server_names(tmp_path: Path
     ca_before = (folder / "ca.crt").read_bytes()
     before = (folder / "aggregator.crt").read_bytes()
     command = ["certs", "issue", "--aggregator", "--ca-dir", str(folder), "--days", "30"]
-    result = CliRunner().invoke(command_line(), [*command, "--server-name", "aggregator-receiver.datavector.svc"])
+    result = CliRunner().invoke(command_line(), [*command, "--server-name", "site-receiver.datavector.svc"])
     assert result.exit_code == 0
-    names = ["localhost", "merge.example", "aggregator-receiver.datavector.svc"]
-    assert "merge.example, 127.0.0.1, aggregator-receiver.datavector.svc), valid for 30 days" in result.output
+    names = ["localhost", "merge.example", "site-receiver.datavector.svc"]
+    assert "merge.example, 127.0.0.1, site-receiver.datavector.svc), valid for 30 days" in result.output
     assert (folder / "ca.crt").read_bytes() == ca_before
     renewed = folder / "aggregator.crt"
     assert renewed.read_bytes() != before

@@ -40,7 +40,7 @@ def test_helm_values_contain_public_address_and_secret_name():
     assert sign().exit_code == 0
     expected = {"aggregator": "merge.example.org:8443", "hospital": "north", "tls": {"secret": "north-tls"}}
     assert yaml.safe_load(VALUES.read_text()) == expected
-    assert "aggregator-receiver.datavector.svc" in server_names(Path("certs/aggregator.crt"))
+    assert "site-receiver.datavector.svc" in server_names(Path("certs/aggregator.crt"))
 
 
 @pytest.mark.parametrize(
@@ -84,8 +84,8 @@ def test_sign_requires_given_fingerprint_to_match_csr(fingerprint: str):
 @pytest.mark.parametrize(
     ("names", "address"),
     [
-        (["localhost", "aggregator-receiver.datavector.svc", "127.0.0.1"], "aggregator-receiver.datavector.svc:8443"),
-        (["localhost", "aggregator-receiver.datavector.svc", "2001:db8::1"], "[2001:db8::1]:8443"),
+        (["localhost", "site-receiver.datavector.svc", "127.0.0.1"], "site-receiver.datavector.svc:8443"),
+        (["localhost", "site-receiver.datavector.svc", "2001:db8::1"], "[2001:db8::1]:8443"),
         ([], ""),
     ],
 )
