@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import sqlite3
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
@@ -27,7 +26,7 @@ class Command(Process):
     def __init__(self, checkout: Path, arguments: tuple[str | Path, ...], log: Path) -> None:
         self.log = log
         log.parent.mkdir(parents=True, exist_ok=True)
-        environment = ENVIRONMENT | {"PYTHONPATH": os.environ.get("PYTHONPATH", "")}
+        environment = ENVIRONMENT | {"PYTHONPATH": str(Path(__file__).with_name("startup")) if checkout == ROOT else ""}
         module = "tests.released.tiny_networks" if checkout == ROOT else "datavector"
         self._process = start(module, *arguments, code=checkout, output=log, environment=environment, folder=log.parent)
 

@@ -23,6 +23,7 @@ from tests.released.deployment import Deployment, stored_resources
 from tests.released.recording import COLOURS
 
 READ_EVERY_FORMAT = PROMISED[8:]  # since 0.16.0
+WITHOUT_RETRAINING = ("agent", "--once", "--set", "training.retrain=false")
 NO_VISITS = {"609bb028900cd70a122b2335d069fd3393bc52fb": "uses tasks, which the current agent lacks"}
 
 
@@ -37,8 +38,14 @@ def upload_evaluate_and_withdraw(checkout: Path, name: str, deployment: Deployme
     upload_output = deployment.run_hospital(checkout, name, aggregator.address, "agent", "--once").succeed()
     assert f"delivered: {name}-" in upload_output
     model = await_version_with(aggregator, name)
-    visit_output = deployment.visit(checkout, name, aggregator.address)
-    assert re.search("evaluation of|looking at|no task waits", visit_output)
+
+    def has_evaluated() -> bool:
+        if "no task waits" in deployment.visit(checkout, name, aggregator.address):  # the first release cannot
+            return True
+        versions = (version for version in aggregator.versions().values() if name in version.hospitals)
+        return any(version.status.evaluation and name in version.status.evaluation.hospitals for version in versions)
+
+    until(has_evaluated, "its evaluation of a model with its vector", process=aggregator.process)
     withdraw_output = deployment.withdraw(checkout, name, aggregator.address)
     assert f"withdrawn: {name}-" in withdraw_output
     assert model.name in withdraw_output
@@ -76,7 +83,7 @@ def test_legacy_tasks_only_flag_neither_trains_nor_uploads(release: Release):
 def test_current_agent_uploads_withdraws_and_rejoins_at_released_aggregator(commit: str, release: Release):
     deployment = release.deployment
     aggregator = deployment.start_aggregator(release.checkout, suspend=True)  # this test needs no new version
-    printed = deployment.run_hospital(ROOT, "centre", aggregator.address, "agent", "--once").succeed()
+    printed = deployment.run_hospital(ROOT, "centre", aggregator.address, *WITHOUT_RETRAINING).succeed()
     assert "delivered: centre-" in printed
     assert ("evaluation of" in printed) == (commit not in NO_VISITS)
     await_consents(deployment, aggregator, "Granted")
@@ -90,7 +97,7 @@ def test_current_agent_uploads_withdraws_and_rejoins_at_released_aggregator(comm
     # the agent replays earlier withdrawals at each start, which must not withdraw later vectors
     deployment.run_hospital(ROOT, "centre", aggregator.address, "rejoin").succeed()
     for _ in range(2):
-        deployment.run_hospital(ROOT, "centre", aggregator.address, "agent", "--once", seed=1).succeed()
+        deployment.run_hospital(ROOT, "centre", aggregator.address, *WITHOUT_RETRAINING, seed=1).succeed()
     await_consents(deployment, aggregator, "Withdrawn", "Granted")
 
 

@@ -62,8 +62,9 @@ def assert_same_model_is_served(deployment: Deployment) -> None:
     aggregator = deployment.start_aggregator(ROOT, suspend=True)  # or it might merge a newer version before the fetch
     status = deployment.start(ROOT, "status", "--store", aggregator.store.root, log="status").succeed()
     assert [name for name in (*names, "Withdrawn") if name not in status] == []
-    fetch = ("release", "fetch", "--output", "again", *(() if deployment.signs_releases else ("--unsigned",)))
-    assert "FAIL" not in deployment.run_hospital(ROOT, "south", aggregator.address, *fetch).succeed()
+    fetch = ("release", "fetch", "--output", "again", "--unsigned")  # the recorded CA has signed it, not the fresh one
+    deployment.run_hospital(ROOT, "south", aggregator.address, *fetch).succeed()
+    assert "FAIL" not in deployment.start(ROOT, "verify", "again", *deployment.trust, log="verify").succeed()
     after, before = (sha256_file(deployment.folder / name / "1/model.onnx") for name in ("again", "release"))
     assert after == before
     assert aggregator.process.terminate() == 0

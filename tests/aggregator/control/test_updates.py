@@ -82,7 +82,7 @@ def assert_only_final_models(consortium: Consortium) -> None:
         (update.number, version)
         for _, version, update in consortium.aggregator.timeline
         if version and update and update.replaces_final_model and version.status.ready_at > update.started_at
-        if (update.number, update.stage) != (1, Stage.MERGING)  # an upgrade lets the model in progress finish
+        if update.stage is not Stage.MERGING or not version.has_final_head  # late work on the previous model
     ]
     assert all(version.has_final_head for _, version in results)
     assert max(Counter(number for number, _ in results).values(), default=0) <= 1, "an update serves two models"
