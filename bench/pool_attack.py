@@ -165,7 +165,7 @@ def match_statistics(pool: Sample, statistics: FeatureStatistics, log_odds: Arra
         (multipliers.grad,) = torch.autograd.grad(loss, multipliers)
         return loss.detach()
 
-    optimizer.step(evaluate)  # type: ignore[no-untyped-call]
+    optimizer.step(evaluate)
     return (prior + whitened @ multipliers).detach().double().numpy()[patients]
 
 
