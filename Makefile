@@ -110,17 +110,17 @@ define install
 	@$(PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15) and "Python 3.11 to 3.13 is needed: make demo PYTHON=python3.12")'
 	@echo "Installing into $(VENV), which can take some minutes (details in $(INSTALL_LOG))"
 	@mkdir -p $(dir $(INSTALL_LOG))
-	@PYTHON=$(PYTHON) TORCH_BACKEND=$(TORCH_BACKEND) sh images/install.sh $(VENV) --editable '.[$(1)]' \
+	@PYTHON=$(PYTHON) TORCH_BACKEND=$(TORCH_BACKEND) sh images/install.sh $(VENV) --editable '$(1)' \
 	  > $(INSTALL_LOG) 2>&1 || { cat $(INSTALL_LOG) >&2; exit 1; }
 	@touch $@
 endef
 
 $(USABLE): pyproject.toml $(LOCK) images/install.sh
 	@rm -rf $(VENV)
-	$(call install,demo)
+	$(call install,.[demo])
 
 $(READY): $(USABLE)
-	$(call install,dev)
+	$(call install,.[dev])
 
 clean:
 	rm -rf $(VENV) .venv-oldest .cache .tests-* build demo-out

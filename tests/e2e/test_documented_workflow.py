@@ -59,7 +59,7 @@ def test_documented_aggregator_install_passes_helm_test(platform: Terminal, aggr
     )
     draw_images(platform.folder / "reference-images", seed=9)
     platform.follow(section(doc, "Install"))
-    assert "Phase:          Succeeded" in platform.type(inline_command(doc, "helm test site"))
+    assert "Phase:          Succeeded" in platform.type(inline_command(doc, "helm test aggregator"))
     aggregator.until(lambda: "0 of 1 hospitals" in aggregator.kubectl("get", "mergepolicies"))
     listed = platform.type(f"kubectl -n {AGGREGATOR_NAMESPACE} get mergepolicies")
     assert not_printed(section(doc, "Status"), listed) == []
@@ -287,7 +287,7 @@ def test_aggregator_data_survives_upgrade_and_uninstall(platform: Terminal, aggr
     doc = page("docs/kubernetes.md", TEST_HOSTS)
     platform.type(inline_command(doc, "kubectl config set-context"))
     printed = platform.follow(section(doc, "Upgrade and rollback"))
-    assert "deployed" in output_of(printed, "helm history site")
+    assert "deployed" in output_of(printed, "helm history aggregator")
     platform.follow(section(doc, "Certificate renewal"))
     platform.follow(section(doc, "Uninstall"))
     kept = aggregator.kubectl("get", "pvc,modelversions,datavectors", "--output=name")
