@@ -163,8 +163,8 @@ def test_denied_hospital_stays_denied_after_helm_rollback(platform: Terminal, ho
         )
     )
     assert "is on the deny list" in hospital.type(f"{fetch} || true")
-    (admit,) = (line for line in page("docs/kubernetes.md").splitlines() if "datavector admit south" in line)
-    platform.type(admit.replace("admit south", "admit north"))
+    (unblock,) = (line for line in page("docs/kubernetes.md").splitlines() if "datavector unblock south" in line)
+    platform.type(unblock.replace("unblock south", "unblock north"))
     aggregator.until(lambda: ": brain-mri-" in hospital.type(f"{fetch} || true"))
 
 
@@ -259,7 +259,9 @@ def test_restore_after_a_mistyped_target_holds_back_the_model_of_a_denied_hospit
     assert predicting_version(aggregator) is None
 
     aggregator.patch("configmaps/aggregator-denied", {"data": {"denied": ""}})
-    aggregator.until(lambda: "not denied any more" in in_receiver(aggregator, "datavector admit north --store /store"))
+    aggregator.until(
+        lambda: "not denied any more" in in_receiver(aggregator, "datavector unblock north --store /store")
+    )
     wait_for_predictions(aggregator, served)
 
 

@@ -256,7 +256,7 @@ class TwoYears:
         self._stop(hospital)
         agent = self.consortium.agent(hospital, self.address, visits={"a_day": 1000}, **changes)
         self.agents[hospital] = agent
-        until(lambda: re.search("(delivered|there already|not sent): ", agent.output), "the upload", process=agent)
+        until(lambda: re.search("(delivered|already uploaded|not sent): ", agent.output), "the upload", process=agent)
 
     def _stop(self, hospital: str) -> None:
         if agent := self.agents.pop(hospital, None):
