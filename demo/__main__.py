@@ -1,11 +1,8 @@
 """`python -m demo`: the same as `datavector demo`."""
 
-import typer
+import sys
 
-from datavector.commands.demo import demo
-from datavector.commands.main import run
+from datavector.commands.main import command_line, run
 
 if __name__ == "__main__":
-    app = typer.Typer(pretty_exceptions_enable=False, add_completion=False)
-    app.command()(demo)
-    run(app)
+    run(lambda: command_line()(["demo", *sys.argv[1:]], prog_name="datavector"))

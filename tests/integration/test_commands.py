@@ -129,7 +129,7 @@ def test_certs_init_with_invalid_server_name_leaves_no_ca_behind(tmp_path: Path)
 def test_check_rejects_preprocessing_options_together_with_base():
     for option in (["--classes", "x"], ["--pixel-type", "gray"], ["--window", "0", "1"], ["--percentiles", "1", "99"]):
         result = CliRunner().invoke(command_line(), ["check", "IMAGES", "--base", "DIR", *option])
-        assert "--base excludes --classes, --values, --window and --percentiles" in str(result.exception)
+        assert "--base excludes --classes, --pixel-type, --window and --percentiles" in str(result.exception)
 
 
 def test_aggregator_certificate_renewal_keeps_ca_and_server_names(tmp_path: Path):

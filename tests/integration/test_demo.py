@@ -80,8 +80,8 @@ def test_demo_produces_verified_release_and_report(finished_demo: tuple[Path, st
     assert output.rstrip().endswith("serve out/sites/aggregator/store --ca out/certs/ca.crt --web")
     assert release["about"] == {"purpose": "A demonstration on one machine, not for use with patients."}
     ((label, command),) = re.findall(r"classifies correctly \((\w+)\):\n(.+)", output)
-    prediction = json.loads(subprocess.check_output(shlex.split(command), cwd=folder, env=ENVIRONMENT))
-    assert prediction["label"] == label == Path(prediction["image"]).parent.name
+    table = subprocess.check_output(shlex.split(command), cwd=folder, env=ENVIRONMENT, text=True)
+    assert re.search(r"class +decision.*\n +(\w+)", table)[1] == label == Path(table.partition(": ")[0]).parent.name
     logs = "".join(log.read_text() for log in folder.rglob("*log"))
     assert "Traceback" not in logs
     assert PATIENT_ID_PREFIX not in logs
