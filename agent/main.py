@@ -251,7 +251,7 @@ def _prepare(
     if policy is not None:
         checks.check("consent", partial(preflight.check_consent, ledger, policy.base_digest))
         if settings.privacy.as_guest or preflight.was_guest(ledger, policy):
-            checks.check("DP budget", partial(preflight.check_guarantee, settings.privacy, ledger, policy))
+            checks.check("guarantee", partial(preflight.check_guarantee, settings.privacy, ledger, policy))
     if policy is not None and checks.check("disk", partial(preflight.check_disk, settings, policy)):
         # Older agents reject these two keys, which would be out of date at the next start anyway.
         stored = {key: value for key, value in MessageToDict(policy).items() if key not in ("nextUpdate", "lastVector")}

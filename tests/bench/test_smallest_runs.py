@@ -38,17 +38,17 @@ SMALLEST = {
         "ties",
     ),
     "near_copies": ("{data}/knee", {"MAX_IMAGES": 40}, "knee"),
-    "network": ("", {"NETWORKS": {"last": ("dinov2_small", 42, 2)}}, "On the CPU"),
+    "network": ("", {"NETWORKS": {"small": ("squeezenet1_1", 32, None)}}, "On the CPU"),
     "ood": ("{release} {data}/knee/manifest.csv", {}, "Flagged"),
     "operator": ("20", {"POLICIES": 4, "LATE_VECTORS": 1, "REST_SECONDS": 1, "IDLE_SECONDS": 1}, "requests each"),
     "privacy": (f"{RUNS} --hospitals north --attacks pool", {}, "north"),
     "recipes": (f"{RUNS} --recipes default", {}, "default"),
     "recorded": ("{data}/skin-sites-224", {}, "Verdict"),
-    "runtimes": ("{release} {image}", {"SIZES": [(60, 40)]}, "OpenVINO"),
+    "runtimes": ("{release} {image}", {"SIZES": [(60, 40)]}, "largest difference"),
     "serving": ("{release} {image}", {"ROUNDS": 1, "CLIENT_COUNTS": [1]}, "gRPC"),
     "studies": ("{data}/studies --studies 1", {}, "diagnoses.csv"),
     "timm_families": ("test_vit", {}, "test_vit"),
-    "upload": ("", {"VECTOR_BYTES": 8 << 20, "CUT_AT_BYTES": 4 << 20, "OUTAGE_SECONDS": 0.1, "REPEATS": 1}, "refused"),
+    "upload": ("", {"OUTAGE_SECONDS": 0.1, "REPEATS": 1}, "refused"),
 }
 
 
@@ -81,6 +81,7 @@ def test_benchmark_prints_its_table(name, data, tiny_release, monkeypatch, capsy
     for constant, value in constants.items():
         monkeypatch.setattr(module, constant, value)
     monkeypatch.setitem(DINOV2_CONFIGS, "dinov2_small", TINY_SHAPE)
+    monkeypatch.setattr("bench.pool_attack.SOFT_RANK", 8)
     monkeypatch.delitem(DEFAULT_REPOSITORIES, "dinov2_small")
     monkeypatch.setitem(CONSORTIA, "knee", replace(KNEE, aggregator_images=60, sizes={"north": 150, "south": 150}))
     arguments = arguments.format(data=data, release=tiny_release, image=min(data.rglob("*.jpg")))

@@ -13,6 +13,7 @@ import yaml
 from agent.settings import PREFIX, AgentSettings
 from aggregator.settings import ClusterReceiverSettings, Limits, OperatorSettings
 from datavector.commands.main import command_line
+from datavector.commands.old_names import _translate_flags
 from datavector.config import Section, load_settings
 from datavector.data import ManifestOptions
 from tests.charts.rendering import (
@@ -555,7 +556,8 @@ def test_serve_command_parses_chart_arguments_and_its_files_are_mounted(helm: Pa
     (container,) = pod(objects, "north-serving")["spec"]["containers"]
     command, *arguments = container["args"]
     program: Any = typer.main.get_command(command_line())
-    options = program.commands[command].make_context(command, arguments).params
+    serve = program.commands[command]
+    options = serve.make_context(command, [*_translate_flags(serve, arguments)]).params  # the chart has old flags
     files = {options[option].parent for option in ("ca", "token", "certificate", "key") if options[option]}
     mounted = {Path(mount["mountPath"]) for mount in container["volumeMounts"]}
     assert files == ({Path("/tls"), Path("/token"), Path("/https")} if name == "serving" else set())

@@ -270,7 +270,7 @@ def test_hospital_withdraws_rejoins_upgrades_and_uninstalls(
 ):
     names = [vector["metadata"]["name"] for vector in aggregator.items("datavectors")]
     doc = hospital_page()
-    version = json.loads(output_of(platform.follow(serving_section), "/predict"))["version"]
+    version = json.loads(output_of(platform.follow(serving_section), "/predict"))["model"]["version"]
     printed = hospital.follow(section(doc, "Withdrawal"))
     predict_command = next(line for _, line in steps(serving_section) if "/predict" in line)
     aggregator.until(lambda: f'"version":"{version}"' not in platform.type(predict_command))

@@ -40,7 +40,7 @@ def wait_for_status(story, text):
 def test_declined_work_is_named_and_offered_again(story):
     story._stop("north")
     story._draw(story._images("north") / "train", 4, *story.classes)
-    story.agents["north"] = story.consortium.agent("north", story.address, visits={"max_update_norm_ratio": 1e-6})
+    story.agents["north"] = story.consortium.agent("north", story.address, privacy={"max_update_norm_ratio": 1e-6})
     wait_for_status(story, "declined to train generation 1: north (privacy.max_update_norm_ratio)")
     wait_for_status(story, "declined to evaluate")
     story._stop("north")

@@ -45,7 +45,7 @@ def test_namespace_admin_can_install_both_charts_and_roles_grant_expected_access
     space.until(lambda: may_patch(admin, "modelversions", part="status"))
     aggregator_values = {**AGGREGATOR, "policies": {"brain": {"baseModelRef": "tiny"}}}
     agent_values = {**AGENT, "data": {"existingClaim": "images"}}
-    for release, chart, values in (("site", "aggregator", aggregator_values), ("north", "agent", agent_values)):
+    for release, chart, values in (("aggregator", "aggregator", aggregator_values), ("north", "agent", agent_values)):
         install = ("install", release, str(CHARTS / chart), f"--namespace={space.name}")
         run_helm(helm, *install, values=values, kubeconfig=admin.kubeconfig)
 

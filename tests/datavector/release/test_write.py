@@ -177,7 +177,7 @@ def test_onnx_model_documents_its_version_and_input(tiny_release: Path, tmp_path
     assert "not a medical device" in about["about"]
     assert "do not resize or normalise" in model.graph.input[0].doc_string
     measured = onnx.load(release_tiny(tmp_path, values="measured", window=(0, 100)) / "1/model.onnx")
-    assert measured.graph.input[0].doc_string.startswith("raw intensities")
+    assert measured.graph.input[0].doc_string.startswith("measured values")
 
 
 @pytest.mark.slow
