@@ -96,7 +96,8 @@ def parse_command(arguments: str, *, complete: bool = True) -> None:
         command = command.commands[words.pop(0)]
 
     required = [parameter.name for parameter in command.params if parameter.required and not parameter.envvar]
-    missing = [name for name in required if not values.get(name)]
+    given = {name for name, value in values.items() if value and isinstance(value, str | list | tuple)}  # no sentinel
+    missing = [name for name in required if name not in given]
     if complete and missing and "help" not in values:
         raise ValueError(f"datavector {arguments}: lacks {', '.join(missing)}")
 

@@ -68,7 +68,7 @@ def test_examples_in_python_api_docs_run(tmp_path: Path, monkeypatch: pytest.Mon
 
     assert 0 <= variables["low"] <= variables["value"] <= variables["high"] <= 1
     assert variables["result"].release == Path("simulation/release")
-    assert variables["prediction"]["label"] in CLASSES
+    assert variables["prediction"]["classes"][0]["label"] in CLASSES
     assert not torch.equal(variables["model"].weight, variables["north"].weight)
     assert variables["outcome"].output.is_file()
 
