@@ -115,7 +115,7 @@ def safetensors_target(output: Path) -> Iterator[Path]:
     if not output.name.lower().endswith(PYTORCH_SUFFIXES):
         yield output
         return
-    with requires_extra("merge,networks", f"writing {output} needs torch, unlike writing a .safetensors file"):
+    with requires_extra("merge,torch", f"writing {output} needs torch, unlike writing a .safetensors file"):
         import torch
 
         from datavector.artifacts.checkpoints.torch_tensors import to_torch

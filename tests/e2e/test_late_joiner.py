@@ -37,7 +37,7 @@ def test_late_joiner_gets_the_weight_of_the_founders(cluster, shell_environment,
         space.until(lambda: "0 of 2 hospitals" in (story.store / "view.json").read_text())
 
     def apply_secrets():
-        platform.type(f"datavector certs secret --aggregator --namespace {NAMESPACE} | kubectl apply -f -")
+        platform.type(f"datavector certs secret --server --namespace {NAMESPACE} | kubectl apply -f -")
 
     with ExitStack() as running:
         story = TwoYears(platform.folder, running)
