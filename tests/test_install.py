@@ -93,7 +93,7 @@ def test_torch_build_matches_gpu_and_driver(tmp_path: Path, backend: str, gpus: 
 @pytest.mark.parametrize("exit_code", [0, 1])
 def test_make_shows_installer_output_only_on_failure(tmp_path: Path, exit_code: int):
     (tmp_path / "images").mkdir()
-    (tmp_path / "images" / "install.sh").write_text(f'mkdir "$1"; echo resolving; echo warned >&2; exit {exit_code}')
+    (tmp_path / "images" / "install.sh").write_text(f'mkdir -p "$1"; echo resolving; echo warned >&2; exit {exit_code}')
     (tmp_path / "images" / "requirements.txt").touch()
     (tmp_path / "pyproject.toml").touch()
     command = ["make", "--file", IMAGES.parent / "Makefile", f"PYTHON={sys.executable}", ".venv/.ready"]
