@@ -70,7 +70,7 @@ def offline_settings(south: OfflineHospital) -> AgentSettings:
     """The offline hospital's settings."""
     south.state.mkdir(exist_ok=True)
     (south.state / ".datavector-agent").touch()
-    return make_settings("south", south.certificates, post=south.medium, state=south.state, policy="small")
+    return make_settings("south", south.certificates, offline_dir=south.medium, state=south.state, policy="small")
 
 
 @pytest.fixture

@@ -86,12 +86,12 @@ def receiver(start_receiver, base):
 def hospital(receiver, connect, base, hardware, tmp_path, monkeypatch):
     monkeypatch.setattr(torch.accelerator, "get_memory_info", lambda _: (1, 100))  # another program fills the GPU
 
-    def make(name: str, **visits: object) -> Hospital:
+    def make(name: str, **privacy: object) -> Hospital:
         draw_images(tmp_path / name, seed=ord(name[0]), images=24)
         settings = make_agent_settings(tmp_path / f"{name}-state", tmp_path / name)
         training = settings.training.model_copy(update={"epochs": 2, "batch_size": 32, "precision": hardware.precision})
-        limits = settings.privacy.model_copy(update={"smallest_class": 2, **visits})
-        settings = settings.model_copy(update={"training": training, "visits": limits})
+        limits = settings.privacy.model_copy(update={"min_class_size": 2, **privacy})
+        settings = settings.model_copy(update={"training": training, "privacy": limits})
         settings.state.mkdir()
         agent = Agent(settings, connect(receiver.address, name, ledger=StateFolder(settings.state).ledger), Metrics())
         pauses = []
@@ -207,7 +207,7 @@ def test_guest_waits_for_gpu_and_spends_one_dp_query(gpu, north, hospital, recei
     # This base model has no reference set, from which the aggregator would compute the clipping.
     GuestStore(receiver.store.root).save_clipping(receiver.release().spec.backbone_id, ClippingFrame(np.zeros(2), 5.0))
     monkeypatch.setattr(private_visits, "FINAL_BACKBONE_AGE", timedelta(days=-1))
-    guest = hospital("west", guarantee=0.7)
+    guest = hospital("west", dp_max_auroc=0.7)
     gpu.failures = 2 * FAILURES_PER_INFERENCE
     guest.poll(trains=False)
     assert guest.pauses == [1, 5]

@@ -217,7 +217,7 @@ def test_page_shows_preprocessed_images_and_makes_no_network_requests(folder, tm
         chromium.open(page, width=1280)
         assert chromium.complaints() == []
         assert [request for request in chromium.requests() if not request.startswith(("file:", "data:"))] == []
-        assert chromium.evaluate("document.querySelector('.box').innerText").startswith("Not fit")
+        assert chromium.evaluate("document.querySelector('.box').innerText").startswith("Failed")
         script = "[...document.images].map(image => [image.naturalWidth, image.complete])"
         images = chromium.evaluate(script)
         assert len(images) >= 2 + 3 * 8 - 1

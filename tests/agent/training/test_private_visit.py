@@ -213,7 +213,7 @@ def test_guarantee_excludes_visit_logged_without_payload_by_older_agent(guest, t
 
 def test_guarantee_stricter_than_spent_budget_is_rejected(guest, aggregator, tmp_path):
     poll_releases(guest, tmp_path)
-    with pytest.raises(UsageError, match=r"already allow an AUROC of 0\.603"):
+    with pytest.raises(UsageError, match=r"already allow 0\.603"):
         preflight.check_guarantee(
             PrivacySettings(dp_max_auroc=0.6), guest.ledger, PolicyInfo(base_digest=aggregator.base.digest)
         )

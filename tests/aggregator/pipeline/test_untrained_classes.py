@@ -47,7 +47,7 @@ def test_other_classes_are_released_and_the_rare_one_is_named(
     reference = write_manifest(tmp_path / "reference", 9, pictures, blue=12, red=12) if has_reference_set else None
     result = datavector.simulate(
         [north, south], test=test, aggregator_images=reference, output=tmp_path / "out", rows="merged", epochs=2,
-        labels=labels, max_images=pictures, architecture=ARCHITECTURE, weights="random", size=42,
+        labels=labels, images_per_case=pictures, architecture=ARCHITECTURE, weights="random", size=42,
         settings={"data.assessed_findings": [*COLOURS]} if labels == "multilabel" else {},
     )  # fmt: skip
     assert result.merged.model == "Merged, generation 1"
