@@ -78,7 +78,7 @@ class LocalDeployment:
                 "hospital": hospital,
                 "aggregator": self.address,
                 "state": self.state_folder(hospital),
-                "about": folder / "about.toml",
+                "datasheet": folder / "about.toml",
                 "tls": self.tls(hospital),
                 "data": {"path": data},
                 "training": training,
