@@ -77,15 +77,19 @@ def _close(update: Update, state: PolicyState, now: datetime) -> Update | None:
 
 def _end(update: Update, state: PolicyState, now: datetime) -> Update | None:
     """End the update once clients have got its final model, or it has nothing left to wait for."""
-    late: set[str] = set()
     newest = newest_ready(state.versions)
-    if newest and update.replaces_final_model and _is_result(newest, update):
-        late = _input_names(state.desired_version) - _input_names(newest)
-    elif current_step(state, now) or plan_gate(state, now):
+    result = newest if newest and update.replaces_final_model and _is_result(newest, update) else None
+    if result is None and (current_step(state, now) or plan_gate(state, now)):
         return None
     inputs = {vector.name for vector in state.admission.admitted if vector.status.stored_at}
     inputs |= {visit.digest for visits in state.visits.values() for visit in visits.values()}
-    return update.model_copy(update={"stage": Stage.ENDED, "inputs": update.inputs | (inputs - late)})
+    # Late work must give no second model. Deferring a late vector can uncover late statistics of the result's backbone.
+    while True:
+        ended = update.model_copy(update={"stage": Stage.ENDED, "inputs": update.inputs | inputs})
+        late = _input_names(replace(state, update=ended).desired_version) - _input_names(result) if result else set()
+        if inputs.isdisjoint(late):
+            return ended
+        inputs -= late
 
 
 def _is_result(version: ModelVersion, update: Update) -> bool:

@@ -17,7 +17,10 @@ from tests.aggregator.control.test_timing import SEEDS, assert_promises, status
 from tests.aggregator.control.year import DAY, PACED, WEEK, run_year
 
 MAX_CONNECTIONS = 12  # weekly ones, until a hospital's new images are in a served final model
-HARD_SEEDS = [pytest.param(36, id="a move waits for a weekly hospital that grows", marks=pytest.mark.slow)]
+HARD_SEEDS = [
+    pytest.param(36, id="a move waits for a weekly hospital that grows", marks=pytest.mark.slow),
+    pytest.param(851, id="a late vector hides late statistics", marks=pytest.mark.slow),
+]
 
 
 def grow(seed: int, *, plans_updates: bool = True) -> Consortium:
