@@ -28,7 +28,8 @@ class Year(NamedTuple):
 
 def run_year(size: int, period: timedelta | None, spec: dict) -> Year:
     """Hospitals get their images, and weekly agents connect, on different days. The year begins with a final model."""
-    consortium = Consortium({f"h{number:02}": 30 + 30 * (number % 4) for number in range(size)}, **spec)
+    minutes = {f"h{number:02}": 30 + 30 * (number % 4) for number in range(size)}
+    consortium = Consortium(minutes, retentionDays=1, **spec)  # the records of erased vectors only slow the planner
     aggregator = consortium.aggregator
     agents = [*consortium.agents.values()]
     consortium.send_new_data(*consortium.agents)
