@@ -35,14 +35,18 @@ markdown_extensions:
 
 nav:
   - Overview: index.md
-  - Get started:
-      - Quickstart: quickstart.md
+  - Guides:
+      - Try it: quickstart.md
       - Tutorial: tutorial.md
-      - Simulation: simulation.md
+      - Simulate your images: simulate-your-images.md
+      - Join as a hospital: join-as-a-hospital.md
+      - Run the aggregator: run-the-aggregator.md
+      - Use a model: use-a-model.md
+  - Background:
       - Architecture: architecture.md
       - Benchmarks: benchmarks.md
   - Hospitals:
-      - Run the agent: hospital.md
+      - Agent: hospital.md
       - Prepare the data: data.md
   - Aggregator teams:
       - Base model: base-model.md
@@ -62,7 +66,9 @@ nav:
       - Security: security.md
       - Compliance: compliance.md
   - Reference:
+      - Installation: installation.md
       - Commands and settings: reference.md
+      - Simulation: simulation.md
       - Agent chart: charts/agent.md
       - Aggregator chart: charts/aggregator.md
       - CRD chart: charts/crds.md

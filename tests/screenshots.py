@@ -1,10 +1,10 @@
-"""Retake the pictures in docs/ from the demo: `python -m tests.screenshots demo-out`."""
+"""Retake the pictures in docs/ from the demo: `python -m tests.screenshots demo-out DATA/skin-sites-224`."""
 
 from __future__ import annotations
 
 import io
 import re
-import shutil
+import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,6 +19,8 @@ from tests.integration.processes import ROOT, Process, until
 DOCS = ROOT / "docs"
 WIDTH = 860
 HEIGHT = 900
+PREDICTION_WIDTH = 600
+LESION = "images/test/melanoma/east-00033.jpg"  # the one that the README classifies
 
 
 @contextmanager
@@ -36,7 +38,28 @@ def capture(tab: Browser, page: Path | str, height: int = HEIGHT) -> Image.Image
     return Image.open(io.BytesIO(tab.screenshot())).convert("RGB").crop((0, 0, WIDTH, height))
 
 
-def main(demo: Path) -> None:
+def capture_prediction(tab: Browser, url: str, image: Path) -> Image.Image:
+    """Upload an image, and capture the result down to its heat map's explanation."""
+    tab.open(f"{url}/classify", width=PREDICTION_WIDTH, height=2 * HEIGHT)
+    document = tab.call("DOM.getDocument")["root"]["nodeId"]
+    field = tab.call("DOM.querySelector", nodeId=document, selector="[name=image]")["nodeId"]
+    tab.call("DOM.setFileInputFiles", nodeId=field, files=[str(image)])
+    tab.events.clear()
+    tab.evaluate("document.querySelector('form button').click()")
+    tab.wait_for("Page.loadEventFired")
+    top = tab.evaluate("scrollY + document.querySelector('#result').getBoundingClientRect().top")
+    bottom = tab.evaluate("scrollY + document.querySelector('.shown + p').getBoundingClientRect().bottom")
+    return Image.open(io.BytesIO(tab.screenshot())).crop((0, top, PREDICTION_WIDTH, bottom))
+
+
+def side_by_side(left: Image.Image, right: Image.Image) -> Image.Image:
+    both = Image.new("RGB", (left.width + right.width, max(left.height, right.height)), "white")
+    both.paste(left)
+    both.paste(right, (left.width, (both.height - right.height) // 2))
+    return both
+
+
+def main(demo: Path, skin_data: Path) -> None:
     with TemporaryDirectory(ignore_cleanup_errors=True) as temporary:
         folder = Path(temporary)
         with (
@@ -45,10 +68,13 @@ def main(demo: Path) -> None:
         ):
             capture(tab, demo / "release/report.html", height=1400).save(DOCS / "report.png", optimize=True)
             capture(tab, url).save(DOCS / "coordinator.png", optimize=True)
-    shutil.copyfile(demo / "report.png", DOCS / "demo.png")
+            prediction = capture_prediction(tab, url, demo / LESION)
+        chart = folder / "chart.png"
+        subprocess.run([sys.executable, "-m", "bench.recorded", skin_data, "--chart", chart], check=True)
+        side_by_side(Image.open(chart), prediction).save(DOCS / "overview.png", optimize=True)
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 2:
+    if len(sys.argv) != 3:
         sys.exit(__doc__)
-    main(Path(sys.argv[1]).resolve())
+    main(Path(sys.argv[1]).resolve(), Path(sys.argv[2]))

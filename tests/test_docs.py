@@ -92,15 +92,15 @@ def test_page_does_not_install_datavector_from_package_index(page: Path):
     assert re.findall(r"datavector\[[\w,.]+\](?! @)|pip install '?datavector(?![\w\[-])", page.read_text()) == []
 
 
-def test_quickstart_lists_every_extra():
-    first_cells = re.findall(r"^\| (`.+?`) \|", (DOCS / "quickstart.md").read_text(), re.MULTILINE)
+def test_installation_page_lists_every_extra():
+    first_cells = re.findall(r"^\| (`.+?`) \|", (DOCS / "installation.md").read_text(), re.MULTILINE)
     assert set(re.findall(r"`([\w-]+)`", " ".join(first_cells))) == EXTRAS.keys() - OLD_EXTRAS.keys()
 
 
 def test_readme_commands_need_no_activated_environment():
     """`make demo` neither activates `.venv` nor installs pip into it."""
     programs = re.findall(r"^\$ (\S+)", (ROOT / "README.md").read_text(), re.MULTILINE)
-    assert set(programs) == {"make", ".venv/bin/datavector"}
+    assert set(programs) == {"git", "cd", "make", ".venv/bin/datavector"}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=page_id)

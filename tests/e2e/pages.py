@@ -54,13 +54,13 @@ def not_printed(text: str, printed: str) -> list[str]:
 
     Times, numbers and digests may differ, and `...` matches anything.
     """
-    actual = "\n".join(map(_without_numbers, printed.splitlines()))
+    actual = "\n".join(map(without_numbers, printed.splitlines()))
     documented = [line for language, output in blocks(text) if not language for line in output.splitlines()]
-    patterns = {line: re.escape(_without_numbers(line)).replace(re.escape("..."), ".*") for line in documented}
+    patterns = {line: re.escape(without_numbers(line)).replace(re.escape("..."), ".*") for line in documented}
     return [line for line, pattern in patterns.items() if not re.search(f"^{pattern}$", actual, re.MULTILINE)]
 
 
-def _without_numbers(line: str) -> str:
+def without_numbers(line: str) -> str:
     for pattern in (r"\b[0-9a-f]{7,}\b", r"\b(\d+[dhms])+\b", r"\d[\d.,:TZ-]*"):  # digests, ages, and all others
         line = re.sub(pattern, "#", line)
     return " ".join(line.split())
