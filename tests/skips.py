@@ -23,7 +23,7 @@ def pytest_make_collect_report():
 
 
 def _fail_if_skipped(report):
-    if os.environ.get("FORBID_SKIPS") and report.skipped and report.nodeid.startswith(PROMISES):
+    if os.environ.get("FORBID_SKIPS") == "1" and report.skipped and report.nodeid.startswith(PROMISES):
         report.outcome = "failed"
         report.longrepr = f"this test guards a promise, and must run: {report.longrepr}"
     return report

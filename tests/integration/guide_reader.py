@@ -24,6 +24,7 @@ class GuideReader:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self._jobs = ExitStack()
+        self._last_job: Process | None = None
         self._numbers = count()
 
     def follow(self, guide: str) -> Iterator[tuple[str, str]]:
@@ -41,14 +42,19 @@ class GuideReader:
     def type(self, line: str) -> str:
         if match := REPEATED.fullmatch(line):
             command, awaited = match.groups()
-            return until(lambda: re.search(awaited, output := self.type(command)) and output, line, interval=3)
+            return until(
+                lambda: re.search(awaited, output := self.type(command)) and output,
+                line,
+                process=self._last_job,
+                interval=3,
+            )
         if match := IN_BACKGROUND.fullmatch(line):
-            self._start(*match.groups())
+            self._last_job = self._start(*match.groups())
         elif line.startswith("datavector "):
             return self._start(line.removeprefix("datavector "), f".{next(self._numbers)}.log").succeed()
         elif line.startswith("cd "):
             self.folder = (self.folder / line.removeprefix("cd ")).resolve()
-        elif line == "kill $(jobs -p)":
+        elif line in ("kill $!", "kill $(jobs -p)"):
             self._jobs.close()
         elif not line.startswith((". .venv/bin/activate", "export GOMP_SPINCOUNT")):
             return self._run_shell(line)
@@ -57,7 +63,7 @@ class GuideReader:
     def _start(self, arguments: str, log: str) -> Process:
         words = self._run_shell(rf"printf '%s\n' {arguments}").splitlines()
         process = Process(["tests.forked", "datavector", *words], self.folder / log)
-        self._jobs.callback(process.terminate)
+        self._jobs.callback(lambda: process.ended or process.clear())
         return process
 
     def _run_shell(self, line: str) -> str:

@@ -19,19 +19,19 @@ from tests.e2e.pages import blocks, page, without_numbers
 from tests.integration.guide_reader import GuideReader
 from tests.integration.processes import Process, free_port
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]  # a test may first wait for the demo
 
 TINY = f"--architecture {ARCHITECTURE} --size"
 FINAL_MODEL = r"\(generation 1\) │ final +│ north.*\n.*south: (?s:.*)have retrained\n"
-# By guide, what the test types differently.
+# By guide, what the test replaces.
 GUIDES = {
     "simulate-your-images": {"--size": TINY},
     "join-as-a-hospital": {},
     "run-the-aggregator": {
         "--size": TINY,
-        "generation 1 has a final head and an accuracy": f'it says "{FINAL_MODEL}"',
+        'one row shows "generation 1", "final" and percentages': f'it says "{FINAL_MODEL}"',
     },
-    "use-a-model": {},
+    "use-a-model": {"  Not ruled out: keratosis.\n": ""},  # its score is near the threshold
 }
 CLASS = "|".join([*LABELS, r"kl\d"])
 OUTCOMES = (
@@ -70,7 +70,15 @@ def clone():
         find_weights(DEFAULT, None)
     except BaseModelError as error:
         pytest.skip(error.message)
-    return build_shared("clone", lambda folder: Process(["tests.forked", "demo"], folder / "demo.log").succeed())
+    return build_shared("clone", run_demo)
+
+
+def run_demo(folder) -> None:
+    demo = Process(["tests.forked", "demo"], folder / "demo.log")
+    try:
+        demo.succeed()
+    finally:
+        demo.terminate()  # it stops its child processes
 
 
 def test_sample_may_differ_in_figures_but_not_in_wording():
