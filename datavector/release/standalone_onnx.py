@@ -28,7 +28,7 @@ from datavector.release.schema import ReleaseInfo
 from datavector.release.verify import verify_release
 from datavector.utils.fs import atomic_write, user_path
 
-NOTICE = "This file is unsigned, and learns of no revocation and no later thresholds. It is not a medical device."
+NOTICE = "This file is unsigned. It will not notice a revocation or new thresholds. It is not a medical device."
 STANDARD_NAMES = {OOD_SCORE: "ood_score", IMAGE_PROBABILITIES: "image_probabilities", IMAGE_WEIGHTS: "image_weights"}
 
 

@@ -62,7 +62,8 @@ def _draw_gains(axes: Axes, gains: Mapping[Question, Gain]) -> None:
     axes.set_ylim(len(gains) - 0.4, -0.6)
     axes.axvline(0, color=BASELINE_COLOUR, linestyle=":", linewidth=1)
     axes.spines[["top", "right"]].set_visible(False)
-    axes.set_title("The merged model minus own models, or pooled training", fontsize=10)
+    pooled = ", or pooled training" if Question.POOLED in gains else ""
+    axes.set_title(f"The merged model minus own models{pooled}", fontsize=10)
     axes.set_xlabel("Points of AUROC within hospitals, with 95% intervals")
 
 

@@ -283,8 +283,8 @@ class SimulationResult:
         lines.append([f"Test {samples}", *(f"{site.patients:,}" for site in sites), ""])
         lines.append(["Scored classes", *(str(site.classes) for site in sites), str(matrix.classes)])
         caption = (
-            f"AUROC in % on each hospital's test {samples}, and within all hospitals with its 95% interval.\n"
-            f"* marks a model at home. A class is scored if {MIN_SCORED_PATIENTS} {samples} have it, and "
+            f"AUROC in % on each hospital's test {samples}. The last column has all hospitals, and a 95% interval.\n"
+            f"* marks a model at home. A class is scored if at least {MIN_SCORED_PATIENTS} {samples} have it, and "
             f"{MIN_SCORED_PATIENTS} do not."
         )
         return Table(caption, ["Model", *(site.title for site in sites), "Within hospitals"], lines)
