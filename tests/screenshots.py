@@ -41,9 +41,7 @@ def capture(tab: Browser, page: Path | str, height: int = HEIGHT) -> Image.Image
 def capture_prediction(tab: Browser, url: str, image: Path) -> Image.Image:
     """Upload an image, and capture the result down to its heat map's explanation."""
     tab.open(f"{url}/classify", width=PREDICTION_WIDTH, height=2 * HEIGHT)
-    document = tab.call("DOM.getDocument")["root"]["nodeId"]
-    field = tab.call("DOM.querySelector", nodeId=document, selector="[name=image]")["nodeId"]
-    tab.call("DOM.setFileInputFiles", nodeId=field, files=[str(image)])
+    tab.choose_file("[name=image]", image)
     tab.events.clear()
     tab.evaluate("document.querySelector('form button').click()")
     tab.wait_for("Page.loadEventFired")

@@ -68,6 +68,12 @@ class Browser:
         assert "exceptionDetails" not in response, response
         return response["result"].get("value")
 
+    def choose_file(self, selector: str, path: Path) -> None:
+        """Fill in a file field, as the system's dialogue does."""
+        document = self.call("DOM.getDocument")["root"]["nodeId"]
+        field = self.call("DOM.querySelector", nodeId=document, selector=selector)["nodeId"]
+        self.call("DOM.setFileInputFiles", nodeId=field, files=[str(path)])
+
     def screenshot(self) -> bytes:
         """The whole page as PNG."""
         return base64.b64decode(self.call("Page.captureScreenshot", captureBeyondViewport=True)["data"])

@@ -455,9 +455,7 @@ def test_form_can_be_submitted_by_keyboard_alone(chromium: Browser, web_server: 
         focused.append(chromium.evaluate("document.activeElement.name || document.activeElement.tagName"))
         assert chromium.evaluate("getComputedStyle(document.activeElement).outlineStyle") == "solid"
     assert focused == ["A", "image", "frame", "where", "BUTTON"]
-    document = chromium.call("DOM.getDocument")["root"]["nodeId"]
-    field = chromium.call("DOM.querySelector", nodeId=document, selector="[name=image]")["nodeId"]
-    chromium.call("DOM.setFileInputFiles", nodeId=field, files=[str(image)])  # as the system's dialogue does
+    chromium.choose_file("[name=image]", image)
     chromium.events.clear()
     press(chromium, "Enter", 13, "\r")
     chromium.wait_for("Page.loadEventFired")
@@ -501,9 +499,7 @@ def test_dropped_folder_is_submitted_as_one_case(chromium: Browser, case_release
 def test_oversized_upload_shows_error_page_in_browser(chromium: Browser, web_server: Server, tmp_path: Path):
     (tmp_path / "large.png").write_bytes(b"0" * (20 << 20))
     chromium.open(f"{web_server.url}/classify", width=1280)
-    document = chromium.call("DOM.getDocument")["root"]["nodeId"]
-    field = chromium.call("DOM.querySelector", nodeId=document, selector="[name=image]")["nodeId"]
-    chromium.call("DOM.setFileInputFiles", nodeId=field, files=[str(tmp_path / "large.png")])
+    chromium.choose_file("[name=image]", tmp_path / "large.png")
     chromium.events.clear()
     chromium.evaluate("document.querySelector('button').click()")
     chromium.wait_for("Page.loadEventFired")
