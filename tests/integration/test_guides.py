@@ -65,7 +65,7 @@ def assert_samples_are_printed(guide: str, folder) -> None:
 
 @pytest.fixture
 def clone():
-    """A folder in which the demo has run. Each guide works in a subfolder of its own."""
+    """A folder in which the demo has run. The guides share it; only the hospital's changes the demo's store."""
     try:
         find_weights(DEFAULT, None)
     except BaseModelError as error:
