@@ -375,7 +375,7 @@ def test_withdrawal_of_another_hospitals_vector_purges_nothing(store, backup_dir
     assert {b"north-1", b"weights of both"} <= target_contents(backup_dir)
 
 
-@pytest.mark.parametrize("target", ["backup_dir", "object_store"])
+@pytest.mark.parametrize("target", ["backup_dir", pytest.param("object_store", marks=pytest.mark.kubernetes)])
 @pytest.mark.parametrize("size", [100, 6_000_000])
 def test_file_changed_during_backup_is_uploaded_again(store, tmp_path, monkeypatch, request, target, size):
     location = request.getfixturevalue(target)
