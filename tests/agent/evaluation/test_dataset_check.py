@@ -14,7 +14,8 @@ from PIL import Image
 from agent.evaluation.dataset_check import run_check
 from agent.settings import Data
 from datavector.artifacts.base_model import Input, save_base
-from datavector.backbones.factory import IMAGENET_MEAN, IMAGENET_STD, create_base
+from datavector.backbones.dinov2 import DINOV2_CONFIGS
+from datavector.backbones.factory import DEFAULT, IMAGENET_MEAN, IMAGENET_STD, create_base
 from datavector.data import CheckResult, check_dataset
 from datavector.data.io.dicom import read_dicom_info
 from datavector.errors import UsageError
@@ -22,12 +23,19 @@ from datavector.labels import UNNAMED_CLASSES, Classes, multilabel_classes
 from datavector.training.settings import TrainSettings
 from datavector.utils.names import display_name
 from tests.datavector.release.browser import CHROMIUM, browser
+from tests.datavector.training.dinov2 import TINY_SHAPE
 from tests.datavector.training.samples import CLASSES, colour_base
 from tests.dicom import write_dicom
 
 pytestmark = pytest.mark.slow
 
 INPUT = Input(32, IMAGENET_MEAN, IMAGENET_STD)
+
+
+@pytest.fixture(autouse=True)
+def tiny_default_network(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without a base model, the check times the default network. The tests of the guides do so at its real size."""
+    monkeypatch.setitem(DINOV2_CONFIGS, DEFAULT, TINY_SHAPE)
 
 
 @pytest.fixture
