@@ -418,8 +418,10 @@ def capped_total(tables: Sequence[NDArray[np.int64] | ScoreHistograms], patients
         patients: the number of patients of each hospital.
     """
     weights = np.maximum(cap_sample_counts(patients), np.minimum(patients, UNCAPPED_PATIENTS)) / np.maximum(patients, 1)
-    summed: NDArray[np.float64] = np.tensordot(weights, np.array(tables), axes=1)
-    return summed
+    total = np.zeros(tables[0].shape)
+    for weight, table in zip(weights, tables, strict=True):  # stacked, many large tables would take gigabytes
+        total += weight * table
+    return total
 
 
 def capped_strata(hospitals: ScoreHistograms) -> StratifiedScores:
