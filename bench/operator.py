@@ -10,7 +10,6 @@ the same watch, after those of the others.
 from __future__ import annotations
 
 import hashlib
-import socket
 import sys
 import tempfile
 import time
@@ -33,6 +32,7 @@ from tests.cluster.aggregation import Namespace, RunningOperator, manifest
 from tests.cluster.control_plane import ControlPlane
 from tests.cluster.fixtures import install_crds
 from tests.cluster.programs import NoCluster, install
+from tests.ports import free_port
 from tests.serving import make_base
 
 VECTOR_COUNTS = (500, 2_000, 10_000)
@@ -115,7 +115,7 @@ class OperatorBenchmark:
         """Start or restart the operator, and wait until it has settled."""
         if self._operator:
             self._operator.kill()
-        self._port = _free_port()
+        self._port = free_port()
         started = time.monotonic()
         self._operator = RunningOperator(
             self._kubeconfig,
@@ -220,11 +220,6 @@ def _waiting_policy(number: int, bases: list[BaseModel]) -> MergePolicy:
     return MergePolicy(
         metadata=PolicyMetadata(name=f"policy-{number:02}"), spec=PolicySpec(base_model_ref=base, trigger=trigger)
     )
-
-
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
 
 
 if __name__ == "__main__":

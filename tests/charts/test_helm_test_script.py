@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry, Gauge, start_http_server
 
 from datavector.pki.authority import init_authority
 from tests.charts.rendering import AGGREGATOR, CHARTS, environment, find, render
-from tests.cluster.control_plane import free_ports
+from tests.ports import free_port
 from tests.serving import Serving
 
 SCRIPT = CHARTS / "aggregator" / "files" / "check.py"
@@ -81,7 +81,7 @@ def test_check_reports_certificate_from_another_ca(check: Callable[..., tuple[in
 
 
 def test_check_reports_unreachable_receiver_and_metrics(check: Callable[..., tuple[int, list[str]]]):
-    closed_port, closed_metrics_port = free_ports(2)
+    closed_port, closed_metrics_port = free_port(), free_port()
     code, lines = check(names=["localhost"], port=closed_port, metrics=closed_metrics_port)
     assert code == 1
     assert [line.split()[0] for line in lines[:-1]] == ["FAIL"] * 3

@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import json
 import shutil
-import socket
 import ssl
 import time
 import urllib.error
@@ -17,6 +16,7 @@ from typing import Any
 from tests.cluster.certificates import Authority
 from tests.cluster.client import Cluster, write_kubeconfig
 from tests.cluster.processes import Process
+from tests.ports import free_port
 
 SECONDS_TO_START = 90
 POLL_SECONDS = 0.1
@@ -60,7 +60,7 @@ class ControlPlane(Cluster):
         folder.mkdir(parents=True)
         self.address = address
         self._programs = programs
-        self._etcd_port, self._peer_port, self._port, self._controllers_port = free_ports(4)
+        self._etcd_port, self._peer_port, self._port, self._controllers_port = (free_port() for _ in range(4))
         self._running: dict[str, Process] = {}
         authority = Authority(folder / "pki")
         authority.issue("server", common_name="kube-apiserver", addresses=(address, API_SERVICE))
@@ -196,10 +196,3 @@ class ControlPlane(Cluster):
         }
         url = f"https://{self.address}:{self._port}"
         return write_kubeconfig(self._root / "kubeconfig", url=url, ca=self._pki / "ca.crt", user=user)
-
-
-def free_ports(count: int) -> list[int]:
-    """Return loopback ports that are currently unused."""
-    with ExitStack() as stack:
-        sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return [listener.getsockname()[1] for listener in sockets]

@@ -24,6 +24,7 @@ from tests.cluster.kubelet import Kubelet
 from tests.cluster.processes import Process
 from tests.cluster.programs import NoCluster, install
 from tests.cluster.sharing import shared_control_plane
+from tests.ports import free_port
 
 CRD_FOLDER = Path(__file__).parents[2] / "charts" / "crds" / "templates"
 RESTRICTED = {"pod-security.kubernetes.io/enforce": "restricted"}
@@ -87,8 +88,6 @@ def helm(request: pytest.FixtureRequest) -> Path:
 @pytest.fixture
 def object_store(programs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """The URL of a bucket in a MinIO server on loopback. Its credentials are set in the environment."""
-    from tests.integration.processes import free_port  # a top-level import would precede assert rewriting
-
     (tmp_path / "objects" / "copies").mkdir(parents=True)
     port = free_port()
     credentials = {"ACCESS_KEY_ID": "site", "SECRET_ACCESS_KEY": uuid.uuid4().hex}

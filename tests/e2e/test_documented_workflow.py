@@ -22,7 +22,7 @@ from tests.e2e.conftest import terminal
 from tests.e2e.pages import Terminal, blocks, not_printed, page, section, steps
 from tests.e2e.space import Space
 from tests.integration.conftest import draw_images
-from tests.integration.processes import free_port
+from tests.ports import free_port
 
 AGGREGATOR_NAMESPACE, HOSPITAL_NAMESPACE = "datavector", "north"  # the namespaces, as the pages name them
 TEST_HOSTS = {

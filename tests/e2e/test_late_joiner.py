@@ -12,8 +12,9 @@ import pytest
 from tests.cluster.images import AGGREGATOR
 from tests.e2e.conftest import terminal
 from tests.e2e.space import Space
-from tests.integration.processes import free_port, policy_file
+from tests.integration.processes import policy_file
 from tests.integration.two_years import TwoYears
+from tests.ports import free_port
 
 NAMESPACE = "years"
 KUBECTL = f"kubectl -n {NAMESPACE}"

@@ -23,7 +23,8 @@ from datavector.wire.v1.exchange_pb2 import (
 )
 from datavector.wire.v1.exchange_pb2_grpc import ExchangeServicer, add_ExchangeServicer_to_server
 from tests.integration.conftest import POLICY
-from tests.integration.processes import Aggregator, Consortium, Process, free_port, policy_file, serving
+from tests.integration.processes import Aggregator, Consortium, Process, policy_file, serving
+from tests.ports import free_port
 
 pytestmark = pytest.mark.slow
 

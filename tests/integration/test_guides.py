@@ -17,7 +17,8 @@ from tests.conftest import build_shared
 from tests.datavector.training.dinov2 import ARCHITECTURE
 from tests.e2e.pages import blocks, page, without_numbers
 from tests.integration.guide_reader import GuideReader
-from tests.integration.processes import Process, free_port
+from tests.integration.processes import Process
+from tests.ports import free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]  # a test may first wait for the demo
 

@@ -23,8 +23,9 @@ from tests.charts.rendering import AGGREGATOR, find, render
 from tests.cluster.aggregation import manifest, waiting_for
 from tests.cluster.processes import Process
 from tests.integration.conftest import POLICY
-from tests.integration.processes import ROOT, Consortium, free_port, policy_file, serving, until
+from tests.integration.processes import ROOT, Consortium, policy_file, serving, until
 from tests.monitoring.conftest import RULES
+from tests.ports import free_port
 
 PAGE = ROOT / "docs" / "monitoring.md"
 

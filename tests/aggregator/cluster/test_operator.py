@@ -12,8 +12,8 @@ from tests.aggregator.images import simulate_visits
 from tests.aggregator.samples import policy
 from tests.charts.rendering import CHARTS, run_helm
 from tests.cluster.aggregation import CLAIM, condition, in_phase, manifest, page, phases, record, waiting_for
-from tests.cluster.control_plane import free_ports
 from tests.cluster.kstatus import kstatus
+from tests.ports import free_port
 from tests.serving import make_base
 
 
@@ -21,7 +21,7 @@ def test_uploads_become_ready_version_and_withdrawal_falls_back_to_earlier_versi
     space, store, start_operator, start_kubelet, arrive, small_base
 ):
     start_kubelet(volumes={CLAIM: store.root})
-    metrics, liveness = free_ports(2)
+    metrics, liveness = free_port(), free_port()
     operator = start_operator(metrics_port=metrics, liveness_port=liveness)
     space.apply(manifest(policy(base="small", quiet=0, min_hospitals=3, together=1)))
     arrive(small_base, "north", "south")

@@ -25,8 +25,9 @@ from tests.cluster.aggregation import (
     record,
     waiting_for,
 )
-from tests.cluster.control_plane import ControlPlane, free_ports
+from tests.cluster.control_plane import ControlPlane
 from tests.cluster.fixtures import CRD_FOLDER, install_crds
+from tests.ports import free_port
 
 OUTAGE_SECONDS = float(os.environ.get("DATAVECTOR_TEST_OUTAGE_SECONDS", "10"))
 
@@ -115,7 +116,7 @@ def test_outdated_crds_are_reported_and_block_changes_until_upgraded(
         column for column in crd_version["additionalPrinterColumns"] if "waitingFor" not in column["jsonPath"]
     ]
     start_kubelet(volumes={CLAIM: store.root})
-    (port,) = free_ports(1)
+    port = free_port()
     try:
         space.kubectl("apply", "--filename=-", input=crd)
         space.until(lambda: "waitingFor" not in space.kubectl("explain", "mergepolicies.status"))

@@ -13,7 +13,7 @@ from datavector.pacs.settings import ArchiveSettings, Peer
 from tests.datavector.pacs.pacs import Pacs
 from tests.datavector.release.samples import CLASSES, release_of
 from tests.dicom import write_dicom
-from tests.integration.processes import free_port
+from tests.ports import free_port
 
 WriteStudy = Callable[..., list[Path]]
 
