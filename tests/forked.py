@@ -21,7 +21,7 @@ WORKER = "datavector.training.distributed"
 
 
 def patch_process(program: Sequence[str], worker_program: Sequence[str] = ()) -> None:
-    """Register `dinov2_tiny` in this process, cache its ONNX exports, and fork its Python subprocesses.
+    """Register `dinov2_tiny` in this process, cache its ONNX exports, and fork its subprocesses and merge jobs.
 
     Args:
         program: the module and arguments that the demo runs instead of `datavector`.
@@ -35,6 +35,7 @@ def patch_process(program: Sequence[str], worker_program: Sequence[str] = ()) ->
         return forking.popen(command, **options)
 
     subprocess.Popen = popen  # type: ignore[assignment,misc]
+    forking.fork_merge_jobs()
     processes.PROGRAM = program
     DINOV2_CONFIGS[ARCHITECTURE] = TINY_SHAPE
     if {"create", "simulate", "demo"} & set(sys.argv):

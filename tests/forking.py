@@ -1,23 +1,21 @@
-"""A fork server that has imported torch, which saves about 6 CPU seconds per command.
+"""Start commands from a fork server that has imported torch, which saves about 6 CPU seconds per command.
 
     agent = start("datavector", "agent", "--once", code=ROOT, output=Path("agent.log"), environment=os.environ)
     assert agent.wait() == 0
 
 A command runs as under `python -m`: from any checkout, as `__main__`, with its own process id, signals and exit code.
-Only third-party modules are preloaded.
 
-One server serves all workers of a test run. pytest starts it, it imports at the first command, and it exits with
-pytest, even if pytest is killed. Outside pytest, and on systems other than Linux, `start` starts new interpreters.
+Two servers serve all workers of a test run. One has imported this checkout's code too, and the other is for older
+releases. pytest starts them, they import at their first command, and they exit with pytest, even if pytest is killed.
+Outside pytest, and on systems other than Linux, `start` starts new interpreters.
 """
 
 from __future__ import annotations
 
-import atexit
+import asyncio
 import gc
-import importlib
 import json
 import os
-import runpy
 import select
 import signal
 import socket
@@ -25,22 +23,18 @@ import subprocess
 import sys
 import weakref
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
+
+from tests import fork_server
 
 if TYPE_CHECKING:
     import pytest
 
-ADDRESS_VARIABLE = "TESTS_FORK_AT"  # the environment variable that names the socket
-# Not onnxruntime, which starts a thread: locks that the thread holds during a fork would never be released.
-PRELOADED_MODULES = (
-    "torch", "torchvision.models", "torchvision.transforms.v2", "onnxscript", "cryptography.x509", "grpc", "jinja2",
-    "prometheus_client", "pydantic", "rich.progress", "typer", "yaml", "numpy.ma", "pydantic.fields", "pydantic.main",
-    "pydantic.type_adapter", "pydicom", "onnxscript.function_libs.torch_lib.ops",
-)  # fmt: skip
-GC_THRESHOLD = 20_000  # allocations between garbage collections; Python's default is 700
-MAX_REQUEST_BYTES = 1 << 20  # bytes
+ADDRESS_VARIABLE = "TESTS_FORK_AT"  # the environment variable with the prefix of the servers' socket names
+ROOT = Path(__file__).parents[1]
+PRELOADED_CHECKOUTS = {"current": str(ROOT), "released": ""}  # by server
 subprocess_popen = subprocess.Popen  # the original, for programs in which `popen` replaces it
 
 
@@ -104,7 +98,7 @@ class Forked:
             descriptors = [file if isinstance(file, int) else file.fileno() for file in files]
             self._parent = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             weakref.finalize(self, self._parent.close)
-            self._parent.connect("\0" + os.environ[ADDRESS_VARIABLE])
+            self._parent.connect(_socket_name(_choose_server(cwd, environment)))
             socket.send_fds(self._parent, [json.dumps(request).encode()], descriptors)
             self.pid = self._receive("id")
 
@@ -146,112 +140,64 @@ class Forked:
         return int(number)
 
 
+class ForkedJob:
+    """A forked merge job, with the subset of `asyncio.subprocess.Process` that the standalone aggregator uses."""
+
+    def __init__(self, command: Sequence[str]) -> None:
+        reading_end, writing_end = os.pipe()
+        with open(writing_end, "wb") as errors:  # noqa: PTH123
+            self._process = popen(command, stdin=subprocess.PIPE, stderr=errors)
+        self._errors = open(reading_end, "rb")  # noqa: PTH123, SIM115
+        self.pid, self.kill, self.stderr = self._process.pid, self._process.kill, self
+
+    async def read(self) -> bytes:
+        return await asyncio.to_thread(self._errors.read)
+
+    async def wait(self) -> int:
+        return await asyncio.to_thread(self._process.wait)
+
+
+def fork_merge_jobs() -> None:
+    """Let a standalone aggregator in this process fork its merge jobs. They are then not its children."""
+    start_process = asyncio.create_subprocess_exec
+
+    async def start_job_or_process(*command: str, **options: Any) -> ForkedJob | asyncio.subprocess.Process:
+        return ForkedJob(command) if "aggregator.job" in command else await start_process(*command, **options)
+
+    asyncio.create_subprocess_exec = start_job_or_process
+
+
+def _choose_server(folder: Path, environment: Mapping[str, str]) -> str:
+    """Choose by the first package `datavector` on a command's import path."""
+    import_path = [folder, *filter(None, environment.get("PYTHONPATH", "").split(os.pathsep)), ROOT]
+    package = next(path for entry in import_path if (path := Path(entry, "datavector")).is_dir())
+    return "current" if package.samefile(ROOT / "datavector") else "released"
+
+
+def _socket_name(server: str) -> str:
+    return f"\0{os.environ[ADDRESS_VARIABLE]}-{server}"
+
+
 def pytest_collection_finish() -> None:
-    _collect_less_garbage()
-
-
-def _collect_less_garbage() -> None:
-    """Spare later collections the imported modules, such as torch. In a forked child, they would copy that memory."""
-    gc.freeze()
-    gc.set_threshold(GC_THRESHOLD)
+    if "datavector.release.export" in sys.modules:
+        fork_server.reuse_onnx_registry()
+    gc.freeze()  # spares later garbage collections the imported modules, such as torch
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Start the fork server, once for all workers."""
-    if sys.platform != "linux" or hasattr(config, "workerinput"):
+    """Start the fork servers, once for all workers and nested runs of pytest."""
+    gc.set_threshold(fork_server.GC_THRESHOLD)
+    if sys.platform != "linux" or ADDRESS_VARIABLE in os.environ:
         return
-    address = f"datavector-tests-{os.getpid()}"
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
-        listener.bind("\0" + address)
-        listener.listen()
-        environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-        server = subprocess.Popen(
-            [sys.executable, __file__, str(listener.fileno())], pass_fds=[listener.fileno()], stdin=subprocess.PIPE,
-            env=environment | {"OMP_NUM_THREADS": "1"}, start_new_session=True,
-        )  # fmt: skip
-    os.environ[ADDRESS_VARIABLE] = address
-
-    def stop_server() -> None:
-        del os.environ[ADDRESS_VARIABLE]
-        server.communicate()
-
-    config.add_cleanup(stop_server)
-
-
-# --- The fork server ---------------------------------------------------------------------------------------------
-
-
-def serve(listener: socket.socket) -> list[str] | None:
-    """Serve until standard input closes, then return None. In each forked child, return the command to run."""
-    while sys.stdin not in select.select([listener, sys.stdin], [], [])[0]:
-        reap_children()
-        connection, _ = listener.accept()
-        with connection:
-            for module in PRELOADED_MODULES:
-                importlib.import_module(module)
-            _collect_less_garbage()
-            if not os.fork():
-                return fork(connection)
-    reap_children()
-    return None
-
-
-def reap_children() -> None:
-    """Wait for exited children, so that their CPU time counts in `time make test`."""
-    with suppress(ChildProcessError):
-        while os.waitpid(-1, os.WNOHANG)[0]:
-            pass
-
-
-def fork(connection: socket.socket) -> list[str]:
-    """Fork, and return the command in the child. The parent waits for the child and reports its exit code."""
-    request, files, *_ = socket.recv_fds(connection, MAX_REQUEST_BYTES, 3)
-    if pid := os.fork():
-        for file in files:
-            os.close(file)
-        code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-        connection.send(f"exit code {code}".encode())
-        os._exit(0)
-    command = set_up_child(files, **json.loads(request))
-    connection.send(f"id {os.getpid()}".encode())
-    return command
-
-
-def set_up_child(files: Sequence[int], command: list[str], environment: dict[str, str], folder: str) -> list[str]:
-    """Set up the session, working directory, environment, import path and standard streams as for `python -m`."""
-    os.setsid()
-    os.chdir(folder)
-    os.environ.clear()
-    os.environ.update(environment)
-    sys.path[:1] = [folder, *filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))]
-    sys.argv = command.copy()
-    for number, file in enumerate(files):
-        os.dup2(file, number)
-        os.close(file)
-    return command
-
-
-def run(module: str) -> None:
-    """Run the module, and record its exit code for `skip_teardown`: tearing down 2,600 modules takes 0.7 s."""
-    try:
-        runpy.run_module(module, run_name="__main__", alter_sys=True)
-    except SystemExit as system_exit:
-        if isinstance(system_exit.code, int):
-            exit_codes.append(system_exit.code)
-        raise
-
-
-def skip_teardown() -> None:
-    if exit_codes:
-        sys.stdout.flush()
-        sys.stderr.flush()
-        os._exit(exit_codes[0])
-
-
-if __name__ == "__main__":
-    exit_codes: list[int] = []
-    atexit.register(skip_teardown)  # registered first, so called last
-    with socket.socket(fileno=int(sys.argv[1])) as server_socket:
-        child_command = serve(server_socket)
-    if child_command:
-        run(child_command[0])
+    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    os.environ[ADDRESS_VARIABLE] = f"datavector-tests-{os.getpid()}"
+    config.add_cleanup(lambda: os.environ.pop(ADDRESS_VARIABLE))
+    for name, checkout in PRELOADED_CHECKOUTS.items():
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+            listener.bind(_socket_name(name))
+            listener.listen()
+            server = subprocess.Popen(
+                [sys.executable, fork_server.__file__, str(listener.fileno()), checkout], pass_fds=[listener.fileno()],
+                stdin=subprocess.PIPE, env=environment | {"OMP_NUM_THREADS": "1"}, start_new_session=True,
+            )  # fmt: skip
+        config.add_cleanup(server.communicate)

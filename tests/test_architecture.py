@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from datavector.utils.log import PACKAGES
+
 LIGHTWEIGHT_MODULES = [
     "aggregator.receiver.main", "aggregator.control.policy_planner", "aggregator.embedded.registry",
     "aggregator.store.files",
@@ -37,6 +39,28 @@ def test_read_text_and_write_text_always_specify_encoding():
         for call in (node for node in ast.walk(ast.parse(path.read_bytes())) if isinstance(node, ast.Call)):
             if isinstance(call.func, ast.Attribute) and call.func.attr in ("read_text", "write_text"):
                 assert "encoding" in {keyword.arg for keyword in call.keywords}, f"{path}:{call.lineno}"
+
+
+@pytest.mark.slow
+def test_every_module_that_a_function_imports_can_be_imported_first():
+    """The fork server imports the project in one fixed order, which could hide an import cycle."""
+    modules = {
+        statement.module
+        for path in Path(__file__).parent.parent.glob("[ad]*/**/*.py")
+        for function in ast.walk(ast.parse(path.read_bytes()))
+        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef)
+        for statement in ast.walk(function)
+        if isinstance(statement, ast.ImportFrom) and statement.module.partition(".")[0] in PACKAGES
+    }
+    assert "agent.main" in modules
+    script = f"""
+import importlib, sys
+for module in {sorted(modules)}:
+    for name in [name for name in sys.modules if name.partition(".")[0] in {PACKAGES}]:
+        del sys.modules[name]
+    importlib.import_module(module)
+"""
+    subprocess.run([sys.executable, "-c", script], check=True)
 
 
 def test_policy_planner_imports_no_network_or_database_package():

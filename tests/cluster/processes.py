@@ -6,6 +6,8 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from tests.forking import popen
+
 STOP_TIMEOUT_SECONDS = 10
 TAIL_LINES = 20
 
@@ -16,7 +18,7 @@ class Process:
     def __init__(self, command: Sequence[str], log: Path, *, environment: Mapping[str, str] | None = None) -> None:
         self.log = log
         with log.open("ab") as output:
-            self._process = subprocess.Popen(
+            self._process = popen(
                 command,
                 stdin=subprocess.DEVNULL,
                 stdout=output,

@@ -1,0 +1,140 @@
+"""The server behind tests/forking.py: `python fork_server.py SOCKET_DESCRIPTOR CHECKOUT`. CHECKOUT may be empty."""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import importlib
+import json
+import os
+import runpy
+import select
+import socket
+import sys
+import weakref
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+
+THIRD_PARTY_MODULES = (
+    "torch", "torchvision.models", "torchvision.transforms.v2", "onnxscript", "cryptography.x509", "grpc", "jinja2",
+    "prometheus_client", "pydantic", "rich.progress", "typer", "yaml", "numpy.ma", "pydantic.fields", "pydantic.main",
+    "pydantic.type_adapter", "pydicom", "onnxscript.function_libs.torch_lib.ops",
+)  # fmt: skip
+# These import onnxruntime. It starts no thread, which would not survive a fork, as datavector turns its telemetry off.
+PROJECT_MODULES = (
+    "datavector.commands.main", "agent.commands", "aggregator.commands", "agent.main", "agent.training.finetune",
+    "agent.training.retraining", "agent.training.evaluation_visit", "aggregator.embedded.main",
+    "aggregator.pipeline.builder", "datavector.release.predict", "datavector.training.create_base",
+)  # fmt: skip
+GC_THRESHOLD = 20_000  # allocations between garbage collections; Python's default is 700
+MAX_REQUEST_BYTES = 1 << 20
+
+
+@cache
+def preload(checkout: str) -> None:
+    """Do once what each command would repeat: for third-party packages, and for the code of `checkout`, if any."""
+    gc.set_threshold(GC_THRESHOLD)
+    for module in THIRD_PARTY_MODULES:
+        importlib.import_module(module)
+    if checkout:
+        sys.path[0] = checkout
+        for module in PROJECT_MODULES:
+            importlib.import_module(module)
+        _compile_release_templates()
+        reuse_onnx_registry()()
+    for finalizer in list(weakref.finalize._registry):  # torch's would unregister its operators at each exit
+        finalizer.atexit = False
+    gc.freeze()  # or a child's garbage collections would copy the imported modules' memory
+
+
+def _compile_release_templates() -> None:
+    from datavector import release, templates
+
+    environment = templates._environment(Path(release.__file__).parent)
+    for name in environment.list_templates(extensions=["html", "md"]):
+        environment.get_template(name)
+
+
+def reuse_onnx_registry() -> Callable[[], object]:
+    """Let all ONNX exports share one registry of operators, which takes a second to build. Return its getter."""
+    from torch.onnx._internal.exporter._registration import ONNXRegistry
+
+    ONNXRegistry.from_torchlib = staticmethod(cache(ONNXRegistry.from_torchlib))
+    return ONNXRegistry.from_torchlib
+
+
+def serve(listener: socket.socket, checkout: str) -> list[str] | None:
+    """Serve until standard input closes, then return None. In each forked child, return the command to run."""
+    while sys.stdin not in select.select([listener, sys.stdin], [], [])[0]:
+        reap_children()
+        connection, _ = listener.accept()
+        with connection:
+            preload(checkout)
+            if not os.fork():
+                return fork(connection)
+    reap_children()
+    return None
+
+
+def reap_children() -> None:
+    """Wait for exited children, so that their CPU time counts in `time make test`."""
+    with suppress(ChildProcessError):
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
+
+
+def fork(connection: socket.socket) -> list[str]:
+    """Fork, and return the command in the child. The parent waits for the child and reports its exit code."""
+    request, files, *_ = socket.recv_fds(connection, MAX_REQUEST_BYTES, 3)
+    if pid := os.fork():
+        for file in files:
+            os.close(file)
+        code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        connection.send(f"exit code {code}".encode())
+        os._exit(0)
+    command = set_up_child(files, **json.loads(request))
+    connection.send(f"id {os.getpid()}".encode())
+    return command
+
+
+def set_up_child(files: Sequence[int], command: list[str], environment: dict[str, str], folder: str) -> list[str]:
+    """Set up the session, working directory, environment, import path and standard streams as for `python -m`."""
+    os.setsid()
+    os.chdir(folder)
+    os.environ.clear()
+    os.environ.update(environment)
+    sys.path[:1] = [folder, *filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))]
+    sys.argv = command.copy()
+    for number, file in enumerate(files):
+        os.dup2(file, number)
+        os.close(file)
+    return command
+
+
+def run(module: str) -> None:
+    """Run the module, and record its exit code for `skip_teardown`: tearing down 2,600 modules takes 0.7 s."""
+    sys.modules.pop(module, None)  # or runpy would warn of a preloaded module
+    try:
+        runpy.run_module(module, run_name="__main__", alter_sys=True)
+    except SystemExit as system_exit:
+        if isinstance(system_exit.code, int):
+            exit_codes.append(system_exit.code)
+        raise
+
+
+def skip_teardown() -> None:
+    if exit_codes:
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(exit_codes[0])
+
+
+if __name__ == "__main__":
+    exit_codes: list[int] = []
+    atexit.register(skip_teardown)  # registered first, so called last
+    with socket.socket(fileno=int(sys.argv[1])) as server_socket:
+        child_command = serve(server_socket, sys.argv[2])
+    if child_command:
+        run(child_command[0])
