@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import atexit
+import ctypes
 import gc
 import importlib
 import json
 import os
+import platform
 import runpy
 import select
 import socket
 import sys
+import warnings
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -29,13 +32,14 @@ PROJECT_MODULES = (
     "aggregator.pipeline.builder", "datavector.release.predict", "datavector.training.create_base",
 )  # fmt: skip
 GC_THRESHOLD = 20_000  # allocations between garbage collections; Python's default is 700
+MALLOC_PARAMETERS = {-1: 1 << 30, -2: 16 << 20, -3: 32 << 20}  # M_TRIM_THRESHOLD, M_TOP_PAD, M_MMAP_THRESHOLD, in bytes
 MAX_REQUEST_BYTES = 1 << 20
 
 
 @cache
 def preload(checkout: str) -> None:
     """Do once what each command would repeat: for third-party packages, and for the code of `checkout`, if any."""
-    gc.set_threshold(GC_THRESHOLD)
+    trade_memory_for_speed()
     for module in THIRD_PARTY_MODULES:
         importlib.import_module(module)
     if checkout:
@@ -43,10 +47,19 @@ def preload(checkout: str) -> None:
         for module in PROJECT_MODULES:
             importlib.import_module(module)
         _compile_release_templates()
-        reuse_onnx_registry()()
+        reuse_onnx_registry()
+        warnings.filterwarnings("ignore", ".* found in sys.modules", RuntimeWarning)  # runpy's, for a preloaded module
     for finalizer in list(weakref.finalize._registry):  # torch's would unregister its operators at each exit
         finalizer.atexit = False
     gc.freeze()  # or a child's garbage collections would copy the imported modules' memory
+
+
+def trade_memory_for_speed() -> None:
+    """Collect garbage less often, and keep freed memory in the heap, which spares page faults."""
+    gc.set_threshold(GC_THRESHOLD)
+    if platform.libc_ver()[0] == "glibc":
+        for parameter, value in MALLOC_PARAMETERS.items():
+            ctypes.CDLL(None).mallopt(parameter, value)
 
 
 def _compile_release_templates() -> None:
@@ -57,12 +70,14 @@ def _compile_release_templates() -> None:
         environment.get_template(name)
 
 
-def reuse_onnx_registry() -> Callable[[], object]:
-    """Let all ONNX exports share one registry of operators, which takes a second to build. Return its getter."""
+def reuse_onnx_registry() -> None:
+    """Build the ONNX exporter's registry of operators once per opset. Each export would spend a second on it."""
     from torch.onnx._internal.exporter._registration import ONNXRegistry
 
+    from datavector.release.export import OPSET
+
     ONNXRegistry.from_torchlib = staticmethod(cache(ONNXRegistry.from_torchlib))
-    return ONNXRegistry.from_torchlib
+    ONNXRegistry.from_torchlib(opset_version=OPSET)
 
 
 def serve(listener: socket.socket, checkout: str) -> list[str] | None:
@@ -115,7 +130,6 @@ def set_up_child(files: Sequence[int], command: list[str], environment: dict[str
 
 def run(module: str) -> None:
     """Run the module, and record its exit code for `skip_teardown`: tearing down 2,600 modules takes 0.7 s."""
-    sys.modules.pop(module, None)  # or runpy would warn of a preloaded module
     try:
         runpy.run_module(module, run_name="__main__", alter_sys=True)
     except SystemExit as system_exit:

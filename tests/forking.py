@@ -24,7 +24,9 @@ import sys
 import weakref
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import IO, TYPE_CHECKING, Any
 
 from tests import fork_server
@@ -144,14 +146,12 @@ class ForkedJob:
     """A forked merge job, with the subset of `asyncio.subprocess.Process` that the standalone aggregator uses."""
 
     def __init__(self, command: Sequence[str]) -> None:
-        reading_end, writing_end = os.pipe()
-        with open(writing_end, "wb") as errors:  # noqa: PTH123
-            self._process = popen(command, stdin=subprocess.PIPE, stderr=errors)
-        self._errors = open(reading_end, "rb")  # noqa: PTH123, SIM115
-        self.pid, self.kill, self.stderr = self._process.pid, self._process.kill, self
-
-    async def read(self) -> bytes:
-        return await asyncio.to_thread(self._errors.read)
+        errors, child_errors = map(open, os.pipe(), ("rb", "wb"))
+        with child_errors:
+            self._process = popen(command, stdin=subprocess.PIPE, stderr=child_errors)
+        self.pid = self._process.pid
+        self.kill = self._process.kill
+        self.stderr = SimpleNamespace(read=partial(asyncio.to_thread, errors.read))
 
     async def wait(self) -> int:
         return await asyncio.to_thread(self._process.wait)
@@ -186,7 +186,7 @@ def pytest_collection_finish() -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Start the fork servers, once for all workers and nested runs of pytest."""
-    gc.set_threshold(fork_server.GC_THRESHOLD)
+    fork_server.trade_memory_for_speed()
     if sys.platform != "linux" or ADDRESS_VARIABLE in os.environ:
         return
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
