@@ -399,7 +399,7 @@ def sum_results(counts: Sequence[EvaluationResults]) -> EvaluationResults:
             **{name: np.sum([fields[name] for fields in rare_counts], axis=0) for name in rare_counts[0]}
         )
     return EvaluationResults(
-        np.sum([result.confusion for result in counts], axis=0),
+        sum((result.confusion for result in counts), np.zeros_like(counts[0].confusion)),  # `np.sum` would stack them
         np.sum([result.bins for result in counts], axis=0),
         np.sum(scores, axis=0) if scores else None,
         counts[0].is_multilabel,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import tracemalloc
+
 import numpy as np
 import pytest
 
@@ -119,6 +121,17 @@ def test_sum_results_adds_confusion_matrices_and_histograms():
     assert total.scores is not None
     assert total.scores.sum() == 8, "an older agent sends no histograms"
     assert sum_results([make_results((1, 0), (0, 0))]).scores is None
+
+
+def test_pooling_needs_memory_for_few_confusion_matrices():
+    result = evaluate_logits(np.arange(200), np.eye(200))
+    result = EvaluationResults(result.confusion, result.bins)
+    tracemalloc.start()
+    sum_results([result] * 100)
+    capped_total([result.confusion] * 100, [200] * 100)
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert peak < 5 * result.confusion.nbytes
 
 
 def test_capped_total_limits_huge_hospital_to_weight_of_all_others():
