@@ -38,6 +38,7 @@ jobs:
           - {python: "3.11", target: test-released}
     env:
       CI: "true"  # property tests draw the same examples in every run
+      FORBID_SKIPS: ${{ (matrix.target == 'test-all' || matrix.target == 'test-released') && '1' || '' }}
       RELEASES: ${{ github.ref_type == 'tag' && 'promised' || 'ci' }}
     steps:
       - uses: actions/checkout@v5
@@ -52,6 +53,8 @@ jobs:
           printf 'TORCH_BACKEND=\nREQUIRE_GPU_TESTS=1\n' >> "$GITHUB_ENV"  # the emulated GPU needs torch's CUDA build
       - if: matrix.target == 'test-all' || matrix.target == 'test-oldest'  # CUDA's packages take 5.5 GB
         run: sudo rm -rf /usr/share/dotnet /usr/local/lib/android /opt/ghc
+      - if: matrix.target == 'test-all'
+        run: make install && .venv/bin/uv pip install --python .venv openvino
       - run: make ${{ matrix.target }}
 
   e2e:
