@@ -13,6 +13,7 @@ import runpy
 import select
 import socket
 import sys
+import tempfile
 import warnings
 import weakref
 from collections.abc import Sequence
@@ -86,7 +87,8 @@ def serve(listener: socket.socket, checkout: str) -> list[str] | None:
         reap_children()
         connection, _ = listener.accept()
         with connection:
-            preload(checkout)
+            with suppress(Exception):  # the command meets a broken module too, and its log gets the traceback
+                preload(checkout)
             if not os.fork():
                 return fork(connection)
     reap_children()
@@ -120,12 +122,22 @@ def set_up_child(files: Sequence[int], command: list[str], environment: dict[str
     os.chdir(folder)
     os.environ.clear()
     os.environ.update(environment)
+    _reset_inherited_state()
     sys.path[:1] = [folder, *filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))]
     sys.argv = command.copy()
     for number, file in enumerate(files):
         os.dup2(file, number)
         os.close(file)
     return command
+
+
+def _reset_inherited_state() -> None:
+    """Give the child the temporary folder, random seeds and default variables that a new interpreter would have."""
+    tempfile.tempdir = None
+    importlib.import_module("numpy.random").seed()
+    importlib.import_module("torch").default_generator.seed()
+    if "datavector" in sys.modules:
+        importlib.reload(sys.modules["datavector"])
 
 
 def run(module: str) -> None:

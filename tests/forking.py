@@ -4,6 +4,7 @@
     assert agent.wait() == 0
 
 A command runs as under `python -m`: from any checkout, as `__main__`, with its own process id, signals and exit code.
+Only what Python or a preloaded module reads at start-up, such as `-P` or PYTHONHASHSEED, has no effect.
 
 Two servers serve all workers of a test run. One has imported this checkout's code too, and the other is for older
 releases. pytest starts them, they import at their first command, and they exit with pytest, even if pytest is killed.
@@ -23,7 +24,7 @@ import subprocess
 import sys
 import weakref
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
 
 ADDRESS_VARIABLE = "TESTS_FORK_AT"  # the environment variable with the prefix of the servers' socket names
 ROOT = Path(__file__).parents[1]
-PRELOADED_CHECKOUTS = {"current": str(ROOT), "released": ""}  # by server
+PRELOADED_CHECKOUTS = {"current": str(ROOT), "released": ""}  # by server; the one for releases preloads no checkout
 subprocess_popen = subprocess.Popen  # the original, for programs in which `popen` replaces it
 
 
@@ -98,10 +99,10 @@ class Forked:
                 child_files.enter_context(files[1])
             files.append(2 if stderr is None else files[1] if stderr == subprocess.STDOUT else stderr)
             descriptors = [file if isinstance(file, int) else file.fileno() for file in files]
-            self._parent = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            weakref.finalize(self, self._parent.close)
-            self._parent.connect(_socket_name(_choose_server(cwd, environment)))
-            socket.send_fds(self._parent, [json.dumps(request).encode()], descriptors)
+            self._connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            weakref.finalize(self, self._connection.close)
+            self._connection.connect(_socket_name(_choose_server(cwd, environment)))
+            socket.send_fds(self._connection, [json.dumps(request).encode()], descriptors)
             self.pid = self._receive("id")
 
     def __enter__(self) -> Forked:
@@ -114,20 +115,21 @@ class Forked:
         self.wait()
 
     def poll(self) -> int | None:
-        if self.returncode is None and select.select([self._parent], [], [], 0)[0]:
+        if self.returncode is None and select.select([self._connection], [], [], 0)[0]:
             self.wait()
         return self.returncode
 
     def wait(self, timeout: float | None = None) -> int:
         if self.returncode is None:
-            if not select.select([self._parent], [], [], timeout)[0]:
+            if not select.select([self._connection], [], [], timeout)[0]:
                 raise subprocess.TimeoutExpired("the forked command", timeout or 0)
             self.returncode = self._receive("exit code", socket.MSG_PEEK)  # another thread may be waiting, too
         return self.returncode
 
     def send_signal(self, number: int) -> None:
         if self.poll() is None:
-            os.kill(self.pid, number)
+            with suppress(ProcessLookupError):  # it has ended, and its exit code is on the way
+                os.kill(self.pid, number)
 
     def terminate(self) -> None:
         self.send_signal(signal.SIGTERM)
@@ -136,7 +138,7 @@ class Forked:
         self.send_signal(signal.SIGKILL)
 
     def _receive(self, name: str, flags: int = 0) -> int:
-        label, _, number = self._parent.recv(100, flags).decode().rpartition(" ")
+        label, _, number = self._connection.recv(100, flags).decode().rpartition(" ")
         if label != name:
             raise ChildProcessError(f"the forked process gave no {name}, but {label!r} {number!r}")
         return int(number)

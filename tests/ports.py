@@ -13,7 +13,7 @@ PORTS = range(20000, 30000)
 
 
 def free_port() -> int:
-    """Return an unused loopback port. All processes share a counter, so that no two tests get the same one."""
+    """Return an unused loopback port. A user's test processes share a counter, so that no two get the same one."""
     counter = Path(tempfile.gettempdir(), f"datavector-tests-{os.getuid()}.port")
     with locked(counter.with_suffix(".lock")):
         counter.touch()

@@ -12,7 +12,6 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from tests.cluster.status import Object, now
-from tests.forking import popen
 
 PROJECT = Path(__file__).parents[2]
 MESSAGE_BYTES = 4096
@@ -74,7 +73,7 @@ class Container:
             raise OSError("the Pod names no command, and its image is not looked into")
         self.started_at = now()
         with self.log.open("wb") as output:
-            self._process = popen(
+            self._process = subprocess.Popen(
                 command,
                 cwd=temporary,
                 env=environment,
