@@ -109,7 +109,8 @@ def fork(connection: socket.socket) -> list[str]:
         for file in files:
             os.close(file)
         code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-        connection.send(f"exit code {code}".encode())
+        with suppress(BrokenPipeError):  # an aggregator was killed before its job ended
+            connection.send(f"exit code {code}".encode())
         os._exit(0)
     command = set_up_child(files, **json.loads(request))
     connection.send(f"id {os.getpid()}".encode())
