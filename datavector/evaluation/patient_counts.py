@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -396,16 +396,21 @@ def sum_results(counts: Sequence[EvaluationResults]) -> EvaluationResults:
     rare_classes = None
     if rare_counts:
         rare_classes = RareClassCounts(
-            **{name: np.sum([fields[name] for fields in rare_counts], axis=0) for name in rare_counts[0]}
+            **{name: _sum_arrays([fields[name] for fields in rare_counts]) for name in rare_counts[0]}
         )
     return EvaluationResults(
-        sum((result.confusion for result in counts), np.zeros_like(counts[0].confusion)),  # `np.sum` would stack them
-        np.sum([result.bins for result in counts], axis=0),
-        np.sum(scores, axis=0) if scores else None,
+        _sum_arrays([result.confusion for result in counts]),
+        _sum_arrays([result.bins for result in counts]),
+        _sum_arrays(scores) if scores else None,
         counts[0].is_multilabel,
         rare_classes,
-        np.sum(ood_patients, axis=0) if ood_patients else None,
+        _sum_arrays(ood_patients) if ood_patients else None,
     )
+
+
+def _sum_arrays(arrays: Sequence[NDArray[Any]]) -> NDArray[Any]:
+    """Sum arrays of one shape. `np.sum` would first copy them all into one."""
+    return sum(arrays, np.zeros_like(arrays[0]))
 
 
 def capped_total(tables: Sequence[NDArray[np.int64] | ScoreHistograms], patients: Sequence[int]) -> NDArray[np.float64]:

@@ -125,7 +125,6 @@ def test_sum_results_adds_confusion_matrices_and_histograms():
 
 def test_pooling_needs_memory_for_few_confusion_matrices():
     result = evaluate_logits(np.arange(200), np.eye(200))
-    result = EvaluationResults(result.confusion, result.bins)
     tracemalloc.start()
     sum_results([result] * 100)
     capped_total([result.confusion] * 100, [200] * 100)
