@@ -16,7 +16,7 @@ import sys
 import tempfile
 import warnings
 import weakref
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -26,7 +26,7 @@ THIRD_PARTY_MODULES = (
     "prometheus_client", "pydantic", "rich.progress", "typer", "yaml", "numpy.ma", "pydantic.fields", "pydantic.main",
     "pydantic.type_adapter", "pydicom", "onnxscript.function_libs.torch_lib.ops",
 )  # fmt: skip
-# These import onnxruntime. It starts no thread, which would not survive a fork, as datavector turns its telemetry off.
+# These import onnxruntime. Its telemetry thread would not survive a fork, but datavector turns telemetry off.
 PROJECT_MODULES = (
     "datavector.commands.main", "agent.commands", "aggregator.commands", "agent.main", "agent.training.finetune",
     "agent.training.retraining", "agent.training.evaluation_visit", "aggregator.embedded.main",
@@ -124,12 +124,17 @@ def set_up_child(files: Sequence[int], command: list[str], environment: dict[str
     os.environ.clear()
     os.environ.update(environment)
     _reset_inherited_state()
-    sys.path[:1] = [folder, *filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))]
+    sys.path[:1] = import_path(folder, environment)
     sys.argv = command.copy()
     for number, file in enumerate(files):
         os.dup2(file, number)
         os.close(file)
     return command
+
+
+def import_path(folder: str, environment: Mapping[str, str]) -> list[str]:
+    """The folders that `python -m` searches before the installed packages."""
+    return [folder, *filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))]
 
 
 def _reset_inherited_state() -> None:

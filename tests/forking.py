@@ -171,7 +171,7 @@ def fork_merge_jobs() -> None:
 
 def _choose_server(folder: Path, environment: Mapping[str, str]) -> str:
     """Choose by the first package `datavector` on a command's import path."""
-    import_path = [folder, *filter(None, environment.get("PYTHONPATH", "").split(os.pathsep)), ROOT]
+    import_path = [*fork_server.import_path(str(folder), environment), ROOT]
     package = next(path for entry in import_path if (path := Path(entry, "datavector")).is_dir())
     return "current" if package.samefile(ROOT / "datavector") else "released"
 
