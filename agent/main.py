@@ -55,7 +55,7 @@ from datavector.errors import (
     Unreachable,
     UsageError,
 )
-from datavector.release.prevalence import Prevalence
+from datavector.release.inference.prevalence import Prevalence
 from datavector.utils.console import print_line
 from datavector.utils.fs import write_json
 from datavector.utils.log import configure_logging

@@ -23,7 +23,7 @@ from datavector.artifacts.vector import write_vector
 from datavector.backbones.factory import NetworkOptions, build_model, create_base, preprocess
 from datavector.data import DecodedImages
 from datavector.merge import MergeInput, merge_vectors
-from datavector.release.onnx_session import Runtime, open_model
+from datavector.release.graph.onnx_session import Runtime, open_model
 from datavector.training.activation_cache import cache_activations
 from datavector.training.device import choose_device, find_matching_gpus, list_gpus, move_model
 from datavector.training.precision import autocast, training_dtype

@@ -23,7 +23,7 @@ from datavector.artifacts.safetensors_io import FloatArray
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, evaluate_logits, softmax
 from datavector.evaluation.roc import stratified_auroc
 from datavector.evaluation.score_noise import ScoreNoise
-from datavector.release.evaluation import stratify_scores
+from datavector.release.pooled_results import stratify_scores
 from datavector.simulation.metrics import AUROC_WITHIN, count_pairs
 from datavector.simulation.within_hospitals import StratifiedSamples
 

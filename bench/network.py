@@ -23,9 +23,9 @@ from bench.tables import print_table
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.backbones.factory import build_model, create_base, preprocess
 from datavector.data import DecodedImages, ImageRecord
-from datavector.release.export import write_graph
-from datavector.release.onnx_graph import fill_graph
-from datavector.release.onnx_session import open_model
+from datavector.release.graph.onnx_graph import fill_graph
+from datavector.release.graph.onnx_session import open_model
+from datavector.release.graph.trace_base_model import write_graph
 from datavector.training.inference import run_inference
 from datavector.training.precision import autocast, training_dtype
 from datavector.training.settings import TrainSettings

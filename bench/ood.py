@@ -23,8 +23,8 @@ from datavector.artifacts.reference_images import load_reference
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import ManifestOptions
 from datavector.data.index.manifest import read_manifest
-from datavector.release.onnx_graph import extract_features
-from datavector.release.ood import OodDetector, OodOptions
+from datavector.release.graph.onnx_graph import extract_features
+from datavector.release.graph.ood import OodDetector, OodOptions
 from datavector.simulation.metrics import auroc
 
 FOREIGN_IMAGES = 60  # of each data set

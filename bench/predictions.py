@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from datavector.release.predict import predict
-from datavector.release.prediction_types import Prediction
+from datavector.release.inference.predict import predict
+from datavector.release.inference.prediction_types import Prediction
 
 
 def predict_or_exit(release: Path, images: Sequence[Path]) -> Iterator[Prediction]:

@@ -17,7 +17,7 @@ from PIL import Image
 
 from bench.cli import create_parser
 from datavector.release import MODEL_FILE
-from datavector.release.onnx_session import open_model
+from datavector.release.graph.onnx_session import open_model
 
 SIZES = ((1700, 1200), (3000, 2000), (4000, 3000))
 NOISE_STD = 20

@@ -42,7 +42,7 @@ from bench.cli import create_parser
 from bench.resources import resident_mib
 from datavector.data.decode import decode
 from datavector.release import MODEL_FILE
-from datavector.release.predict import Model
+from datavector.release.inference.predict import Model
 
 ROUNDS = 10
 REQUESTS_PER_ROUND = 8

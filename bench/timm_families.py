@@ -21,8 +21,8 @@ from datavector.backbones.factory import build_model, create_base, load_weights
 from datavector.data import DecodedImages, ImageRecord
 from datavector.errors import DataVectorError
 from datavector.merge import MergeInput, merge_vectors
-from datavector.release.export import write_graph
-from datavector.release.onnx_graph import extract_features
+from datavector.release.graph.onnx_graph import extract_features
+from datavector.release.graph.trace_base_model import write_graph
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train

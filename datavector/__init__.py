@@ -50,11 +50,11 @@ os.environ.setdefault("GOMP_SPINCOUNT", "1000")
 
 # The module that defines each lazy name, and the extra that installs its dependencies.
 _LAZY_EXPORTS = {
-    "ClassificationResult": ("datavector.release.result_types", ""),
+    "ClassificationResult": ("datavector.release.inference.result_types", ""),
     "Estimate": ("datavector.simulation.metrics", ""),
-    "FailedPrediction": ("datavector.release.prediction_types", ""),
+    "FailedPrediction": ("datavector.release.inference.prediction_types", ""),
     "MergeResult": ("datavector.merge.checkpoints", "merge"),
-    "Prediction": ("datavector.release.prediction_types", ""),
+    "Prediction": ("datavector.release.inference.prediction_types", ""),
     "Release": ("datavector.api.release", ""),
     "Row": ("datavector.simulation.results", "simulate"),
     "SimulationResult": ("datavector.simulation.results", "simulate"),
@@ -71,8 +71,8 @@ if TYPE_CHECKING:
     from datavector.api.release import Release, load_release
     from datavector.api.vectors import apply_vector, compute_vector, merge_vectors
     from datavector.merge.checkpoints import MergeResult, merge_checkpoints
-    from datavector.release.prediction_types import FailedPrediction, Prediction
-    from datavector.release.result_types import ClassificationResult
+    from datavector.release.inference.prediction_types import FailedPrediction, Prediction
+    from datavector.release.inference.result_types import ClassificationResult
     from datavector.release.standalone_onnx import export_release
     from datavector.simulation.api import simulate
     from datavector.simulation.metrics import Estimate

@@ -10,20 +10,20 @@ import onnx
 from torch import nn
 
 from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel
-from datavector.release import export
+from datavector.release.graph import trace_base_model
 from datavector.utils.fs import atomic_write
 
 
-def write_graph_cached(base: BaseModel, network: nn.Module, *, opset: int = export.OPSET) -> None:
+def write_graph_cached(base: BaseModel, network: nn.Module, *, opset: int = trace_base_model.OPSET) -> None:
     """Like `write_graph`. Processes share the folder in TESTS_CACHE_AT, which conftest.py sets."""
     if "TESTS_CACHE_AT" not in os.environ:
-        export.write_graph(base, network, opset=opset)
+        trace_base_model.write_graph(base, network, opset=opset)
         return
     key = (network, base.layout.tensors, base.input, base.classes.is_multilabel, base.classes.is_case_level, opset)
     cached = Path(os.environ["TESTS_CACHE_AT"], hashlib.sha256(repr(key).encode()).hexdigest())
     if not cached.exists():
         with atomic_write(cached) as file:
-            file.write(export.write_graph(base, network, opset=opset).read_bytes())
+            file.write(trace_base_model.write_graph(base, network, opset=opset).read_bytes())
     graph = onnx.load_from_string(cached.read_bytes())
     next(entry for entry in graph.metadata_props if entry.key == "base").value = base.digest
     (base.path / BASE_GRAPH_FILE).write_bytes(graph.SerializeToString())

@@ -8,7 +8,7 @@ PROMISES = (
     "tests/released/",
     "tests/datavector/release/test_signature.py",
     "tests/datavector/release/test_standalone_onnx.py",
-    "tests/datavector/release/test_graph_resize.py",
+    "tests/datavector/release/graph/test_resize.py",
 )
 
 

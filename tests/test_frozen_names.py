@@ -16,7 +16,8 @@ from datavector.evaluation import patient_counts, roc
 from datavector.head import ridge
 from datavector.merge import registry
 from datavector.pacs import result_objects, study_spool
-from datavector.release import parity_probes, tripod_checklist
+from datavector.release.graph import parity_probes
+from datavector.release.pages import tripod_checklist
 from datavector.serving import status_overview
 from datavector.training import settings, trainer
 

@@ -42,8 +42,8 @@ from datavector.release import (
     local_model_path,
 )
 from datavector.release.checksums import compare_checksums
+from datavector.release.inference.prevalence import Prevalence
 from datavector.release.lineage import read_description
-from datavector.release.prevalence import Prevalence
 from datavector.utils.console import print_line, progress
 from datavector.utils.fs import claim_folder, fsync, replace_symlink, write_json
 from datavector.utils.log import configure_logging
@@ -294,7 +294,7 @@ def _export_local_head(agent: Agent, release: Path, version: str) -> None:
         message = f"{version} has no local head yet: run the agent with export_local_head, then fetch it again"
         agent.status.update("local head", message, logging.WARNING)
     elif not target.is_file():
-        from datavector.release.local_head import LocalHead  # imports onnx
+        from datavector.release.inference.local_head import LocalHead  # imports onnx
 
         try:
             LocalHead.read(source).export(release)

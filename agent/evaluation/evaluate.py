@@ -40,10 +40,10 @@ from datavector.release import (
     LOCAL_PROBABILITIES,
     OOD_SCORE,
 )
-from datavector.release.heatmap import compute_heatmap
+from datavector.release.inference.heatmap import compute_heatmap
+from datavector.release.inference.predict import Model
+from datavector.release.inference.prevalence import Prevalence
 from datavector.release.lineage import read_description, results_by_class
-from datavector.release.predict import Model
-from datavector.release.prevalence import Prevalence
 from datavector.training.activation_cache import compute_shared_activations
 from datavector.training.device import choose_device
 from datavector.utils.console import format_count, print_line, progress, wide_console

@@ -1,4 +1,4 @@
-"""Fits and keeps the hospital's local head for each release that it evaluates; see `datavector.release.local_head`."""
+"""Fits and keeps the hospital's local head for each release that it evaluates."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from datavector.head.linear import LinearHead
 from datavector.labels import mask_rare_classes
 from datavector.release import MODEL_FILE
 from datavector.release.checksums import Differences, hash_files, read_checksums
+from datavector.release.graph.onnx_graph import read_head_and_features
+from datavector.release.inference.local_head import LocalHead
 from datavector.release.lineage import read_description
-from datavector.release.local_head import LocalHead
-from datavector.release.onnx_graph import read_head_and_features
 from datavector.training.inference import ModelOutputs
 
 logger = logging.getLogger(__name__)

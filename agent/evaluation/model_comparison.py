@@ -47,9 +47,9 @@ from datavector.evaluation.patient_counts import (
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.evaluation.roc import Estimate, auroc, count_auroc_classes, format_rate, mean_auroc
 from datavector.labels import Classes, Labels, keep_classes, known_labels
-from datavector.release.evaluation import evaluate_reference_set
-from datavector.release.heatmap import Heatmap
-from datavector.release.prevalence import Prevalence
+from datavector.release.inference.heatmap import Heatmap
+from datavector.release.inference.prevalence import Prevalence
+from datavector.release.pooled_results import evaluate_reference_set
 from datavector.templates import confusion_cells, png_data_url, render
 from datavector.utils.console import format_count, format_list
 from datavector.utils.fs import atomic_write

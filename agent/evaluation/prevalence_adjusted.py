@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.evaluation.patient_counts import PatientIndex, softmax
 from datavector.labels import Classes, Labels, competing_classes
-from datavector.release.prevalence import Prevalence
+from datavector.release.inference.prevalence import Prevalence
 
 # The models' names in reports.
 RELEASE = "the release"

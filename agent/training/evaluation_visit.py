@@ -59,9 +59,9 @@ from datavector.head.linear import features_by_label, is_one_vs_rest, one_vs_res
 from datavector.head.nested_statistics import allowed_dimensions, leading_dimensions, pad
 from datavector.head.ridge import FeatureStatistics, compute_row_statistics
 from datavector.labels import UNKNOWN, Classes, encode_labels, keep_classes
-from datavector.release.heatmap import Heatmap, occlude
-from datavector.release.ood import OodDetector
-from datavector.release.prevalence import Prevalence
+from datavector.release.graph.ood import OodDetector
+from datavector.release.inference.heatmap import Heatmap, occlude
+from datavector.release.inference.prevalence import Prevalence
 from datavector.training.activation_cache import compute_shared_activations
 from datavector.training.inference import ModelOutputs, build_on_device, run_inference
 from datavector.wire.evaluation_visits import to_statistics_message, write_evaluation

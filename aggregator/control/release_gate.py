@@ -21,7 +21,7 @@ from aggregator.resources.version import ModelVersion
 from datavector.artifacts.base_model import BaseModel
 from datavector.evaluation.patient_counts import EvaluationResults
 from datavector.evaluation.roc import MIN_PATIENTS, ScoreHistograms, StratifiedScores, at_threshold, operating_points
-from datavector.release.evaluation import pool_scores, stratify_scores
+from datavector.release.pooled_results import pool_scores, stratify_scores
 from datavector.utils.console import format_count, format_list
 
 ResultsByHospital = Mapping[str, EvaluationResults]

@@ -32,7 +32,7 @@ from datavector.merge.batchnorm import batchnorm_delta_norms, pool_batchnorm_sta
 from datavector.merge.outliers import find_fully_tuned_outliers, find_outliers
 from datavector.merge.short_vectors import find_too_short, find_untrained, measure_vectors
 from datavector.merge.vector_set import DoubleArray, cosine_matrix
-from datavector.release.evaluation import evaluate_reference_set
+from datavector.release.pooled_results import evaluate_reference_set
 from datavector.release.schema import Lineage
 from datavector.release.write import write_release
 from datavector.utils.cpu_memory import thread_map

@@ -17,8 +17,8 @@ from PIL import Image, ImageDraw
 from datavector.artifacts.base_model import BaseModel, Input
 from datavector.artifacts.reference_images import load_reference
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.release.onnx_graph import extract_features
-from datavector.release.ood import OodDetector, OodOptions
+from datavector.release.graph.onnx_graph import extract_features
+from datavector.release.graph.ood import OodDetector, OodOptions
 from datavector.release.schema import OodTest
 
 IMAGES_PER_KIND = 4

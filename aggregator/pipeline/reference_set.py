@@ -19,7 +19,7 @@ from datavector.evaluation.patient_counts import EvaluationResults, evaluate_log
 from datavector.head.linear import LinearHead, features_by_label, fit_bias_offsets, one_vs_rest_labels
 from datavector.head.ridge import FeatureStatistics, compute_row_statistics
 from datavector.labels import Classes, Labels
-from datavector.release.onnx_graph import BackboneInput, embed, extract_features
+from datavector.release.graph.onnx_graph import BackboneInput, embed, extract_features
 from datavector.utils.fs import atomic_write
 
 

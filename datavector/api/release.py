@@ -9,13 +9,13 @@ from pathlib import Path
 from PIL.Image import Image
 
 from datavector.errors import DataError, UsageError
-from datavector.release.heatmap import draw_heatmap
-from datavector.release.predict import Model, predict_with_model
-from datavector.release.prediction_types import FailedPrediction, Prediction
-from datavector.release.prevalence import Prevalence
-from datavector.release.result_text import summarize
-from datavector.release.result_types import ClassificationResult
-from datavector.release.results import file_result
+from datavector.release.inference.heatmap import draw_heatmap
+from datavector.release.inference.predict import Model, predict_with_model
+from datavector.release.inference.prediction_types import FailedPrediction, Prediction
+from datavector.release.inference.prevalence import Prevalence
+from datavector.release.inference.result_text import summarize
+from datavector.release.inference.result_types import ClassificationResult
+from datavector.release.inference.results import file_result
 from datavector.utils.fs import user_path
 
 

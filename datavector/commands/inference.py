@@ -61,10 +61,10 @@ def predict(
     ] = None,
 ) -> None:
     """Classify images or studies with a release."""
-    from datavector.release.heatmap import save_heatmap
-    from datavector.release.predict import open_with_prevalence, predict_with_model
-    from datavector.release.result_text import DISCLAIMER, format_result
-    from datavector.release.results import file_result
+    from datavector.release.inference.heatmap import save_heatmap
+    from datavector.release.inference.predict import open_with_prevalence, predict_with_model
+    from datavector.release.inference.result_text import DISCLAIMER, format_result
+    from datavector.release.inference.results import file_result
     from datavector.utils.names import show_file_paths
 
     if dicom:

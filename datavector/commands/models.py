@@ -173,7 +173,7 @@ def base_graph(folder: Annotated[Path, typer.Argument(help="Folder of a base mod
     """Add graph.onnx, which merging requires, to a base model from an older version."""
     from datavector.artifacts.base_model import BaseModel
     from datavector.backbones.factory import build_model
-    from datavector.release.export import write_graph
+    from datavector.release.graph.trace_base_model import write_graph
 
     base = BaseModel.load(folder)
     typer.echo(write_graph(base, build_model(base)))

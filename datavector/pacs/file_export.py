@@ -11,7 +11,7 @@ from datavector.artifacts.base_model import Input
 from datavector.pacs.predictions import SamplePrediction
 from datavector.pacs.result_objects import build_result, read_study_uid
 from datavector.pacs.study_spool import ResultLog, ResultRecord, digest, object_uids
-from datavector.release.prediction_types import FailedPrediction, Prediction
+from datavector.release.inference.prediction_types import FailedPrediction, Prediction
 
 
 def export_predictions(folder: Path, predictions: Iterable[Prediction | FailedPrediction], input: Input) -> list[Path]:

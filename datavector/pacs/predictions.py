@@ -10,7 +10,7 @@ from typing import NamedTuple, TypedDict, final
 
 from datavector.artifacts.base_model import Input
 from datavector.data import ImageRef
-from datavector.release.prediction_types import Prediction
+from datavector.release.inference.prediction_types import Prediction
 
 
 @final

@@ -20,7 +20,7 @@ from PIL import Image, ImageDraw, ImageFont
 
 from datavector.pacs.predictions import NoPrediction
 from datavector.release.formatting import without_aliases
-from datavector.release.prediction_types import Prediction
+from datavector.release.inference.prediction_types import Prediction
 
 DISCLAIMER = "For research only. This is no medical device, and must not decide about a patient."
 FONT = Path(get_data_path(), "fonts", "ttf", "DejaVuSans.ttf")  # Pillow's own font has no accents

@@ -233,5 +233,5 @@ class ReleaseInfo(Lineage):
     siteImages: NotRequired[int]  # the size of the reference set
     software: NotRequired[dict[str, str]]  # DataVector's version at export ("model") and at rendering ("pages")
     unfamiliar: NotRequired[bool]  # True if the graph has an out-of-distribution score
-    parity: NotRequired[dict[str, float]]  # the fields of `datavector.release.parity_probes.Parity`
+    parity: NotRequired[dict[str, float]]  # the fields of `datavector.release.graph.parity_probes.Parity`
     about: NotRequired[dict[str, str]]  # the operator's description of the model; see `datavector.card_fields`

@@ -18,12 +18,12 @@ from datavector.release import (
     PROBES_FILE,
 )
 from datavector.release.formatting import runtime_restriction
-from datavector.release.graph_resize import replace_antialiased_resize
+from datavector.release.graph.onnx_session import onnx_logits, open_model
+from datavector.release.graph.parity_probes import compare_logits, load_probes
+from datavector.release.graph.resize import replace_antialiased_resize
+from datavector.release.inference.predict import Model
+from datavector.release.inference.results import named_thresholds
 from datavector.release.lineage import read_description
-from datavector.release.onnx_session import onnx_logits, open_model
-from datavector.release.parity_probes import compare_logits, load_probes
-from datavector.release.predict import Model
-from datavector.release.results import named_thresholds
 from datavector.release.schema import ReleaseInfo
 from datavector.release.verify import verify_release
 from datavector.utils.fs import atomic_write, user_path

@@ -28,9 +28,9 @@ from datavector.release import (
     REPORT_FILE,
 )
 from datavector.release.checksums import Differences, hash_files, read_checksums
+from datavector.release.graph.onnx_session import onnx_logits, open_model
+from datavector.release.graph.parity_probes import Parity, compare_logits, load_probes
 from datavector.release.lineage import RELEASE_2, model_metadata, read_description
-from datavector.release.onnx_session import onnx_logits, open_model
-from datavector.release.parity_probes import Parity, compare_logits, load_probes
 from datavector.release.schema import ReleaseInfo
 from datavector.release.signature import read_signature
 

@@ -25,9 +25,9 @@ from datavector.artifacts.base_model import Input
 from datavector.data import Note
 from datavector.errors import DataVectorError, NotFound, NotReady
 from datavector.pacs.predictions import SamplePrediction
-from datavector.release.predict import Model
-from datavector.release.prediction_types import Prediction
-from datavector.release.results import to_result
+from datavector.release.inference.predict import Model
+from datavector.release.inference.prediction_types import Prediction
+from datavector.release.inference.results import to_result
 from datavector.serving.auth import Tokens
 from datavector.serving.memory_budget import MEBIBYTE, in_thread
 from datavector.serving.middleware import JsonLineResponse, RequestGate

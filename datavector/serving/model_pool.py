@@ -27,9 +27,9 @@ from datavector.errors import DataError, DataErrorCode, NotFound, NotReady, Unre
 from datavector.labels import Classes
 from datavector.pacs.predictions import SamplePrediction, StudyPrediction
 from datavector.release import IMAGE_WEIGHTS
-from datavector.release.predict import Model, adjust_for_prevalence
-from datavector.release.prediction_types import Prediction
-from datavector.release.prevalence import Prevalence
+from datavector.release.inference.predict import Model, adjust_for_prevalence
+from datavector.release.inference.prediction_types import Prediction
+from datavector.release.inference.prevalence import Prevalence
 from datavector.serving.memory_budget import (
     DECODE_BYTES_PER_PIXEL,
     MemoryBudget,

@@ -14,10 +14,10 @@ from starlette.responses import HTMLResponse, Response
 
 from datavector.errors import DataVectorError, ReleaseError, UnreadableData
 from datavector.release import REPORT_FILE
-from datavector.release.heatmap import heatmap_from_outputs, occluded_batches
+from datavector.release.inference.heatmap import heatmap_from_outputs, occluded_batches
+from datavector.release.inference.result_text import DISCLAIMER, class_table, summarize
+from datavector.release.inference.results import to_result
 from datavector.release.lineage import read_description
-from datavector.release.result_text import DISCLAIMER, class_table, summarize
-from datavector.release.results import to_result
 from datavector.serving.http import HTTP_STATUSES, read_form, read_form_files, read_number
 from datavector.serving.model_pool import ModelPool, ServedModel
 from datavector.serving.request_files import UploadedFile

@@ -25,8 +25,8 @@ from datavector.release import (
     SIGNATURE_FILE,
     local_model_path,
 )
-from datavector.release.predict import Model
-from datavector.release.prevalence import Prevalence
+from datavector.release.inference.predict import Model
+from datavector.release.inference.prevalence import Prevalence
 from datavector.serving.metrics import CONFIRMED, LAST_POLL
 from datavector.serving.model_pool import ModelPool, ServedModel
 from datavector.serving.status_overview import OVERVIEW_FILE, read_default_model

@@ -27,7 +27,7 @@ from starlette.types import ASGIApp
 
 from datavector.errors import CertificateError, ReleaseError, UsageError
 from datavector.release import MODEL_FILE
-from datavector.release.prevalence import Prevalence
+from datavector.release.inference.prevalence import Prevalence
 from datavector.serving.auth import Certificate, Tokens
 from datavector.serving.http import make_app
 from datavector.serving.memory_budget import release_freed_memory_early

@@ -14,10 +14,10 @@ from starlette.routing import Route
 
 from datavector.errors import NotFound, ReleaseError, UsageError
 from datavector.evaluation.classification import format_with_margin
-from datavector.release.leading_auroc import describe_mean_auroc, pooling_warning
 from datavector.release.lineage import RELEASE_2, read_description
-from datavector.release.population import separation_warning
-from datavector.release.report_summary import describe_failed_detector, headline
+from datavector.release.pages.leading_auroc import describe_mean_auroc, pooling_warning
+from datavector.release.pages.population import separation_warning
+from datavector.release.pages.report_summary import describe_failed_detector, headline
 from datavector.release.schema import ReleaseInfo
 from datavector.serving.model_pool import ModelPool
 from datavector.serving.prediction_page import HEADERS, PredictionPage

@@ -33,7 +33,7 @@ from datavector.errors import DataVectorError
 from datavector.head.nested_statistics import allowed_dimensions, pad
 from datavector.head.ridge import FeatureStatistics
 from datavector.merge.apply_vector import read_local_weights, write_local_weights
-from datavector.release.report_summary import describe_untrained
+from datavector.release.pages.report_summary import describe_untrained
 from datavector.simulation.curves import CurvePoint, save_curve
 from datavector.simulation.evaluator import Evaluator
 from datavector.simulation.hospital import Hospital

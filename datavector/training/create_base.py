@@ -18,7 +18,7 @@ from datavector.data import ManifestOptions, is_no_finding_label
 from datavector.data.index.label_spelling import require_legible
 from datavector.errors import UsageError
 from datavector.labels import LABEL_SEPARATOR, Classes, multilabel_classes
-from datavector.release.export import OPSET, write_graph
+from datavector.release.graph.trace_base_model import OPSET, write_graph
 from datavector.training.device import choose_device
 from datavector.training.settings import DeviceName, Precision, TrainSettings
 from datavector.training.warm_start import (

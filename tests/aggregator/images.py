@@ -14,7 +14,7 @@ from datavector.artifacts.reference_images import ReferenceImages
 from datavector.artifacts.safetensors_io import FloatArray, TensorFile
 from datavector.evaluation.patient_counts import EvaluationResults, PatientEvaluation, evaluate_logits
 from datavector.head.ridge import FeatureStatistics, compute_feature_statistics
-from datavector.release.onnx_graph import extract_features
+from datavector.release.graph.onnx_graph import extract_features
 
 COLOURS = np.array([[110, 120, 160], [150, 120, 110]])  # of the classes a and b
 

@@ -34,10 +34,10 @@ from datavector.artifacts.training_recipe import CNN_RECIPE
 from datavector.artifacts.vector import open_vector
 from datavector.backbones.factory import build_model
 from datavector.evaluation.classification import accuracy
-from datavector.release.export import write_graph
+from datavector.release.graph.onnx_graph import extract_features
+from datavector.release.graph.trace_base_model import write_graph
+from datavector.release.inference.predict import Model
 from datavector.release.lineage import read_description
-from datavector.release.onnx_graph import extract_features
-from datavector.release.predict import Model
 from datavector.release.verify import verify_release
 from datavector.utils.fs import sha256_file
 from tests.aggregator.images import evaluate_locally, reference, simulate_visits, synthetic_images

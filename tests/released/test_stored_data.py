@@ -14,7 +14,7 @@ from PIL import Image
 from aggregator.cluster.registry import KINDS, decode
 from aggregator.resources.version import newest_served
 from datavector import export_release
-from datavector.release.onnx_session import open_model
+from datavector.release.graph.onnx_session import open_model
 from datavector.utils.fs import sha256_file
 from tests.integration.processes import ROOT, until
 from tests.released.conftest import RECORDED

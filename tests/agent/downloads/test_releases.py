@@ -29,7 +29,7 @@ from datavector.commands.inference import verify
 from datavector.errors import InternalError, NotFound, NotReady, ReleaseError, Unreachable, UsageError
 from datavector.release import LABELS_FILE, MODEL_FILE
 from datavector.release.checksums import write_checksums
-from datavector.release.prevalence import Prevalence
+from datavector.release.inference.prevalence import Prevalence
 from datavector.release.verify import verify_release
 from datavector.wire.v1.exchange_pb2 import FileInfo
 from tests.model_server import FakeTriton

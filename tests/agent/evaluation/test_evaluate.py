@@ -18,7 +18,7 @@ from agent.settings import PLACEHOLDER_CONNECTION, AgentSettings
 from datavector.config import load_settings
 from datavector.errors import DataError, UsageError
 from datavector.release import DESCRIPTION_FILE, MODEL_FILE
-from datavector.release.predict import predict
+from datavector.release.inference.predict import predict
 from tests.datavector.release.samples import CLASSES, FINDINGS, release_multilabel
 
 

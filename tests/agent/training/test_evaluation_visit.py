@@ -20,7 +20,7 @@ from datavector.backbones.factory import build_model, load_weights
 from datavector.data import DecodedImages
 from datavector.evaluation.patient_counts import PatientFlow, evaluate_logits
 from datavector.head.ridge import compute_feature_statistics
-from datavector.release.ood import OodDetector
+from datavector.release.graph.ood import OodDetector
 from datavector.training.inference import run_inference
 from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply

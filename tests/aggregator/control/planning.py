@@ -11,7 +11,7 @@ from aggregator.control.retention import plan_erasure
 from aggregator.control.vector_index import VectorIndex
 from aggregator.resources.vector import DataVector, VectorStatus
 from aggregator.resources.version import ModelVersion, Phase
-from datavector.release.evaluation import evaluate_reference_set
+from datavector.release.pooled_results import evaluate_reference_set
 from tests.aggregator.samples import BASE, PROVISIONAL_HEAD, at, policy, vector, version, visit
 
 NORTH = vector("north", at=0)

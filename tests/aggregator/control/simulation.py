@@ -33,7 +33,7 @@ from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase, Visit, newest_ready, newest_served
 from aggregator.store.updates import AgentStatus, Update
-from datavector.release.evaluation import evaluate_reference_set
+from datavector.release.pooled_results import evaluate_reference_set
 from tests.aggregator.samples import BASE, PROVISIONAL_HEAD, START, evaluation, policy, vector, visit, withdraw
 
 POLICIES = (

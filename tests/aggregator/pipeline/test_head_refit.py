@@ -22,7 +22,7 @@ from datavector.head.nested_statistics import leading_dimensions, pad
 from datavector.head.ridge import FeatureStatistics, compute_feature_statistics
 from datavector.labels import Classes
 from datavector.merge.apply_vector import write_local_weights
-from datavector.release.onnx_graph import extract_features
+from datavector.release.graph.onnx_graph import extract_features
 from tests.aggregator.images import reference, synthetic_images
 from tests.serving import make_base
 

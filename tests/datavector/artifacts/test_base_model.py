@@ -22,7 +22,7 @@ from datavector.artifacts.base_model import (
 )
 from datavector.artifacts.training_recipe import LAST_BLOCKS_RECIPE, Mode, full_fine_tuning_recipe
 from datavector.errors import BaseModelError, UsageError
-from datavector.release.ood import OodOptions
+from datavector.release.graph.ood import OodOptions
 from datavector.utils.fs import canonical_json, sha256_file
 
 INPUT = Input(32, (0.5, 0.4, 0.3), (0.2, 0.2, 0.2))

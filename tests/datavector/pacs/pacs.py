@@ -19,7 +19,7 @@ from datavector.errors import TryAgain
 from datavector.pacs.listener import run_listener
 from datavector.pacs.revoke import revoke
 from datavector.pacs.settings import ArchiveSettings
-from datavector.release.predict import Model
+from datavector.release.inference.predict import Model
 from datavector.serving.model_pool import ModelPool, ServedModel
 
 SOP_CLASSES = (CTImageStorage, EnhancedSRStorage, SecondaryCaptureImageStorage, KeyObjectSelectionDocumentStorage)

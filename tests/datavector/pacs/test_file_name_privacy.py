@@ -21,7 +21,7 @@ from datavector.pacs.listener import _Listener
 from datavector.pacs.predictions import SamplePrediction
 from datavector.pacs.result_objects import Result, build_result
 from datavector.pacs.settings import ArchiveSettings
-from datavector.release.predict import Model, predict
+from datavector.release.inference.predict import Model, predict
 from datavector.serving.model_pool import ModelPool, ServedModel
 from datavector.serving.request_files import UploadedFile
 from datavector.utils.names import show_file_paths

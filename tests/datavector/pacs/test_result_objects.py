@@ -18,8 +18,8 @@ from datavector.labels import Classes
 from datavector.pacs.predictions import SamplePrediction
 from datavector.pacs.result_objects import Result, build_result
 from datavector.pacs.result_page import Block, _block_lines, describe_thresholds
-from datavector.release.predict import predict
-from datavector.release.prevalence import Prevalence
+from datavector.release.inference.predict import predict
+from datavector.release.inference.prevalence import Prevalence
 from tests.datavector.pacs.conftest import WriteStudy
 from tests.datavector.release.samples import CLASSES, INPUT
 

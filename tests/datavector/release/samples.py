@@ -18,7 +18,7 @@ from datavector.artifacts.base_model import BaseModel, Input, InputOptions, Pixe
 from datavector.artifacts.safetensors_io import write_tensors
 from datavector.backbones.factory import export_tensors
 from datavector.labels import Classes, multilabel_classes
-from datavector.release.evaluation import evaluate_reference_set
+from datavector.release.pooled_results import evaluate_reference_set
 from datavector.release.schema import Lineage
 from datavector.release.write import write_release
 from tests.graph_cache import write_graph_cached

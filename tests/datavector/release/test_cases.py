@@ -17,13 +17,13 @@ from datavector.data import ImageDataset, ImageRecord
 from datavector.evaluation.patient_counts import softmax
 from datavector.labels import Classes
 from datavector.release import DESCRIPTION_FILE, MODEL_FILE
-from datavector.release.onnx_session import open_model
-from datavector.release.parity_probes import generate_probes
-from datavector.release.predict import Model, predict
-from datavector.release.prevalence import Prevalence
+from datavector.release.graph.onnx_session import open_model
+from datavector.release.graph.parity_probes import generate_probes
+from datavector.release.inference.predict import Model, predict
+from datavector.release.inference.prevalence import Prevalence
 from datavector.release.verify import verify_release
+from tests.datavector.release.inference.test_predict import notice_bright
 from tests.datavector.release.samples import CLASSES, INPUT, release_of, tiny, train
-from tests.datavector.release.test_predict import notice_bright
 from tests.dicom import write_dicom
 
 pytestmark = pytest.mark.slow

@@ -15,17 +15,17 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.errors import UsageError
 from datavector.evaluation.patient_counts import EvaluationResults, PatientEvaluation, evaluate_logits, softmax
 from datavector.release import CARD_ITEMS_FILE, DESCRIPTION_FILE, MODEL_FILE
-from datavector.release.evaluation import evaluate_reference_set, pool_scores
-from datavector.release.export import ServedNetwork, torch_logits
-from datavector.release.onnx_graph import extract_features
-from datavector.release.onnx_session import open_model
-from datavector.release.parity_probes import generate_probes
-from datavector.release.predict import Model, predict
-from datavector.release.prevalence import Prevalence
+from datavector.release.graph.onnx_graph import extract_features
+from datavector.release.graph.onnx_session import open_model
+from datavector.release.graph.parity_probes import generate_probes
+from datavector.release.graph.trace_base_model import ServedNetwork, torch_logits
+from datavector.release.inference.predict import Model, predict
+from datavector.release.inference.prevalence import Prevalence
+from datavector.release.pooled_results import evaluate_reference_set, pool_scores
 from datavector.release.verify import verify_release
 from datavector.release.write import update_evaluation, update_reports
+from tests.datavector.release.pages.test_report import text_of
 from tests.datavector.release.samples import FINDINGS, INPUT, release_multilabel, tiny, train
-from tests.datavector.release.test_report import text_of
 
 pytestmark = pytest.mark.slow
 

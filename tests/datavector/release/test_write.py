@@ -23,12 +23,12 @@ from datavector.backbones.factory import create_base
 from datavector.errors import ReleaseError
 from datavector.evaluation.patient_counts import EvaluationResults, PatientEvaluation
 from datavector.release import MODEL_FILE
-from datavector.release.export import ServedNetwork, torch_logits, write_graph
-from datavector.release.model_card import model_card
-from datavector.release.onnx_graph import extract_features, fill_graph
-from datavector.release.onnx_session import onnx_logits, open_model
-from datavector.release.parity_probes import generate_probes, load_probes
-from datavector.release.predict import predict
+from datavector.release.graph.onnx_graph import extract_features, fill_graph
+from datavector.release.graph.onnx_session import onnx_logits, open_model
+from datavector.release.graph.parity_probes import generate_probes, load_probes
+from datavector.release.graph.trace_base_model import ServedNetwork, torch_logits, write_graph
+from datavector.release.inference.predict import predict
+from datavector.release.pages.model_card import model_card
 from datavector.release.verify import verify_release
 from datavector.release.write import update_evaluation, write_release
 from datavector.training.inference import run_inference

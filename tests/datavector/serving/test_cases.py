@@ -17,12 +17,12 @@ import tritonclient.http
 from PIL import Image
 
 from datavector.errors import DataVectorError, UsageError
-from datavector.release.predict import Model, predict
+from datavector.release.inference.predict import Model, predict
 from datavector.serving import request_files as files
 from datavector.serving.model_pool import ModelPool, ServedModel
 from datavector.serving.request_files import UploadedFile, as_files, unpack
+from tests.datavector.release.pages.test_report import text_of
 from tests.datavector.release.samples import CLASSES
-from tests.datavector.release.test_report import text_of
 from tests.datavector.serving.conftest import Server, serving
 from tests.datavector.serving.test_web_ui import form, get
 from tests.dicom import write_dicom

@@ -9,9 +9,9 @@ from typer.testing import CliRunner
 
 import datavector
 from datavector.commands.main import command_line
-from datavector.release.prevalence import Prevalence
+from datavector.release.inference.prevalence import Prevalence
+from tests.datavector.release.inference.test_predict import notice_bright
 from tests.datavector.release.samples import CLASSES, release_multilabel
-from tests.datavector.release.test_predict import notice_bright
 
 PATH = "/api/v1/predict"
 

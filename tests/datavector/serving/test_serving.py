@@ -32,8 +32,8 @@ from uvicorn.server import ServerState
 from datavector.config import read_ca_path
 from datavector.errors import NotReady, UnreadableData, UsageError
 from datavector.release import CONFIRMATION_FILE, MODEL_FILE, SIGNATURE_FILE
-from datavector.release.predict import Model, predict
-from datavector.release.prevalence import Prevalence
+from datavector.release.inference.predict import Model, predict
+from datavector.release.inference.prevalence import Prevalence
 from datavector.serving import http, middleware
 from datavector.serving import memory_budget as memory
 from datavector.serving.metrics import METRICS
@@ -43,8 +43,8 @@ from datavector.serving.request_files import as_file
 from datavector.serving.server import ServerOptions, warn_if_exposed
 from datavector.serving.status_overview import Overview, record_default_model
 from datavector.utils.fs import replace_symlink
+from tests.datavector.release.inference.test_predict import learn, notice_bright
 from tests.datavector.release.samples import CLASSES, release_tiny
-from tests.datavector.release.test_predict import learn, notice_bright
 from tests.datavector.serving.conftest import Response, Server
 from tests.dicom import write_dicom
 

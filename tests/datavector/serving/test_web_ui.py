@@ -22,7 +22,7 @@ import starlette.requests
 from PIL import Image
 
 from datavector.errors import UsageError
-from datavector.release.prevalence import Prevalence
+from datavector.release.inference.prevalence import Prevalence
 from datavector.serving.http import read_form
 from datavector.serving.server import ServerOptions
 from datavector.serving.status_overview import (
@@ -41,9 +41,9 @@ from datavector.serving.status_overview import (
 from datavector.serving.web_ui import _histories, make_web_routes
 from datavector.utils.fs import write_json
 from tests.datavector.release.browser import CHROMIUM, Browser, browser
+from tests.datavector.release.inference.test_predict import notice_bright
+from tests.datavector.release.pages.test_report import CLIPPED_TABLES, CONTRAST, XSS_PAYLOAD, text_of
 from tests.datavector.release.samples import CLASSES, FINDINGS, release_multilabel
-from tests.datavector.release.test_predict import notice_bright
-from tests.datavector.release.test_report import CLIPPED_TABLES, CONTRAST, XSS_PAYLOAD, text_of
 from tests.datavector.serving.conftest import Server, serving
 
 pytestmark = pytest.mark.slow

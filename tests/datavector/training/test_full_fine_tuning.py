@@ -16,8 +16,8 @@ from datavector.backbones.factory import build_model, create_base, load_weights
 from datavector.errors import Interrupted
 from datavector.merge import MergeInput, gram_matrix, merge_vectors
 from datavector.merge.apply_vector import write_local_weights
-from datavector.release.export import write_graph
-from datavector.release.onnx_graph import extract_features, fill_graph
+from datavector.release.graph.onnx_graph import extract_features, fill_graph
+from datavector.release.graph.trace_base_model import write_graph
 from datavector.training.head_init import MAX_SAMPLES_PER_CLASS, Probe, solve_initial_head
 from datavector.training.inference import run_inference
 from datavector.training.precision import feature_dtype, training_dtype

@@ -15,8 +15,8 @@ from datavector.data import DecodedImages
 from datavector.errors import Interrupted
 from datavector.labels import Classes, multilabel_classes
 from datavector.merge import MergeInput, merge_vectors
-from datavector.release.export import write_graph
-from datavector.release.onnx_graph import extract_features, fill_graph
+from datavector.release.graph.onnx_graph import extract_features, fill_graph
+from datavector.release.graph.trace_base_model import write_graph
 from datavector.training.inference import run_inference
 from datavector.training.lr_schedule import parameter_groups
 from datavector.training.settings import TrainSettings

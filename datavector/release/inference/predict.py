@@ -3,7 +3,7 @@
 This module needs onnxruntime, numpy, pillow and cryptography besides the standard library, and the extra `dicom` for
 DICOM files.
 
-`datavector.release.prediction_types` explains the keys of a prediction.
+`datavector.release.inference.prediction_types` explains the keys of a prediction.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ from datavector.release import (
     OOD_SCORE,
     local_model_path,
 )
-from datavector.release.lineage import calibrations, read_description, thresholds
-from datavector.release.onnx_session import Runtime
-from datavector.release.prediction_types import (
+from datavector.release.graph.onnx_session import Runtime
+from datavector.release.inference.prediction_types import (
     DecisiveImage,
     FailedPrediction,
     ImagePrediction,
     ImageSource,
     Prediction,
 )
-from datavector.release.prevalence import Prevalence
+from datavector.release.inference.prevalence import Prevalence
+from datavector.release.lineage import calibrations, read_description, thresholds
 from datavector.release.signature import read_signature
 
 # A placeholder for datavector-release/2, whose ONNX metadata have no `input` and are recognised by `calibrated_sha256`.
@@ -314,7 +314,7 @@ def _with_local_head(model: Path | bytes, path: Path) -> Path | bytes:
     """Add a local head to a model. If it is unusable, warn, so that the release is still served."""
     if not path.is_file():
         return model
-    from datavector.release.local_head import LocalHead  # imports onnx
+    from datavector.release.inference.local_head import LocalHead  # imports onnx
 
     try:
         return LocalHead.read(path).add_to(model.read_bytes() if isinstance(model, Path) else model)

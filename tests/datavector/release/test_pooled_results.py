@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from datavector.evaluation.patient_counts import PatientEvaluation, PatientFlow, evaluate_logits
-from datavector.release.evaluation import add_hospital_results, evaluate_reference_set, stratify_scores
+from datavector.release.pooled_results import add_hospital_results, evaluate_reference_set, stratify_scores
 
 CLASSES = 4
 

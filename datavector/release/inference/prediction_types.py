@@ -1,4 +1,4 @@
-"""A prediction in the legacy format of `/predict`, from which `datavector.release.results` makes the current one.
+"""A prediction in the legacy format of `/predict`, from which `results` makes the current one.
 
 The attribute names are released JSON keys, and cannot be renamed.
 """

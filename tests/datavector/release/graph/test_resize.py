@@ -10,9 +10,9 @@ import pytest
 
 from datavector.artifacts.base_model import BaseModel
 from datavector.release import MODEL_FILE, PROBES_FILE
-from datavector.release.onnx_graph import fill_graph, save_graph
-from datavector.release.onnx_session import onnx_logits, open_model
-from datavector.release.parity_probes import compare_logits, load_probes
+from datavector.release.graph.onnx_graph import fill_graph, save_graph
+from datavector.release.graph.onnx_session import onnx_logits, open_model
+from datavector.release.graph.parity_probes import compare_logits, load_probes
 
 pytestmark = pytest.mark.slow
 

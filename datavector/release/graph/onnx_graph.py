@@ -1,6 +1,6 @@
 """`graph.onnx`: a base model's ONNX graph, used as a template into which other weights are filled.
 
-The file refers to `base.safetensors` for every weight, so it is small but runnable. `datavector.release.export` writes
+The file refers to `base.safetensors` for every weight, so it is small but runnable. `trace_base_model` writes
 it once. A release's model is a copy with the merged weights embedded. This module needs onnx, but not torch.
 """
 
@@ -23,8 +23,8 @@ from datavector.artifacts.layer_scale import scaled_layers
 from datavector.artifacts.safetensors_io import FLOAT
 from datavector.errors import ReleaseError, TryAgain
 from datavector.release import OOD_SCORE
-from datavector.release.onnx_session import open_model
-from datavector.release.ood import LAYER_AFTER_BLOCK, OodDetector
+from datavector.release.graph.onnx_session import open_model
+from datavector.release.graph.ood import LAYER_AFTER_BLOCK, OodDetector
 from datavector.utils.child_python import python_module
 from datavector.utils.console import print_line
 from datavector.utils.extras import install_remedy

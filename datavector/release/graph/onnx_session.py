@@ -15,7 +15,7 @@ from typing import Any
 import onnxruntime
 
 from datavector.errors import NotReady, ReleaseError
-from datavector.release.parity_probes import ImageArray, Logits
+from datavector.release.graph.parity_probes import ImageArray, Logits
 from datavector.utils import nvidia_driver
 from datavector.utils.cpu_memory import available_cores
 from datavector.utils.extras import install_remedy

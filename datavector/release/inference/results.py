@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from datavector.evaluation.roc import OLD_THRESHOLD_NAMES
-from datavector.release.predict import Model
-from datavector.release.prediction_types import FailedPrediction, ImagePrediction, Prediction
-from datavector.release.result_types import (
+from datavector.release.inference.predict import Model
+from datavector.release.inference.prediction_types import FailedPrediction, ImagePrediction, Prediction
+from datavector.release.inference.result_types import (
     ClassificationResult,
     Classified,
     ClassResult,

@@ -12,7 +12,7 @@ import pytest
 from PIL import Image
 
 from datavector.release.lineage import read_description
-from datavector.release.model_card import model_card
+from datavector.release.pages.model_card import model_card
 from tests.datavector.release.samples import CLASSES
 
 

@@ -22,8 +22,6 @@ from datavector.evaluation.classification import Confusion, calibration_error, f
 from datavector.evaluation.patient_counts import RELIABILITY_GROUP_PATIENTS, UNCAPPED_PATIENTS
 from datavector.evaluation.roc import MAX_CALIBRATION_ERROR, MIN_PATIENTS, format_percent_interval, format_rate
 from datavector.release.formatting import dataset_metrics, runtime_restriction, unit, without_aliases
-from datavector.release.hospital_results import ClassRows, at_thresholds, find_false_positive_outlier, patient_flows
-from datavector.release.leading_auroc import AurocKind, leading_auroc
 from datavector.release.lineage import (
     finding_coverage,
     format_head_weights,
@@ -31,10 +29,17 @@ from datavector.release.lineage import (
     results_by_class,
     training_hospitals,
 )
-from datavector.release.population import counted_noun, double_counting_warning, person_noun, separation_warning
-from datavector.release.prediction_outcomes import outcomes, sensitivity
-from datavector.release.report_summary import headline
-from datavector.release.roc_plots import plots
+from datavector.release.pages.hospital_results import (
+    ClassRows,
+    at_thresholds,
+    find_false_positive_outlier,
+    patient_flows,
+)
+from datavector.release.pages.leading_auroc import AurocKind, leading_auroc
+from datavector.release.pages.population import counted_noun, double_counting_warning, person_noun, separation_warning
+from datavector.release.pages.prediction_outcomes import outcomes, sensitivity
+from datavector.release.pages.report_summary import headline
+from datavector.release.pages.roc_plots import plots
 from datavector.release.schema import (
     ClassResults,
     Evaluation,

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from datavector.evaluation.classification import format_with_margin
-from datavector.release.leading_auroc import describe_mean_auroc, pooling_warning
-from datavector.release.population import counted_noun, describe_evaluated, person_noun, separation_warning
-from datavector.release.prediction_outcomes import Outcome, at_sensitive_threshold, outcomes, sensitivity
+from datavector.release.pages.leading_auroc import describe_mean_auroc, pooling_warning
+from datavector.release.pages.population import counted_noun, describe_evaluated, person_noun, separation_warning
+from datavector.release.pages.prediction_outcomes import Outcome, at_sensitive_threshold, outcomes, sensitivity
 from datavector.release.schema import ReleaseInfo
 from datavector.utils.console import format_count, format_list
 from datavector.utils.names import normalize_label

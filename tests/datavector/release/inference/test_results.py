@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from datavector.release import OOD_SCORE
-from datavector.release.predict import Model
-from datavector.release.result_text import format_result, summarize
-from datavector.release.results import to_result
+from datavector.release.inference.predict import Model
+from datavector.release.inference.result_text import format_result, summarize
+from datavector.release.inference.results import to_result
 from tests.datavector.release.samples import INPUT
 
 THRESHOLDS = {"sensitivity95": 0.125, "specificity90": 0.375, "screening": 0.125, "confirming": 0.375}

@@ -27,9 +27,9 @@ from datavector.case_pooling import SHARPNESS
 from datavector.errors import ReleaseError
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.release import IMAGE_PROBABILITIES, IMAGE_WEIGHTS
-from datavector.release.onnx_graph import PIXELS, WEIGHT_PREFIX
-from datavector.release.onnx_session import onnx_logits, open_model
-from datavector.release.parity_probes import ImageArray, Logits, compare_logits, generate_probes
+from datavector.release.graph.onnx_graph import PIXELS, WEIGHT_PREFIX
+from datavector.release.graph.onnx_session import onnx_logits, open_model
+from datavector.release.graph.parity_probes import ImageArray, Logits, compare_logits, generate_probes
 from datavector.utils.fs import atomic_write
 
 OPSET = 20

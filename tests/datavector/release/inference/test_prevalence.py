@@ -13,8 +13,8 @@ from PIL import Image
 from datavector.data import ImageRecord
 from datavector.errors import UsageError
 from datavector.labels import Classes, encode_labels, multilabel_classes
-from datavector.release.predict import predict
-from datavector.release.prevalence import Prevalence
+from datavector.release.inference.predict import predict
+from datavector.release.inference.prevalence import Prevalence
 from tests.datavector.release.samples import CLASSES
 
 SKIN = Classes(("melanoma", "nevus", "vascular"))

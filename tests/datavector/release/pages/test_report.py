@@ -21,12 +21,12 @@ from PIL import Image
 
 from datavector.evaluation.patient_counts import EvaluationResults, PatientEvaluation, PatientFlow, evaluate_logits
 from datavector.evaluation.patient_ids import PatientIds
-from datavector.release.evaluation import add_hospital_results, evaluate_reference_set
 from datavector.release.lineage import describe_release
-from datavector.release.model_card import card_items, model_card
-from datavector.release.prediction_outcomes import outcomes
-from datavector.release.report import report_page
-from datavector.release.report_summary import headline
+from datavector.release.pages.model_card import card_items, model_card
+from datavector.release.pages.prediction_outcomes import outcomes
+from datavector.release.pages.report import report_page
+from datavector.release.pages.report_summary import headline
+from datavector.release.pooled_results import add_hospital_results, evaluate_reference_set
 from tests.aggregator.control.test_release_gate import CAMERA_ONLY, camera_results
 from tests.datavector.release.browser import CHROMIUM, Browser, browser
 from tests.datavector.release.samples import lineage, tiny_base
@@ -623,7 +623,7 @@ def test_report_escapes_html_in_names(evaluated):
 def test_report_is_identical_across_processes(evaluated, tmp_path):
     (tmp_path / "release.json").write_text(json.dumps(evaluated), encoding="utf-8")
     program = (
-        "import json, sys; from datavector.release.report import report_page;"
+        "import json, sys; from datavector.release.pages.report import report_page;"
         "sys.stdout.buffer.write(report_page(json.load(open(sys.argv[1], encoding='utf-8'))).encode())"
     )
     command = [sys.executable, "-c", program, str(tmp_path / "release.json")]

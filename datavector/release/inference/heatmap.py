@@ -15,8 +15,8 @@ from datavector.artifacts.base_model import ResizeMode
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DisplayImage, to_graph_input
 from datavector.release import IMAGE_PROBABILITIES
-from datavector.release.predict import Model
-from datavector.release.result_types import Classified
+from datavector.release.inference.predict import Model
+from datavector.release.inference.result_types import Classified
 from datavector.utils.fs import atomic_write
 
 GRID_SIZE = 6  # cells per side

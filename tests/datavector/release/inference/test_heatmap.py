@@ -9,8 +9,8 @@ import datavector
 from datavector.artifacts.base_model import Input
 from datavector.commands.main import command_line
 from datavector.data import DisplayImage
-from datavector.release.heatmap import Heatmap, occlude
-from tests.datavector.release.test_predict import notice_bright
+from datavector.release.inference.heatmap import Heatmap, occlude
+from tests.datavector.release.inference.test_predict import notice_bright
 
 
 def brightness_heatmap(square, *, is_multilabel=False):

@@ -18,7 +18,6 @@ from datavector.artifacts.base_model import Input
 from datavector.evaluation.classification import format_with_margin
 from datavector.evaluation.roc import format_auroc
 from datavector.release.formatting import dataset_metrics, unit, without_aliases
-from datavector.release.leading_auroc import AurocKind, leading_auroc
 from datavector.release.lineage import (
     finding_coverage,
     format_head_weights,
@@ -26,8 +25,9 @@ from datavector.release.lineage import (
     results_by_class,
     training_hospitals,
 )
-from datavector.release.population import counted_noun, person_noun, separation_warning
-from datavector.release.report_summary import headline
+from datavector.release.pages.leading_auroc import AurocKind, leading_auroc
+from datavector.release.pages.population import counted_noun, person_noun, separation_warning
+from datavector.release.pages.report_summary import headline
 from datavector.release.schema import Evaluation, HeadOrigin, ReleaseInfo
 from datavector.utils.console import format_count, format_list
 

@@ -10,9 +10,9 @@ from datavector.labels import Classes
 from datavector.release import IMAGE_PROBABILITIES, IMAGE_WEIGHTS, OOD_OUTPUT_DECLARATION
 from datavector.release.formatting import runtime_restriction, unit
 from datavector.release.lineage import calibrations, pretrained_origin
-from datavector.release.report_summary import headline
+from datavector.release.pages.report_summary import headline
+from datavector.release.pages.tripod_checklist import checklist
 from datavector.release.schema import ReleaseInfo
-from datavector.release.tripod_checklist import checklist
 from datavector.templates import render
 
 MAX_BATCH = 32  # for Triton's dynamic batching

@@ -19,7 +19,7 @@ from onnx import numpy_helper
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.errors import ReleaseError
 from datavector.release import LOCAL_PROBABILITIES, MODEL_FILE, local_model_path
-from datavector.release.onnx_graph import WEIGHT_PREFIX
+from datavector.release.graph.onnx_graph import WEIGHT_PREFIX
 from datavector.utils.fs import atomic_write
 
 PREFIX = LOCAL_PROBABILITIES.removesuffix("probabilities")  # of the copied tensors

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from datavector.release.result_types import ClassificationResult, Classified, ClassResult, Decision
+from datavector.release.inference.result_types import ClassificationResult, Classified, ClassResult, Decision
 from datavector.utils.console import format_list
 from datavector.utils.log import printable
 

@@ -20,7 +20,7 @@ from typer.testing import CliRunner
 from datavector.commands.main import command_line
 from datavector.errors import NotReady, ReleaseError, UsageError
 from datavector.release import MODEL_FILE
-from datavector.release.predict import Model
+from datavector.release.inference.predict import Model
 from datavector.serving.model_pool import ModelPool
 from datavector.serving.release_watcher import ReleaseWatcher
 

@@ -1,0 +1,1 @@
+"""Predictions with a release: from image files to probabilities, decisions and heat maps."""
