@@ -30,7 +30,7 @@ from datavector.backbones.dinov2 import CPU_INPUT_PIXELS
 from datavector.backbones.factory import build_model, create_base, load_weights
 from datavector.data import DecodedImages, ImageRecord
 from datavector.labels import Classes
-from datavector.simulation.metrics import auroc
+from datavector.simulation.report.bootstrap import auroc
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train

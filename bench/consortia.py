@@ -13,8 +13,8 @@ from datavector.backbones.factory import NetworkOptions
 from datavector.data import ImageRecord, ManifestOptions
 from datavector.data.index.manifest import read_manifest
 from datavector.data.records import collect_classes
-from datavector.simulation.deal import by_patient, patient_id
-from datavector.simulation.partition import Partition
+from datavector.simulation.inputs.deal import by_patient, patient_id
+from datavector.simulation.inputs.partition import Partition
 
 RecordsByHospital = dict[str, list[ImageRecord]]
 

@@ -18,7 +18,7 @@ from bench.cli import create_parser
 from bench.tables import print_table
 from datavector.differential_privacy import mu_from_auroc
 from datavector.head.private_statistics import COUNT_WEIGHT, FEATURE_WEIGHT, ClippingFrame, compute_noisy_statistics
-from datavector.simulation.metrics import auroc
+from datavector.simulation.report.bootstrap import auroc
 
 PROMISED_AUROCS = (0.6, 0.7, 0.8, 0.9)
 PATIENTS = 6

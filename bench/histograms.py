@@ -37,7 +37,7 @@ from datavector.evaluation.roc import BIN_EDGES, SCORE_BINS, at_threshold, auroc
 from datavector.evaluation.score_noise import NOISE_SHARE, ScoreNoise
 from datavector.labels import Labels, encode_labels
 from datavector.simulation.experiment import Experiment
-from datavector.simulation.metrics import Estimate
+from datavector.simulation.report.bootstrap import Estimate
 
 DRAWS = 100
 COST_TITLES = ("AUROC error", "Its interval, %", "Specificity's, %", "Sensitivity, %", "Specificity, %")

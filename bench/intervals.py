@@ -24,8 +24,8 @@ from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, evaluate_lo
 from datavector.evaluation.roc import stratified_auroc
 from datavector.evaluation.score_noise import ScoreNoise
 from datavector.release.pooled_results import stratify_scores
-from datavector.simulation.metrics import AUROC_WITHIN, count_pairs
-from datavector.simulation.within_hospitals import StratifiedSamples
+from datavector.simulation.report.bootstrap import AUROC_WITHIN, count_pairs
+from datavector.simulation.report.within_hospitals import StratifiedSamples
 
 Outcome = tuple[str, Sequence[float], float]  # a figure's name, its estimate, and the truth
 

@@ -14,10 +14,10 @@ from bench.consortia import draw_patients
 from bench.runs import Run
 from datavector.data import DecodedImages, ImageRecord
 from datavector.labels import Labels
-from datavector.simulation.deal import patient_id
 from datavector.simulation.experiment import Experiment
 from datavector.simulation.federation import Federation
-from datavector.simulation.metrics import Estimate, auroc
+from datavector.simulation.inputs.deal import patient_id
+from datavector.simulation.report.bootstrap import Estimate, auroc
 
 RESAMPLES = 300
 FALSE_POSITIVE_RATE = 0.01

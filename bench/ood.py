@@ -25,7 +25,7 @@ from datavector.data import ManifestOptions
 from datavector.data.index.manifest import read_manifest
 from datavector.release.graph.onnx_graph import extract_features
 from datavector.release.graph.ood import OodDetector, OodOptions
-from datavector.simulation.metrics import auroc
+from datavector.simulation.report.bootstrap import auroc
 
 FOREIGN_IMAGES = 60  # of each data set
 DETECTORS = 200  # that are attacked; as many more calibrate the attack

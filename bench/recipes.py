@@ -20,11 +20,11 @@ from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import Mode
 from datavector.head.linear import LinearHead
-from datavector.simulation.deal import patient_id
 from datavector.simulation.experiment import Experiment
 from datavector.simulation.federation import Federation, Generation
-from datavector.simulation.metrics import METRICS, Bootstrap, bootstrap
-from datavector.simulation.results import format_difference, format_estimate
+from datavector.simulation.inputs.deal import patient_id
+from datavector.simulation.report.bootstrap import METRICS, Bootstrap, bootstrap
+from datavector.simulation.report.results import format_difference, format_estimate
 from datavector.training.head_init import Probe
 from datavector.utils.console import ProgressCallback
 

@@ -19,13 +19,13 @@ import numpy as np
 from bench.cli import create_parser
 from datavector.data.predictions_csv import PREDICTIONS_FILE
 from datavector.evaluation.patient_ids import PatientIds
-from datavector.simulation.chart import draw_chart
-from datavector.simulation.cross_site import LOCAL_HEADS, CrossSite, ModelLogits
 from datavector.simulation.experiment import POOLED_TRAINING, alone_name, merged_name
 from datavector.simulation.options import RowKind
-from datavector.simulation.results import Row, SimulationResult
-from datavector.simulation.verdict import write_verdict
-from datavector.simulation.within_hospitals import StratifiedSamples
+from datavector.simulation.report.chart import draw_chart
+from datavector.simulation.report.cross_site import LOCAL_HEADS, CrossSite, ModelLogits
+from datavector.simulation.report.results import Row, SimulationResult
+from datavector.simulation.report.verdict import write_verdict
+from datavector.simulation.report.within_hospitals import StratifiedSamples
 
 RESULTS = Path(__file__).with_name("results")
 SHARED_MODELS = {

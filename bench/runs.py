@@ -25,9 +25,9 @@ from datavector.data import DecodedImages, ImageDataset, ImageRecord
 from datavector.data.index.manifest import write_manifest
 from datavector.simulation.evaluator import Evaluator
 from datavector.simulation.federation import Federation
-from datavector.simulation.hospital import Hospital
+from datavector.simulation.inputs.hospital import Hospital
+from datavector.simulation.inputs.partition import Partition
 from datavector.simulation.options import PolicyOptions, load_agent_settings
-from datavector.simulation.partition import Partition
 from datavector.training.create_base import create_and_warm_start
 from datavector.training.device import choose_device
 

@@ -11,9 +11,9 @@ import numpy as np
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.simulation.experiment import POOLED_TRAINING, ZERO_VECTORS, Experiment, alone_name, merged_name
 from datavector.simulation.federation import Federation
-from datavector.simulation.metrics import METRICS, metrics
 from datavector.simulation.options import RowKind
-from datavector.simulation.results import METRIC_TITLES, format_difference, format_table
+from datavector.simulation.report.bootstrap import METRICS, metrics
+from datavector.simulation.report.results import METRIC_TITLES, format_difference, format_table
 from datavector.utils.fs import atomic_write
 
 

@@ -51,13 +51,13 @@ os.environ.setdefault("GOMP_SPINCOUNT", "1000")
 # The module that defines each lazy name, and the extra that installs its dependencies.
 _LAZY_EXPORTS = {
     "ClassificationResult": ("datavector.release.inference.result_types", ""),
-    "Estimate": ("datavector.simulation.metrics", ""),
+    "Estimate": ("datavector.simulation.report.bootstrap", ""),
     "FailedPrediction": ("datavector.release.inference.prediction_types", ""),
     "MergeResult": ("datavector.merge.checkpoints", "merge"),
     "Prediction": ("datavector.release.inference.prediction_types", ""),
     "Release": ("datavector.api.release", ""),
-    "Row": ("datavector.simulation.results", "simulate"),
-    "SimulationResult": ("datavector.simulation.results", "simulate"),
+    "Row": ("datavector.simulation.report.results", "simulate"),
+    "SimulationResult": ("datavector.simulation.report.results", "simulate"),
     "apply_vector": ("datavector.api.vectors", "merge"),
     "compute_vector": ("datavector.api.vectors", "merge"),
     "export_release": ("datavector.release.standalone_onnx", ""),
@@ -75,8 +75,8 @@ if TYPE_CHECKING:
     from datavector.release.inference.result_types import ClassificationResult
     from datavector.release.standalone_onnx import export_release
     from datavector.simulation.api import simulate
-    from datavector.simulation.metrics import Estimate
-    from datavector.simulation.results import Row, SimulationResult
+    from datavector.simulation.report.bootstrap import Estimate
+    from datavector.simulation.report.results import Row, SimulationResult
 
     __version__: str
 else:  # hidden from type checkers, which would otherwise accept any misspelled name

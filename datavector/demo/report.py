@@ -12,12 +12,12 @@ from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.demo.options import DemoOptions
 from datavector.demo.sources import DemoImages
 from datavector.demo.steps import Step
-from datavector.simulation.chart import draw_chart
 from datavector.simulation.experiment import BASE, Experiment, alone_name
+from datavector.simulation.inputs.partition import Partition
+from datavector.simulation.inputs.workspace import load_federation
 from datavector.simulation.options import PolicyOptions, RowKind, load_agent_settings
-from datavector.simulation.partition import Partition
-from datavector.simulation.results import Row, SimulationResult, format_difference
-from datavector.simulation.workspace import load_federation
+from datavector.simulation.report.chart import draw_chart
+from datavector.simulation.report.results import Row, SimulationResult, format_difference
 from datavector.utils.fs import write_json
 
 # `kind` in report.json

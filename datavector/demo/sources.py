@@ -15,7 +15,7 @@ from datavector.data.index.manifest import RecordsWithRows, read_manifest
 from datavector.demo.images.lesions import LABELS
 from datavector.demo.images.synthetic import ImageGroup, equal_shares, generate_groups, hospital_name
 from datavector.errors import UsageError
-from datavector.simulation.partition import hospital_names, notes_on_names
+from datavector.simulation.inputs.partition import hospital_names, notes_on_names
 from datavector.utils.console import format_list
 from datavector.utils.cpu_memory import available_cores
 

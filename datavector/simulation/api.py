@@ -15,11 +15,9 @@ from datavector.backbones.factory import NetworkOptions
 from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.errors import DataVectorError, UsageError
 from datavector.labels import Classes
-from datavector.simulation import workspace
-from datavector.simulation.chart import draw_chart, draw_curves
-from datavector.simulation.curves import write_csv
 from datavector.simulation.experiment import Experiment
-from datavector.simulation.notes import notes_on_test_set
+from datavector.simulation.inputs import workspace
+from datavector.simulation.inputs.partition import Sources, read_partition
 from datavector.simulation.old_names import current_flag, either_name, network_options
 from datavector.simulation.options import (
     DEFAULT_ROUNDS,
@@ -29,8 +27,10 @@ from datavector.simulation.options import (
     load_agent_settings,
     parse_rows,
 )
-from datavector.simulation.partition import Sources, read_partition
-from datavector.simulation.results import SimulationResult
+from datavector.simulation.report.chart import draw_chart, draw_curves
+from datavector.simulation.report.curves import write_csv
+from datavector.simulation.report.notes import notes_on_test_set
+from datavector.simulation.report.results import SimulationResult
 from datavector.simulation.schedule import Schedule
 from datavector.simulation.timeline import ScheduledRun
 from datavector.training.cpu_time import warn_if_slow

@@ -18,12 +18,12 @@ from datavector.case_pooling import pool_logits
 from datavector.data import DecodedImages
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.head.linear import LinearHead
-from datavector.simulation.deal import patient_id
-from datavector.simulation.hospital_column import HOSPITAL_COLUMN
-from datavector.simulation.metrics import Bootstrap, bootstrap
+from datavector.simulation.inputs.deal import patient_id
+from datavector.simulation.inputs.hospital_column import HOSPITAL_COLUMN
 from datavector.simulation.options import RowKind
-from datavector.simulation.results import HospitalGain, Row, SimulationResult
-from datavector.simulation.within_hospitals import MIN_SCORED_PATIENTS, StratifiedSamples
+from datavector.simulation.report.bootstrap import Bootstrap, bootstrap
+from datavector.simulation.report.results import HospitalGain, Row, SimulationResult
+from datavector.simulation.report.within_hospitals import MIN_SCORED_PATIENTS, StratifiedSamples
 from datavector.training.activation_cache import compute_shared_activations
 from datavector.training.inference import ModelOutputs, run_inference
 from datavector.utils.fs import atomic_write

@@ -13,16 +13,16 @@ import numpy as np
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE
 from datavector.errors import ArtifactError, DataVectorError
 from datavector.simulation import controls
-from datavector.simulation.cross_site import LOCAL_HEADS, CrossSite, ModelLogits
-from datavector.simulation.curves import load_curve
 from datavector.simulation.fedavg import FedAvg
 from datavector.simulation.federation import Federation, Generation, NoModel
-from datavector.simulation.hospital import Hospital
+from datavector.simulation.inputs.hospital import Hospital
 from datavector.simulation.options import FedAvgOptions, RowKind
-from datavector.simulation.own_patients import compare_adjusted, local_head_logits
 from datavector.simulation.pooled import PooledTraining
 from datavector.simulation.progress import TotalProgress
-from datavector.simulation.results import (
+from datavector.simulation.report.cross_site import LOCAL_HEADS, CrossSite, ModelLogits
+from datavector.simulation.report.curves import load_curve
+from datavector.simulation.report.own_patients import compare_adjusted, local_head_logits
+from datavector.simulation.report.results import (
     AdjustedComparison,
     HospitalGain,
     Row,
@@ -30,7 +30,7 @@ from datavector.simulation.results import (
     Uploads,
     format_estimate,
 )
-from datavector.simulation.verdict import write_verdict
+from datavector.simulation.report.verdict import write_verdict
 from datavector.training.cpu_time import CACHED_COST_FACTOR, training_cost
 from datavector.utils.console import ProgressCallback, print_line, progress
 from datavector.utils.fs import atomic_write, write_json

@@ -20,10 +20,10 @@ import numpy as np
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, write_tensors
 from datavector.errors import UsageError
-from datavector.simulation.curves import CurvePoint, save_curve
 from datavector.simulation.federation import Federation
+from datavector.simulation.inputs.partition import prefix_data_errors
 from datavector.simulation.options import FedAvgOptions, RowKind
-from datavector.simulation.partition import prefix_data_errors
+from datavector.simulation.report.curves import CurvePoint, save_curve
 from datavector.training.settings import RoundSettings, TrainSettings
 from datavector.training.train import TrainResult, train
 from datavector.utils.console import ProgressCallback, print_line

@@ -34,11 +34,11 @@ from datavector.head.nested_statistics import allowed_dimensions, pad
 from datavector.head.ridge import FeatureStatistics
 from datavector.merge.apply_vector import read_local_weights, write_local_weights
 from datavector.release.pages.report_summary import describe_untrained
-from datavector.simulation.curves import CurvePoint, save_curve
 from datavector.simulation.evaluator import Evaluator
-from datavector.simulation.hospital import Hospital
+from datavector.simulation.inputs.hospital import Hospital
+from datavector.simulation.inputs.partition import prefix_data_errors
 from datavector.simulation.options import RowKind
-from datavector.simulation.partition import prefix_data_errors
+from datavector.simulation.report.curves import CurvePoint, save_curve
 from datavector.simulation.virtual_aggregator import BEGINNING, VirtualAggregator
 from datavector.training.lr_schedule import BatchSchedule
 from datavector.training.train import train

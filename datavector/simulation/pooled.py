@@ -16,10 +16,10 @@ from datavector.head.linear import (
     fit_bias_offsets,
 )
 from datavector.labels import mask_rare_classes
-from datavector.simulation.curves import CurvePoint, save_curve
 from datavector.simulation.federation import Federation
-from datavector.simulation.hospital import Hospital, concatenate
+from datavector.simulation.inputs.hospital import Hospital, concatenate
 from datavector.simulation.options import RowKind
+from datavector.simulation.report.curves import CurvePoint, save_curve
 from datavector.training.head_init import RIDGE_PENALTY
 from datavector.training.train import train
 from datavector.utils.console import ProgressCallback

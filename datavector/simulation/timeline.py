@@ -10,7 +10,7 @@ from datavector.artifacts.base_model import BASE_WEIGHTS_FILE
 from datavector.simulation.consortium import Training, VirtualAgent, VirtualConsortium
 from datavector.simulation.federation import Federation, Start
 from datavector.simulation.options import RowKind
-from datavector.simulation.results import HospitalCost, TimedRelease, Timeline
+from datavector.simulation.report.results import HospitalCost, TimedRelease, Timeline
 from datavector.simulation.schedule import Schedule, format_time
 from datavector.simulation.virtual_aggregator import BEGINNING, VirtualAggregator
 from datavector.utils.console import print_line, progress

@@ -14,7 +14,7 @@ from datavector.demo.preparation import merge_policy
 from datavector.demo.sources import DemoImages
 from datavector.errors import DataError, UsageError
 from datavector.merge import method_names
-from datavector.simulation.partition import hospital_names
+from datavector.simulation.inputs.partition import hospital_names
 
 HEADER = "file,label,split,site,clinic"
 

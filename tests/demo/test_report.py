@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from datavector.demo.report import verdict
-from datavector.simulation.metrics import bootstrap
 from datavector.simulation.options import RowKind
-from datavector.simulation.results import Row, SimulationResult
+from datavector.simulation.report.bootstrap import bootstrap
+from datavector.simulation.report.results import Row, SimulationResult
 
 LABELS = np.arange(100) % 2
 

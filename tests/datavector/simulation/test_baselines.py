@@ -9,14 +9,14 @@ import torch
 from datavector.artifacts.training_recipe import Mode
 from datavector.data import ImageDataset, ManifestOptions
 from datavector.simulation import fedavg
-from datavector.simulation.curves import load_curve
 from datavector.simulation.evaluator import Evaluator
 from datavector.simulation.experiment import Experiment
 from datavector.simulation.fedavg import FedAvg, average_weights
 from datavector.simulation.federation import Federation
-from datavector.simulation.hospital import Hospital
+from datavector.simulation.inputs.hospital import Hospital
 from datavector.simulation.options import FedAvgOptions, PolicyOptions, RowKind, load_agent_settings
 from datavector.simulation.pooled import PooledTraining
+from datavector.simulation.report.curves import load_curve
 from datavector.training.lr_schedule import BatchSchedule, warmup_cosine_lr
 from datavector.training.settings import RoundSettings, TrainSettings
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base

@@ -10,8 +10,8 @@ import pytest
 from datavector.data import ImageDataset, ManifestOptions
 from datavector.errors import DataError
 from datavector.labels import Classes
+from datavector.simulation.inputs.partition import Sources, read_partition
 from datavector.simulation.options import load_agent_settings
-from datavector.simulation.partition import Sources, read_partition
 from datavector.training.create_base import read_classes
 from datavector.utils.names import normalize_label
 

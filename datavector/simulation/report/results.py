@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from datavector.evaluation.patient_ids import PatientIds
-from datavector.simulation.cross_site import CrossSite
-from datavector.simulation.curves import CurvePoint
-from datavector.simulation.metrics import AUROC_WITHIN, METRICS, Bootstrap, Estimate
 from datavector.simulation.options import RowKind
+from datavector.simulation.report.bootstrap import AUROC_WITHIN, METRICS, Bootstrap, Estimate
+from datavector.simulation.report.cross_site import CrossSite
+from datavector.simulation.report.curves import CurvePoint
+from datavector.simulation.report.tables import Table, align_columns
+from datavector.simulation.report.within_hospitals import MIN_SCORED_PATIENTS
 from datavector.simulation.schedule import format_time
-from datavector.simulation.tables import Table, align_columns
-from datavector.simulation.within_hospitals import MIN_SCORED_PATIENTS
 
 FORMAT = "datavector-simulation/1"
 METRIC_TITLES = {"accuracy": "Accuracy", "balanced_accuracy": "Balanced accuracy", "auroc": "AUROC"}

@@ -19,9 +19,9 @@ from datavector.data.index.manifest import write_manifest
 from datavector.errors import DataError, UsageError
 from datavector.simulation.evaluator import Evaluator
 from datavector.simulation.federation import Federation
-from datavector.simulation.hospital import Hospital, decode
+from datavector.simulation.inputs.hospital import Hospital, decode
+from datavector.simulation.inputs.partition import Partition, prefix_data_errors
 from datavector.simulation.options import PolicyOptions
-from datavector.simulation.partition import Partition, prefix_data_errors
 from datavector.training.create_base import create_and_warm_start
 from datavector.training.device import choose_device
 from datavector.training.precision import feature_dtype

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from datavector.evaluation.patient_counts import softmax
 from datavector.labels import UNKNOWN, Labels
-from datavector.simulation.metrics import (
+from datavector.simulation.report.bootstrap import (
     AUROC_WITHIN,
     Array,
     Bootstrap,

@@ -6,7 +6,7 @@ import pytest
 from datavector.data import ImageDataset, ImageRecord
 from datavector.errors import DataError
 from datavector.labels import UNNAMED_CLASSES, Classes
-from datavector.simulation.deal import deal_patients
+from datavector.simulation.inputs.deal import deal_patients
 from datavector.simulation.options import load_agent_settings
 
 

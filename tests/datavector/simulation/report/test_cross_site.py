@@ -4,13 +4,13 @@ import numpy as np
 import pytest
 
 from datavector.labels import UNKNOWN
-from datavector.simulation.chart import draw_chart
-from datavector.simulation.cross_site import CrossSite, ModelLogits, Question
-from datavector.simulation.metrics import bootstrap
 from datavector.simulation.options import RowKind
-from datavector.simulation.results import Row, SimulationResult
-from datavector.simulation.verdict import write_verdict
-from datavector.simulation.within_hospitals import StratifiedSamples
+from datavector.simulation.report.bootstrap import bootstrap
+from datavector.simulation.report.chart import draw_chart
+from datavector.simulation.report.cross_site import CrossSite, ModelLogits, Question
+from datavector.simulation.report.results import Row, SimulationResult
+from datavector.simulation.report.verdict import write_verdict
+from datavector.simulation.report.within_hospitals import StratifiedSamples
 
 LABELS = np.repeat([0, 1, 0, 1], [10, 40, 40, 10])
 TEST = StratifiedSamples(LABELS, [*map(str, range(100))], ["north"] * 50 + ["south"] * 50)

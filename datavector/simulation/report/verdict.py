@@ -6,10 +6,10 @@ import math
 from collections.abc import Iterator
 
 from datavector.evaluation.roc import is_pooled_clearly_higher
-from datavector.simulation.cross_site import Gain, Question
-from datavector.simulation.metrics import Estimate
 from datavector.simulation.options import RowKind
-from datavector.simulation.results import Row, SimulationResult, format_difference
+from datavector.simulation.report.bootstrap import Estimate
+from datavector.simulation.report.cross_site import Gain, Question
+from datavector.simulation.report.results import Row, SimulationResult, format_difference
 from datavector.utils.console import format_list
 
 BASELINES = {

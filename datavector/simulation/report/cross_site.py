@@ -11,9 +11,9 @@ from typing import NamedTuple
 import numpy as np
 
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.simulation.metrics import AUROC_WITHIN, Bootstrap, Estimate
 from datavector.simulation.options import RowKind
-from datavector.simulation.within_hospitals import StratifiedSamples
+from datavector.simulation.report.bootstrap import AUROC_WITHIN, Bootstrap, Estimate
+from datavector.simulation.report.within_hospitals import StratifiedSamples
 
 LOCAL_HEADS = "Merged, with local heads"
 

@@ -7,9 +7,9 @@ import pytest
 from datavector.data import ImageRecord, ManifestOptions
 from datavector.errors import DataError, UsageError
 from datavector.labels import Classes
+from datavector.simulation.inputs.partition import Partition, Sources, hospital_names, read_partition
+from datavector.simulation.inputs.workspace import prepare_folder, weights_digests
 from datavector.simulation.options import load_agent_settings
-from datavector.simulation.partition import Partition, Sources, hospital_names, read_partition
-from datavector.simulation.workspace import prepare_folder, weights_digests
 from tests.integration.conftest import CLASSES, draw_images
 
 AGENT_SETTINGS = load_agent_settings(None, {})

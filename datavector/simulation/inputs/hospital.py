@@ -15,7 +15,7 @@ from agent.settings import AgentSettings
 from agent.training.finetune import disclosable_counts
 from datavector.artifacts.base_model import BaseModel
 from datavector.data import DecodedImages, ImageDataset, ImageRecord, check_decoded_images, report_decode_failures
-from datavector.simulation.partition import prefix_data_errors
+from datavector.simulation.inputs.partition import prefix_data_errors
 from datavector.utils.console import print_line, progress
 
 

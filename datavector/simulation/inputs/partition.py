@@ -18,8 +18,8 @@ from datavector.data.index.label_spelling import Spellings
 from datavector.data.records import MIN_TEST_PATIENTS_PER_CLASS, OTHER_LABELS_KEY, count_classes, patient_keys
 from datavector.errors import DataError, UsageError
 from datavector.labels import Classes
-from datavector.simulation.deal import deal_patients, patient_id
-from datavector.simulation.hospital_column import HOSPITAL_COLUMN, group_by_hospital, hospital_cell, hospital_key
+from datavector.simulation.inputs.deal import deal_patients, patient_id
+from datavector.simulation.inputs.hospital_column import HOSPITAL_COLUMN, group_by_hospital, hospital_cell, hospital_key
 from datavector.utils.console import format_count, format_list, print_line
 from datavector.utils.log import printable
 

@@ -10,8 +10,8 @@ import numpy as np
 from datavector.artifacts.reference_images import load_reference
 from datavector.data.checks.pixels import compute_signatures, concatenate_signatures
 from datavector.data.checks.similarity import MIN_DUPLICATE_CORRELATION, MIN_SIMILAR_CORRELATION
-from datavector.simulation.deal import patient_id
 from datavector.simulation.federation import Federation
+from datavector.simulation.inputs.deal import patient_id
 from datavector.utils.console import format_list
 
 FEW_PATIENTS = 10

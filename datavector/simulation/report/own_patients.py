@@ -12,7 +12,7 @@ from datavector.artifacts.safetensors_io import FloatArray
 from datavector.head.linear import LinearHead
 from datavector.release.inference.prevalence import Prevalence
 from datavector.simulation.federation import Federation
-from datavector.simulation.results import AdjustedComparison
+from datavector.simulation.report.results import AdjustedComparison
 
 ALL_HOSPITALS = "All of these"
 

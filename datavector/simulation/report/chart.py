@@ -10,10 +10,10 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties, findfont, get_font
 
-from datavector.simulation.cross_site import CrossSite, Gain, Question
-from datavector.simulation.curves import CurvePoint
 from datavector.simulation.options import RowKind
-from datavector.simulation.results import METRIC_TITLES, SimulationResult, format_difference
+from datavector.simulation.report.cross_site import CrossSite, Gain, Question
+from datavector.simulation.report.curves import CurvePoint
+from datavector.simulation.report.results import METRIC_TITLES, SimulationResult, format_difference
 
 COLOURS = {RowKind.MERGED: "#1f6f54", RowKind.ALONE: "#3f6f9f", RowKind.FEDAVG: "#8f4f8f", RowKind.POOLED: "#b8791f"}
 BASELINE_COLOUR = "#777777"

@@ -1,0 +1,1 @@
+"""What a simulation starts from: the images of each hospital, the test set and the base model."""
