@@ -104,7 +104,7 @@ def check_images(
     from datavector.data import require_manifest_size
 
     require_manifest_size(data_settings.path)  # fails early: the imports below load torch, which takes seconds
-    from agent.evaluation.dataset_check import run_check
+    from agent.data.dataset_check import run_check
     from agent.state_folder import StateFolder
     from datavector.artifacts.base_model import InputOptions
     from datavector.utils.names import show_file_paths

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.json_format import MessageToDict
 
+from agent.data.splits import is_evaluation_only
+from agent.data.training_history import TrainingHistory, has_foreign_vector
 from agent.downloads.releases import delete_local_heads, fetched_releases, log_revoked
-from agent.evaluation.splits import is_evaluation_only
-from agent.evaluation.training_history import TrainingHistory, has_foreign_vector
 from agent.identity import Identity, record_hospital
 from agent.runtime import (
     Agent,
@@ -65,8 +65,8 @@ from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import AgentLimits, PolicyInfo, VectorInfo
 
 if TYPE_CHECKING:
-    from agent.training.evaluation_visit import Visitor
-    from agent.training.private_visit import GuestVisitor
+    from agent.evaluation.evaluation_visit import Visitor
+    from agent.evaluation.private_visit import GuestVisitor
 
 logger = logging.getLogger(__name__)
 
@@ -385,9 +385,9 @@ def _fit_missing_local_heads(agent: Agent, inputs: TrainingInputs) -> None:
 
 def _create_visitor(agent: Agent, inputs: TrainingInputs, vector_info: VectorInfo) -> Visitor | GuestVisitor:
     """Create the object that evaluates releases. For a guest, also record its privacy budget in the ledger."""
+    from agent.evaluation.evaluation_visit import Visitor
     from agent.evaluation.local_heads import LocalHeads
-    from agent.training.evaluation_visit import Visitor
-    from agent.training.private_visit import GuestVisitor
+    from agent.evaluation.private_visit import GuestVisitor
     from datavector.training.device import choose_device
     from datavector.training.precision import feature_dtype
 

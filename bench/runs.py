@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from agent.evaluation.splits import split_for_training
+from agent.data.splits import split_for_training
 from agent.settings import AgentSettings
 from bench.cli import create_training_parser
 from bench.consortia import CONSORTIA, Consortium

@@ -6,7 +6,7 @@ import pkgutil
 
 import pytest
 
-from agent.evaluation import training_history
+from agent.data import training_history
 from agent.transport import disclosure_ledger, offline_spool
 from aggregator.receiver import offline
 from aggregator.store import inbox, private_statistics

@@ -1,1 +1,1 @@
-"""Local evaluation: dataset checks, splits, and comparisons of models. Nothing in this package sends data."""
+"""Evaluation of merged models on the hospital's images. Only `evaluation_visit` and `private_visit` send results."""

@@ -16,13 +16,13 @@ import torch
 from numpy.typing import NDArray
 from rich.table import Table
 
+from agent.data.splits import assign_splits
+from agent.data.training_history import TrainingHistory
 from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import MODEL_KEYS, table_paths, write_tables
 from agent.evaluation.model_comparison import Comparison
 from agent.evaluation.prevalence_adjusted import LOCAL_HEAD, RELEASE
-from agent.evaluation.splits import assign_splits
 from agent.evaluation.threshold_check import OperatingPoints
-from agent.evaluation.training_history import TrainingHistory
 from agent.identity import Identity
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder, read_stored

@@ -1,1 +1,1 @@
-"""The agent's compute steps: preflight checks, fine-tuning, retraining, and local evaluation of merged models."""
+"""Training at a hospital: preflight checks, fine-tuning and retraining."""

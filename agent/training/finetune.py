@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from google.protobuf.json_format import MessageToDict
 
-from agent.evaluation.training_history import TrainingHistory, has_foreign_vector
+from agent.data.training_history import TrainingHistory, has_foreign_vector
 from agent.runtime import Agent
 from agent.state_folder import read_stored
 from agent.training.gpu_wait import PAUSES_SECONDS, retry_while_gpu_busy

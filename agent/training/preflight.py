@@ -12,9 +12,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TypeVar
 
+from agent.data.splits import all_for_testing, assign_splits, choose_test_fraction, is_evaluation_only
+from agent.data.training_history import TrainingHistory, has_foreign_vector
 from agent.downloads.base_models import load_or_fetch_base
-from agent.evaluation.splits import all_for_testing, assign_splits, choose_test_fraction, is_evaluation_only
-from agent.evaluation.training_history import TrainingHistory, has_foreign_vector
 from agent.identity import require_same_hospital
 from agent.runtime import policy_name
 from agent.settings import AgentSettings, PrivacySettings

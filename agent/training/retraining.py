@@ -105,7 +105,7 @@ def retrain(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest | Non
 
 def _train(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest, announced: VectorInfo, folder: Path) -> None:
     """Fetch and check the starting weights, if any, then fine-tune in `folder` and upload the vector."""
-    from agent.training.evaluation_visit import require_near_base
+    from agent.evaluation.evaluation_visit import require_near_base
 
     files = StateFolder(folder)
     if start.version:

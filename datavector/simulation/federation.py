@@ -14,8 +14,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from agent.evaluation.evaluation_visit import VisitDeclined, require_near_base, statistics_to_upload
 from agent.settings import AgentSettings
-from agent.training.evaluation_visit import VisitDeclined, require_near_base, statistics_to_upload
 from agent.training.finetune import without_suppressed_labels
 from agent.training.retraining import retraining_seed
 from aggregator.control.generations import last_generation

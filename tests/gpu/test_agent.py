@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from agent.evaluation.dataset_check import run_check
+from agent.data.dataset_check import run_check
 from agent.evaluation.evaluate import evaluate
 from agent.main import poll_releases
 from agent.metrics import Metrics

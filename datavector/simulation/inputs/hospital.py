@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from agent.evaluation.splits import split_for_training
+from agent.data.splits import split_for_training
 from agent.settings import AgentSettings
 from agent.training.finetune import disclosable_counts
 from datavector.artifacts.base_model import BaseModel

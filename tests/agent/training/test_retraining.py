@@ -11,8 +11,8 @@ import onnxruntime
 import pytest
 from PIL import Image
 
+from agent.data.training_history import TrainingHistory
 from agent.downloads.releases import fetch_release
-from agent.evaluation.training_history import TrainingHistory
 from agent.main import poll_aggregator, poll_releases
 from agent.metrics import Metrics
 from agent.runtime import Agent

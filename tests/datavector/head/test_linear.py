@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from agent.training.evaluation_visit import compute_disclosable_statistics
+from agent.evaluation.evaluation_visit import compute_disclosable_statistics
 from datavector.case_pooling import pool_logits
 from datavector.data import DecodedImages, ImageRecord
 from datavector.evaluation.patient_counts import softmax

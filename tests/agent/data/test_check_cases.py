@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from agent.evaluation.dataset_check import run_check
+from agent.data.dataset_check import run_check
 from agent.settings import Data
 from datavector.artifacts.base_model import Input
 from datavector.backbones.factory import IMAGENET_MEAN, IMAGENET_STD, create_base
 from datavector.labels import Classes
 from datavector.training.settings import TrainSettings
-from tests.agent.evaluation.test_dataset_check import check_images
+from tests.agent.data.test_dataset_check import check_images
 from tests.dicom import write_dicom
 
 pytestmark = pytest.mark.slow

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 import torch
 
+from agent.evaluation.evaluation_visit import Visitor
 from agent.settings import PrivacySettings
-from agent.training.evaluation_visit import Visitor
 from agent.transport.disclosure_ledger import Entry, read_ledger
 from datavector.artifacts.safetensors_io import FLOAT
 from datavector.backbones.factory import build_model, load_weights
@@ -279,7 +279,7 @@ def refusal_reason(aggregator: AggregatorWithVector, message: str) -> str:
     ],
 )
 def test_release_far_from_base_model_is_refused_without_inference(aggregator, evaluate, scales, reason, monkeypatch):
-    monkeypatch.setattr("agent.training.evaluation_visit.run_inference", pytest.fail)
+    monkeypatch.setattr("agent.evaluation.evaluation_visit.run_inference", pytest.fail)
     assert re.match(reason, refusal_reason(aggregator, evaluate(aggregator.release(**scales))))
 
 

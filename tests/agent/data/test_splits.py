@@ -1,7 +1,7 @@
 import pytest
 
-from agent.evaluation.splits import split_for_training
-from agent.evaluation.training_history import TrainingHistory
+from agent.data.splits import split_for_training
+from agent.data.training_history import TrainingHistory
 from agent.settings import Data
 from agent.state_folder import StateFolder
 from datavector.data import ImageDataset, ImageRecord

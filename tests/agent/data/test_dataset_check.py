@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from agent.evaluation.dataset_check import run_check
+from agent.data.dataset_check import run_check
 from agent.settings import Data
 from datavector.artifacts.base_model import Input, save_base
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
@@ -287,7 +287,7 @@ def test_multilabel_base_model_implies_multilabel_manifest(tmp_path, capsys):
 
 
 def test_check_shows_the_splits_that_the_agent_will_use(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("agent.evaluation.dataset_check.estimate_training_cost", lambda *_, **__: "no time")
+    monkeypatch.setattr("agent.data.dataset_check.estimate_training_cost", lambda *_, **__: "no time")
     random = np.random.default_rng(0)
     for number in range(60):
         path = tmp_path / "images" / "ab"[number % 2] / f"{number}.png"

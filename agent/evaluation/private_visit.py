@@ -20,7 +20,7 @@ import numpy as np
 import torch
 from google.protobuf.json_format import ParseDict
 
-from agent.training.evaluation_visit import VisitDeclined, fetch_weights, read_projection, send_report
+from agent.evaluation.evaluation_visit import VisitDeclined, fetch_weights, read_projection, send_report
 from agent.transport.client import Client
 from agent.transport.disclosure_ledger import EntryKind, Ledger, noise_scales
 from agent.transport.privacy_budget import PrivacyBudget

@@ -13,10 +13,10 @@ import pytest
 import torch
 from google.protobuf.json_format import ParseDict
 
+from agent.evaluation.private_visit import GuestVisitor
 from agent.ledger_report import describe_guarantee
 from agent.settings import PrivacySettings
 from agent.training import preflight
-from agent.training.private_visit import GuestVisitor
 from agent.transport.client import Client
 from agent.transport.disclosure_ledger import EntryKind, Ledger
 from agent.transport.privacy_budget import PrivacyBudget, spent_mu

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
-from agent.evaluation.training_history import EMPTY, TrainingHistory
+from agent.data.training_history import EMPTY, TrainingHistory
 from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
 from datavector.artifacts.training_recipe import Recipe

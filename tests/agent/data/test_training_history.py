@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from agent.evaluation.splits import assign_splits, choose_test_fraction
-from agent.evaluation.training_history import TrainingHistory
+from agent.data.splits import assign_splits, choose_test_fraction
+from agent.data.training_history import TrainingHistory
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from datavector.artifacts.training_recipe import CNN_RECIPE, full_fine_tuning_recipe

@@ -19,7 +19,7 @@ from typing import Unpack
 import torch
 from rich.table import Table
 
-from agent.evaluation.splits import split_for_training
+from agent.data.splits import split_for_training
 from agent.settings import Data
 from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import BaseModel, Input, InputOptions
