@@ -11,11 +11,11 @@ from collections.abc import Callable, Collection, Iterator
 from datetime import datetime
 
 from aggregator.control.actions import Action, Fail, RecordReleases, RunJob, SaveStatus, StopJob
+from aggregator.control.input_status import same_readiness, with_base_model_status, with_vector_status
 from aggregator.control.policy_planner import abandon_versions, plan_policy, supersede
 from aggregator.control.policy_state import PolicyState
 from aggregator.control.retention import plan_erasure
 from aggregator.control.snapshot import Snapshot
-from aggregator.control.status import same_readiness, with_base_model_status, with_vector_status
 from aggregator.control.updates import plan_update
 from aggregator.resources.version import Phase
 

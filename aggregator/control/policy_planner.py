@@ -14,6 +14,7 @@ from typing import Any
 
 from aggregator.control.actions import Action, CreateVersion, RecordEvaluations, RunJob, SaveStatus, WakeAt
 from aggregator.control.debounce import discard_future, merge_due_at
+from aggregator.control.input_status import mark_quarantined
 from aggregator.control.job_runner import MAX_ATTEMPTS, JobFailure
 from aggregator.control.policy_state import PolicyState
 from aggregator.control.release_gate import (
@@ -22,7 +23,6 @@ from aggregator.control.release_gate import (
     provisional_head_reason,
     unfinished_move_reason,
 )
-from aggregator.control.status import mark_quarantined
 from aggregator.control.update_steps import current_step
 from aggregator.resources.version import (
     JOB_FAILED,

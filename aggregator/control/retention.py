@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable
 from datetime import datetime, timedelta
 
 from aggregator.control.actions import Action, EraseBlob, EraseFeatureStatistics, EraseVersion, StopJob
-from aggregator.control.status import mark_erased
+from aggregator.control.input_status import mark_erased
 from aggregator.control.vector_index import VectorIndex
 from aggregator.resources.policy import MergePolicy, PolicySpec
 from aggregator.resources.vector import DataVector

@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 
+from aggregator.control.input_status import awaits_cohort
 from aggregator.control.policy_state import PolicyState
 from aggregator.control.status import (
     CONSENT_CONFIRMED,
@@ -13,7 +14,6 @@ from aggregator.control.status import (
     RESTORED,
     WaitCause,
     WaitReason,
-    awaits_cohort,
     explain_wait,
     format_score,
 )

@@ -9,7 +9,8 @@ from aggregator.control.actions import CreateVersion, Fail, SaveStatus
 from aggregator.control.planner import STATUS_SCOPE, STORE_SCOPE, plan_round
 from aggregator.control.policy_state import PolicyState
 from aggregator.control.revocation import mark_withdrawn
-from aggregator.control.snapshot import Snapshot, take_snapshot
+from aggregator.control.snapshot import Snapshot
+from aggregator.control.snapshot_reader import take_snapshot
 from aggregator.embedded.jobs import SubprocessJobRunner
 from aggregator.embedded.registry import SqliteRegistry
 from aggregator.resources.version import Phase

@@ -11,10 +11,11 @@ from typing import Any
 
 import pytest
 
+from aggregator.control.input_status import mark_quarantined
 from aggregator.control.policy_planner import parse_evaluation
 from aggregator.control.policy_state import PolicyState
 from aggregator.control.reconciler import Reconciler
-from aggregator.control.status import build_deny_list_condition, mark_quarantined, with_policy_error, with_policy_status
+from aggregator.control.status import build_deny_list_condition, with_policy_error, with_policy_status
 from aggregator.control.status_overview import build_overview, explain_staleness
 from aggregator.embedded.jobs import SubprocessJobRunner
 from aggregator.embedded.registry import REGISTRY_FILE, SqliteRegistry

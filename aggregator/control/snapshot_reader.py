@@ -1,0 +1,186 @@
+"""Reads resources, files and jobs into an immutable snapshot, the planner's only input.
+
+Nothing here writes, except that the store removes damaged evaluation files when it loads them.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+
+from aggregator.control.job_runner import JobFailure, JobRunner
+from aggregator.control.policy_state import PolicyState
+from aggregator.control.registry import Registry
+from aggregator.control.revocation import mark_withdrawn, revoke_affected
+from aggregator.control.snapshot import Snapshot
+from aggregator.control.vector_index import VectorIndex
+from aggregator.resources.base_model import BaseModelResource
+from aggregator.resources.common import utc_now
+from aggregator.resources.policy import MergePolicy
+from aggregator.resources.vector import DataVector
+from aggregator.store.files import Store
+from aggregator.store.inbox import Inbox, effective_withdrawals
+from aggregator.store.private_statistics import GuestStore
+from aggregator.store.restore_hold import HOLD_DURATION, RestoreState
+from aggregator.store.updates import UpdateRecords
+from datavector.artifacts.base_model import BaseModel
+from datavector.release.lineage import has_thresholds
+
+
+def take_snapshot(
+    store: Store, registry: Registry, jobs: JobRunner, inbox: Inbox, previous: Snapshot | None = None
+) -> Snapshot:
+    """Take a snapshot.
+
+    Args:
+        previous: An earlier snapshot. Its unchanged parts are reused, together with their cached properties.
+    """
+    now = utc_now()
+    previous = previous or Snapshot()
+    running = frozenset(jobs.running())  # read first: a job that ends during the snapshot triggers another round
+    versions = registry.versions()
+    registered_vectors = registry.vectors()
+
+    withdrawals = effective_withdrawals(inbox.withdrawn(), registered_vectors, versions)
+    unrecorded_withdrawals = []
+    for vector in registered_vectors:
+        is_withdrawn_in_registry = not vector.has_consent
+        is_withdrawn_in_store = vector.spec.artifact.digest in withdrawals
+        if is_withdrawn_in_registry != is_withdrawn_in_store:
+            unrecorded_withdrawals.append(vector)
+    withdrawn = withdrawals.keys() | {vector.spec.artifact.digest for vector in unrecorded_withdrawals}
+    vectors = [
+        mark_withdrawn(vector, now) if vector.spec.artifact.digest in withdrawn else vector
+        for vector in registered_vectors
+    ]
+    revoked = {version.name: version for version in revoke_affected(withdrawn, versions, now)}
+
+    by_base = _group_by_base(vectors, previous.by_base)
+    blobs = store.blobs()
+    history = store.released_vectors()
+    unrecorded_releases = tuple(
+        version for version in versions if version.status.ready_at and version.spec.backbone_id not in history
+    )
+    without_known_file = [vector for vector in vectors if not vector.status.stored_at]
+    for group in by_base.values():
+        without_known_file += [vector for vector in group.newest if _is_file_lost(vector, blobs)]
+
+    snapshot = Snapshot(
+        policies=registry.policies(),
+        base_models=registry.all(BaseModelResource),
+        vectors=vectors,
+        by_base=by_base,
+        versions=[revoked.get(version.name, version) for version in versions],
+        revoked=list(revoked.values()),
+        unrecorded_withdrawals=unrecorded_withdrawals,
+        bases={base.digest: base for base in store.bases()},
+        file_sizes={vector.name: store.blob_size(vector) for vector in without_known_file},
+        released={**history, **{version.spec.backbone_id: version.added_vectors for version in unrecorded_releases}},
+        replay_grace_until=store.recovered_at() + HOLD_DURATION,
+        unrecorded_releases=unrecorded_releases,
+        restore=RestoreState.read(store),
+        on_disk=store.versions(),
+        blobs=blobs,
+        bodies_with_statistics=store.visited_backbones(),
+        withdrawn=frozenset(withdrawn),
+        running=running,
+        stopping=frozenset(jobs.stopping()),
+    )
+    uploaders = {vector.spec.hospital for vector in registered_vectors}
+    uploaders |= {withdrawal.hospital for withdrawal in withdrawals.values()}
+    uploaders |= GuestStore(store.root).names()
+    silent_hospitals = tuple(sorted(store.active_hospitals() - uploaders))
+    snapshot = _with_policy_states(snapshot, store, jobs, previous.policy_states, silent_hospitals)
+    return replace(snapshot, releases=store.releases())  # read last: a job writes the release before its report
+
+
+def _is_file_lost(vector: DataVector, blobs: Collection[tuple[str, str]]) -> bool:
+    """Whether a vector's file is missing although it was stored and not erased."""
+    should_exist = bool(vector.status.stored_at) and not vector.status.erased_at
+    return should_exist and vector.blob_key not in blobs
+
+
+def _group_by_base(vectors: Collection[DataVector], previous: Mapping[str, VectorIndex]) -> dict[str, VectorIndex]:
+    """Group vectors by base model, reusing the `previous` groups that are unchanged."""
+    lists = defaultdict[str, list[DataVector]](list)
+    for vector in vectors:
+        lists[vector.spec.base_model_ref].append(vector)
+    groups = {base: VectorIndex(group) for base, group in lists.items()}
+    return {base: previous[base] if previous.get(base) == group else group for base, group in groups.items()}
+
+
+def _with_policy_states(
+    snapshot: Snapshot,
+    store: Store,
+    jobs: JobRunner,
+    previous: Mapping[str, PolicyState],
+    silent_hospitals: tuple[str, ...],
+) -> Snapshot:
+    """Add the state of each policy to a snapshot. An error in one policy does not affect the others."""
+    failures = jobs.failures()
+    troubles = jobs.troubles()
+    states: dict[str, PolicyState] = {}
+    unreadable: dict[str, Exception] = {}
+    for policy in snapshot.policies:
+        try:
+            state = _read_policy_state(policy, snapshot, store, failures, troubles, silent_hospitals)
+        except Exception as error:
+            unreadable[policy.name] = error
+        else:
+            previous_state = previous.get(policy.name)
+            states[policy.name] = previous_state if previous_state == state else state
+    return replace(snapshot, policy_states=states, unreadable=unreadable)
+
+
+def _read_policy_state(
+    policy: MergePolicy,
+    snapshot: Snapshot,
+    store: Store,
+    failures: Mapping[str, JobFailure],
+    troubles: Mapping[str, tuple[str, str]],
+    silent_hospitals: tuple[str, ...],
+) -> PolicyState:
+    """Combine a policy's part of the snapshot with the files that jobs and hospitals wrote for its versions."""
+    base = snapshot.base(policy)
+    vectors = snapshot.by_base.get(base.digest, ()) if base else ()
+    state = PolicyState.from_resources(policy, base, vectors, snapshot.versions, snapshot.released)
+    ready_names = [version.name for version in state.ready]
+    pending_names = [version.name for version in state.pending]
+    backbones = {version.spec.backbone_id for version in (*state.ready, *state.pending)}
+    reports = {name: report for name in pending_names if (report := store.report(name)) is not None}
+    without_weights = frozenset(name for name in ready_names if not store.weights(name).is_file())
+    evaluation_results = {}
+    if policy.spec.gate:
+        for name in ready_names:
+            evaluations = store.load_evaluations(name)
+            evaluation_results[name] = {hospital: evaluation.counts for hospital, evaluation in evaluations.items()}
+    records = UpdateRecords(store, policy.name)
+    return replace(
+        state,
+        update=records.update(),
+        agents=records.agents(),
+        replay_grace_until=snapshot.replay_grace_until,
+        reports=reports,
+        visits={backbone: store.visits(backbone) for backbone in backbones},
+        guests={backbone: GuestStore(store.root).guests(backbone, snapshot.withdrawn) for backbone in backbones},
+        # Skip versions in the old format datavector-release/2, which have no weights at this path: their evaluation
+        # files describe other models.
+        evaluators={name: store.evaluators(name) for name in ready_names if name not in without_weights},
+        versions_with_thresholds=frozenset(
+            name for name in (*ready_names, *reports) if has_thresholds(store.release(name))
+        ),
+        evaluation_results=evaluation_results,
+        running=snapshot.running,
+        failures={name: failures[name] for name in pending_names if name in failures},
+        troubles={name: troubles[name] for name in pending_names if name in troubles},
+        silent_hospitals=silent_hospitals,
+        other_bases=tuple(other for other in snapshot.bases.values() if other is not base),
+        without_weights=without_weights,
+        is_store_full=base is not None and not store.has_room(_bytes_for_next_version(base)),
+    )
+
+
+def _bytes_for_next_version(base: BaseModel) -> int:
+    """Return the disk space for one more vector, the merged weights, and a release with the full model."""
+    return 2 * base.vector_layout.size + base.layout.size
