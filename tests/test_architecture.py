@@ -13,7 +13,7 @@ import pytest
 from datavector.utils.log import PACKAGES
 
 LIGHTWEIGHT_MODULES = [
-    "aggregator.receiver.main", "aggregator.control.policy_planner", "aggregator.embedded.registry",
+    "aggregator.receiver.main", "aggregator.control.planning.planner", "aggregator.embedded.registry",
     "aggregator.store.files",
     "datavector.artifacts.vector", "datavector.artifacts.base_model", "datavector.merge", "datavector.demo.options",
 ]  # fmt: skip
@@ -63,8 +63,8 @@ for module in {sorted(modules)}:
     subprocess.run([sys.executable, "-c", script], check=True)
 
 
-def test_policy_planner_imports_no_network_or_database_package():
-    assert not imported_by("aggregator.control.policy_planner") & {"grpc", "sqlite3", "kubernetes", "kopf"}
+def test_planner_imports_no_network_or_database_package():
+    assert not imported_by("aggregator.control.planning.planner") & {"grpc", "sqlite3", "kubernetes", "kopf"}
 
 
 def test_receiver_imports_neither_kubernetes_nor_sqlite():

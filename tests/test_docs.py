@@ -207,7 +207,12 @@ def test_reference_lists_every_metric():
 def test_reference_lists_every_condition_and_reason():
     """The table is written by hand, because the reconciler has no list of its reasons."""
     in_code = {*RETRY_REASONS, *(phase.value for phase in Phase)}
-    for module in ("aggregator.control.status", "aggregator.resources.common", "aggregator.resources.version"):
+    for module in (
+        "aggregator.control.planning.input_status",
+        "aggregator.control.status.policy_status",
+        "aggregator.resources.common",
+        "aggregator.resources.version",
+    ):
         in_code.update(condition_names(module))
     job_source = (ROOT / "aggregator/cluster/jobs.py").read_text()
     in_code.update(re.findall(r'return "(\w+)", f"', job_source))  # the (reason, message) of a stuck Job

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Collection
 
 from aggregator.cluster.api_client import CONFIG_MAPS, KubernetesClient, Object
-from aggregator.control.status import GUARDED, build_deny_list_condition
+from aggregator.control.status.policy_status import GUARDED, build_deny_list_condition
 from aggregator.resources.common import ConditionUpdates
 from aggregator.store.deny_list import DENY_LIST_FILE, describe_invalid_lines, parse_deny_list, sync_deny_list
 from aggregator.store.disk_reserve import with_reserve

@@ -8,8 +8,8 @@ from collections.abc import Iterable
 
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
-from aggregator.control.metrics import ReconcileMetrics
-from aggregator.control.vector_index import VectorIndex
+from aggregator.control.planning.vector_index import VectorIndex
+from aggregator.control.status.metrics import ReconcileMetrics
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion

@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable
 
-from aggregator.control.actions import (
+from aggregator.control.job_runner import JobRunner
+from aggregator.control.planning.actions import (
     Action,
     CreateVersion,
     EraseBlob,
@@ -20,9 +21,8 @@ from aggregator.control.actions import (
     StopJob,
     WakeAt,
 )
-from aggregator.control.anonymity_cohorts import revealed_hospitals
-from aggregator.control.job_runner import JobRunner
-from aggregator.control.policy_planner import parse_evaluation
+from aggregator.control.planning.anonymity_cohorts import revealed_hospitals
+from aggregator.control.planning.versions import parse_evaluation
 from aggregator.control.publishing import sign_release
 from aggregator.control.registry import Registry
 from aggregator.resources.common import Resource, utc_now

@@ -13,22 +13,27 @@ from contextlib import contextmanager, suppress
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime, timedelta
 
-from aggregator.control.actions import Action, EraseVersion, SaveStatus, WakeAt
 from aggregator.control.executor import EventSink, execute_action, log_event
 from aggregator.control.garbage_collection import collect_garbage
-from aggregator.control.input_status import same_readiness
 from aggregator.control.job_runner import JobRunner
-from aggregator.control.metrics import ReconcileMetrics
-from aggregator.control.planner import STATUS_SCOPE, STORE_SCOPE, plan_round
+from aggregator.control.planning.actions import Action, EraseVersion, SaveStatus, WakeAt
+from aggregator.control.planning.input_status import same_readiness
+from aggregator.control.planning.planner import STATUS_SCOPE, STORE_SCOPE, plan_round
+from aggregator.control.planning.retention import expired_resources
+from aggregator.control.planning.revocation import mark_withdrawn, revoke_affected
+from aggregator.control.planning.snapshot import Snapshot
 from aggregator.control.publishing import publish_releases
 from aggregator.control.registry import Registry
 from aggregator.control.resource_recovery import ResourceKeys, missing_resources, resources_to_restore
-from aggregator.control.retention import expired_resources
-from aggregator.control.revocation import mark_withdrawn, revoke_affected
-from aggregator.control.snapshot import Snapshot
 from aggregator.control.snapshot_reader import take_snapshot
-from aggregator.control.status import exposure_warning, with_availability, with_policy_error, with_policy_status
-from aggregator.control.status_overview import build_overview
+from aggregator.control.status.metrics import ReconcileMetrics
+from aggregator.control.status.overview import build_overview
+from aggregator.control.status.policy_status import (
+    exposure_warning,
+    with_availability,
+    with_policy_error,
+    with_policy_status,
+)
 from aggregator.resources.common import UNIX_EPOCH, ConditionUpdates, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from aggregator.control.snapshot import Snapshot
+from aggregator.control.planning.snapshot import Snapshot
 from aggregator.resources.common import Resource
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector

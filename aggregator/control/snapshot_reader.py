@@ -10,11 +10,11 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from aggregator.control.job_runner import JobFailure, JobRunner
-from aggregator.control.policy_state import PolicyState
+from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.revocation import mark_withdrawn, revoke_affected
+from aggregator.control.planning.snapshot import Snapshot
+from aggregator.control.planning.vector_index import VectorIndex
 from aggregator.control.registry import Registry
-from aggregator.control.revocation import mark_withdrawn, revoke_affected
-from aggregator.control.snapshot import Snapshot
-from aggregator.control.vector_index import VectorIndex
 from aggregator.resources.base_model import BaseModelResource
 from aggregator.resources.common import utc_now
 from aggregator.resources.policy import MergePolicy

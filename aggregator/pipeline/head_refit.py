@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from aggregator.control.final_head import MIN_HOSPITALS_FOR_HEAD, degrees_of_freedom, missing_statistics_reason
+from aggregator.control.planning.final_head import MIN_HOSPITALS_FOR_HEAD, degrees_of_freedom, missing_statistics_reason
 from aggregator.pipeline.reference_set import ReferenceSet, embed_for_screening
 from aggregator.pipeline.screening import find_contradicting_hospitals
 from aggregator.pipeline.untrained_classes import find_untrained, suppress

@@ -11,8 +11,8 @@ from dataclasses import replace
 from datetime import datetime
 from typing import NamedTuple
 
-from aggregator.control.policy_state import PolicyState
-from aggregator.control.training_plan import TrainingRequest
+from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.trainings import TrainingRequest
 from aggregator.receiver.training_requests import RetrainingCoordinator
 from aggregator.resources.version import ModelVersion, newest_served
 from aggregator.store.updates import AgentStatus, Stage

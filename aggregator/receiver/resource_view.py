@@ -11,8 +11,8 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime
 from pathlib import Path
 
+from aggregator.control.planning.revocation import mark_withdrawn, revoke_affected
 from aggregator.control.registry import ResourceReader, ResourceT
-from aggregator.control.revocation import mark_withdrawn, revoke_affected
 from aggregator.resources.common import utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector

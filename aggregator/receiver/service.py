@@ -18,10 +18,10 @@ from pathlib import Path
 import grpc
 from google.protobuf.descriptor import MethodDescriptor
 
-from aggregator.control.generations import last_generation
-from aggregator.control.policy_state import PolicyState
-from aggregator.control.status import build_deny_list_condition, hold_message
-from aggregator.control.training_plan import TrainingRequest
+from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.slot_table import last_generation
+from aggregator.control.planning.trainings import TrainingRequest
+from aggregator.control.status.policy_status import build_deny_list_condition, hold_message
 from aggregator.receiver.access_log import LastSeen
 from aggregator.receiver.auth import Call, CallGate, GatedHandler, Handler, read_only_error
 from aggregator.receiver.evaluation_visits import EvaluationVisits

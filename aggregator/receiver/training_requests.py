@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from datetime import datetime, timedelta
 from typing import NamedTuple
 
-from aggregator.control.policy_state import PolicyState
-from aggregator.control.training_plan import OpenCohort, TrainingRequest
+from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.trainings import OpenCohort, TrainingRequest
 from aggregator.resources.vector import DataVector, last_sequence
 from datavector.wire.poll_reply import start_label
 from datavector.wire.v1.exchange_pb2 import Network

@@ -22,7 +22,7 @@ from pathlib import Path
 
 import numpy as np
 
-from aggregator.control.revocation import mark_withdrawn
+from aggregator.control.planning.revocation import mark_withdrawn
 from aggregator.receiver.metrics import Metrics
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.receiver.upload_stream import (

@@ -14,8 +14,8 @@ from typing import NamedTuple, Protocol
 from agent.settings import AgentSettings
 from agent.training.image_watch import ImageWatch
 from agent.training.limits import describe_limits
-from aggregator.control.policy_state import PolicyState
-from aggregator.control.training_plan import TrainingRequest
+from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.trainings import TrainingRequest
 from aggregator.receiver.polls import answer_poll, next_update, status_after_visit, version_to_offer
 from aggregator.receiver.training_requests import ONLINE_PERIOD, RESPONSE_TIMEOUT, RetrainingCoordinator, to_message
 from aggregator.resources.version import ModelVersion

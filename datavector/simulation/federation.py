@@ -18,8 +18,8 @@ from agent.evaluation.evaluation_visit import VisitDeclined, require_near_base, 
 from agent.settings import AgentSettings
 from agent.training.finetune import without_suppressed_labels
 from agent.training.retraining import retraining_seed
-from aggregator.control.generations import last_generation
-from aggregator.control.policy_state import PolicyState
+from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.slot_table import last_generation
 from aggregator.control.publishing import sign_release
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.version import ModelVersion

@@ -7,10 +7,10 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from aggregator.control.actions import Action, CreateVersion, RunJob, SaveStatus, SaveUpdate, WakeAt
-from aggregator.control.policy_planner import plan_policy
-from aggregator.control.policy_state import PolicyState
-from aggregator.control.updates import plan_update
+from aggregator.control.planning.actions import Action, CreateVersion, RunJob, SaveStatus, SaveUpdate, WakeAt
+from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.updates import plan_update
+from aggregator.control.planning.versions import plan_versions
 from aggregator.job import build_version
 from aggregator.receiver.training_requests import RetrainingCoordinator
 from aggregator.resources.common import Artifact, Metadata
@@ -75,7 +75,7 @@ class VirtualAggregator:
     def reconcile(self) -> datetime | None:
         """Do what is due now, and return when more is due."""
         while True:
-            actions = plan_update(self.state, self.now) or plan_policy(self.state, self.now)
+            actions = plan_update(self.state, self.now) or plan_versions(self.state, self.now)
             times = [action.time for action in actions if isinstance(action, WakeAt)]
             if len(times) == len(actions):
                 if served := newest_served(self.state.versions):

@@ -7,8 +7,8 @@ import contextlib
 import time
 from collections.abc import AsyncIterator, Callable
 
+from aggregator.control.planning.snapshot import Snapshot
 from aggregator.control.reconciler import Reconciler
-from aggregator.control.snapshot import Snapshot
 from aggregator.embedded.jobs import SubprocessJobRunner
 from aggregator.embedded.registry import SqliteRegistry
 from aggregator.resources.version import ModelVersion, Phase

@@ -8,8 +8,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from aggregator.control.policy_state import PolicyState
-from aggregator.control.revocation import mark_withdrawn, revoke_affected
+from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.revocation import mark_withdrawn, revoke_affected
 from aggregator.resources.common import Artifact, Metadata
 from aggregator.resources.policy import (
     GenerationSettings,

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from aggregator.control.job_runner import EXIT_TRANSIENT
-from aggregator.control.policy_state import PolicyState
+from aggregator.control.planning.policy_state import PolicyState
 from aggregator.job import build_version, main
 from aggregator.pipeline.head_refit import fit_head
 from aggregator.resources.common import utc_now

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from aggregator.control.policy_state import PolicyState
+from aggregator.control.planning.policy_state import PolicyState
 from aggregator.job import build_version
 from aggregator.resources.vector import DataVector
 from aggregator.store.files import Store

@@ -8,7 +8,8 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any
 
-from aggregator.control.actions import (
+from aggregator.control.job_runner import JobFailure
+from aggregator.control.planning.actions import (
     Action,
     CreateVersion,
     EraseBlob,
@@ -21,13 +22,12 @@ from aggregator.control.actions import (
     StopJob,
     WakeAt,
 )
-from aggregator.control.job_runner import JobFailure
-from aggregator.control.policy_planner import apply_job_failure, plan_policy
-from aggregator.control.policy_state import PolicyState
-from aggregator.control.retention import expired_resources, plan_erasure
-from aggregator.control.training_plan import TrainingRequest
-from aggregator.control.updates import plan_update
-from aggregator.control.vector_index import VectorIndex
+from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.retention import expired_resources, plan_erasure
+from aggregator.control.planning.trainings import TrainingRequest
+from aggregator.control.planning.updates import plan_update
+from aggregator.control.planning.vector_index import VectorIndex
+from aggregator.control.planning.versions import apply_job_failure, plan_versions
 from aggregator.receiver.training_requests import RetrainingCoordinator
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
@@ -248,7 +248,7 @@ class Aggregator:
         )
         actions = [*erasures.values()]
         for state in states:
-            actions += plan_policy(state, self.now)
+            actions += plan_versions(state, self.now)
         return actions
 
     def policy_state(self, merge_policy: MergePolicy) -> PolicyState:

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from aggregator.control.input_status import with_vector_status
+from aggregator.control.planning.input_status import with_vector_status
+from aggregator.control.planning.snapshot import Snapshot
 from aggregator.control.resource_recovery import resources_to_restore
-from aggregator.control.snapshot import Snapshot
 from aggregator.resources.policy import MergePolicy, ReleaseGate
 from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.inbox import View

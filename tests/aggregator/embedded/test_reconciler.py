@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from aggregator.control.actions import RunJob
 from aggregator.control.executor import execute_action, log_event
-from aggregator.control.policy_state import PolicyState
+from aggregator.control.planning.actions import RunJob
+from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.reconciler import Reconciler
 from aggregator.embedded.jobs import SubprocessJobRunner
 from aggregator.embedded.registry import SqliteRegistry

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from aggregator.control.policy_planner import plan_policy
-from aggregator.control.policy_state import PolicyState
-from aggregator.control.revocation import revoke_affected
-from aggregator.control.status import with_policy_status
+from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.revocation import revoke_affected
+from aggregator.control.planning.versions import plan_versions
+from aggregator.control.status.policy_status import with_policy_status
 from aggregator.embedded.policy_file import load_policies
 from aggregator.resources.policy import MergePolicy, MethodChoice
 from aggregator.resources.vector import DataVector
@@ -71,7 +71,7 @@ def test_legacy_ready_version_stays_ready_while_its_replacement_is_built():
     assert (legacy.status.phase, legacy.hospitals) == (Phase.READY, ("north", "south"))
     assert ModelVersion.parse(legacy.dump()) == legacy
     state = PolicyState(policy(), BASE, (NORTH, SOUTH), versions=(legacy,), visits={legacy.spec.backbone_id: {}})
-    (created,) = plan_policy(state, at(1e6))
+    (created,) = plan_versions(state, at(1e6))
     assert created.version.vector_names == legacy.vector_names
 
 
@@ -84,7 +84,7 @@ def test_withdrawal_revokes_legacy_version():
 def test_unfinished_legacy_version_is_superseded(phase):
     legacy = ModelVersion.parse(old_version(phase))
     state = PolicyState(policy(), BASE, (NORTH, SOUTH), versions=(legacy,), visits={legacy.spec.backbone_id: {}})
-    superseded, _ = plan_policy(state, at(1e6))
+    superseded, _ = plan_versions(state, at(1e6))
     assert (superseded.resource.name, superseded.resource.status.phase) == (legacy.name, Phase.SUPERSEDED)
 
 

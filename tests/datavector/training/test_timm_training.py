@@ -7,7 +7,7 @@ import pytest
 import torch
 from timm.optim import param_groups_layer_decay
 
-from aggregator.control.generations import last_generation
+from aggregator.control.planning.slot_table import last_generation
 from aggregator.resources.policy import MergePolicy
 from datavector.artifacts.vector import write_vector
 from datavector.backbones.factory import build_model, create_base, load_weights

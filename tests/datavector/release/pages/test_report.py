@@ -27,7 +27,7 @@ from datavector.release.pages.prediction_outcomes import outcomes
 from datavector.release.pages.report import report_page
 from datavector.release.pages.report_summary import headline
 from datavector.release.pooled_results import add_hospital_results, evaluate_reference_set
-from tests.aggregator.control.test_release_gate import CAMERA_ONLY, camera_results
+from tests.aggregator.control.planning.test_release_gate import CAMERA_ONLY, camera_results
 from tests.datavector.release.browser import CHROMIUM, Browser, browser
 from tests.datavector.release.samples import lineage, tiny_base
 

@@ -1,0 +1,149 @@
+"""Which inputs belong to a policy's current update, and which are *deferred* to the next.
+
+The planner sees only admitted inputs, so new data cannot overtake a model that is not finished.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from functools import cached_property
+
+from aggregator.control.planning.vector_index import VectorIndex
+from aggregator.resources.common import MAX_CLOCK_SKEW
+from aggregator.resources.policy import MergePolicy
+from aggregator.resources.vector import DataVector
+from aggregator.resources.version import ModelVersion, Phase, newest_served
+from aggregator.store.updates import AgentStatus, Stage, Update
+
+
+@dataclass(frozen=True)
+class Admission:
+    """The inputs of one policy, divided by its latest update.
+
+    Attributes:
+        update: None before the first one with the policy's base model. Nothing is deferred then.
+        vectors: All vectors of that base model.
+        versions: The policy's versions of that base model, by name.
+    """
+
+    policy: MergePolicy
+    update: Update | None
+    agents: Mapping[str, AgentStatus]
+    vectors: VectorIndex
+    versions: Mapping[str, ModelVersion]
+
+    @property
+    def stage(self) -> Stage:
+        """The update's stage. Collecting ends with the last answer, even before that is recorded."""
+        if self.update is None or (self.update.stage is Stage.COLLECTING and not self.unanswered):
+            return Stage.MERGING
+        return self.update.stage
+
+    @cached_property
+    def has_final_model(self) -> bool:
+        served = newest_served(self.versions.values())
+        return served is not None and served.has_final_head and not served.is_chain
+
+    # --- Inputs
+
+    @cached_property
+    def deferred(self) -> tuple[DataVector, ...]:
+        """The vectors that wait for the next update. A withdrawal never waits."""
+        if self.stage is Stage.MERGING:
+            return ()
+        return tuple(
+            vector
+            for vector in self.vectors.oldest_first
+            if vector.status.stored_at
+            and vector.name not in self._taken
+            and (vector.spec.start is None or (self._is_closed and vector.spec.start in self.versions))
+        )
+
+    @cached_property
+    def admitted(self) -> VectorIndex:
+        names = {vector.name for vector in self.deferred}
+        return VectorIndex(vector for vector in self.vectors if vector.name not in names) if names else self.vectors
+
+    def admits_statistics(self, digest: str) -> bool:
+        return not self._is_closed or digest in self._taken
+
+    @cached_property
+    def _is_closed(self) -> bool:
+        """Whether retrained vectors and statistics are deferred too. An unfinished model takes them at any time."""
+        return self.has_final_model and self.stage in (Stage.ENDED, Stage.COLLECTING)
+
+    @cached_property
+    def _taken(self) -> set[str]:
+        """The update's inputs, and whatever an older DataVector has released since, during a rollback."""
+        taken = set(self.update.inputs if self.update else ())
+        for version in self.versions.values():
+            if version.status.phase is Phase.READY:
+                taken.update(version.vector_names, (visit.digest for visit in version.spec.visits))
+        return taken
+
+    # --- Hospitals
+
+    @cached_property
+    def members(self) -> set[str]:
+        """The hospitals with an admitted first vector that can be merged."""
+        quarantined = {vector.spec.hospital for vector in self.admitted.quarantined}
+        return {vector.spec.hospital for vector in self.admitted.usable if not vector.spec.start} - quarantined
+
+    @cached_property
+    def with_new_data(self) -> set[str]:
+        """The hospitals with a deferred first vector, other than a top-up that came too late."""
+        known = {_data_edition(vector) for vector in self.admitted if not vector.spec.start}
+        first_vectors = (vector for vector in self.deferred if vector.is_usable and not vector.spec.start)
+        return {vector.spec.hospital for vector in first_vectors if _data_edition(vector) not in known}
+
+    @cached_property
+    def with_late_vector(self) -> set[str]:
+        """The hospitals with a deferred retrained vector."""
+        return {vector.spec.hospital for vector in self.deferred if vector.spec.start}
+
+    @cached_property
+    def uploaders(self) -> set[str]:
+        """The hospitals whose first vector has begun the update, or arrived since."""
+        if self.update is None:
+            return set()
+        since = self.update.started_at - MAX_CLOCK_SKEW
+        first_vectors = (vector for vector in self.vectors.usable if not vector.spec.start)
+        is_collecting = self.update.stage is Stage.COLLECTING
+        return {
+            vector.spec.hospital
+            for vector in first_vectors
+            if vector.arrived_at >= since and not (is_collecting and vector.name in self._taken)
+        }
+
+    @cached_property
+    def unanswered(self) -> set[str]:
+        """The hospitals that have neither sent a first vector for this update, nor polled without one to send."""
+        number = self.update.number if self.update else 0
+        silent = {name for name, agent in self.agents.items() if agent.answered != number}
+        return silent.intersection(vector.spec.hospital for vector in self.vectors.usable) - self.uploaders
+
+    @cached_property
+    def present(self) -> set[str]:
+        """The hospitals that have connected since the update began."""
+        number = self.update.number if self.update else 0
+        return self.uploaders | {name for name, agent in self.agents.items() if agent.connected == number}
+
+    # --- The pace
+
+    def paced_until(self, now: datetime) -> datetime | None:
+        """Return when the pace allows the next update, or None if it does now."""
+        seconds = self.policy.spec.trigger.min_interval_seconds
+        if not (seconds and self.update and newest_served(self.versions.values())):
+            return None
+        until = self.update.started_at + timedelta(seconds=seconds)
+        return until if self.update.started_at - MAX_CLOCK_SKEW <= now < until else None
+
+    def is_between_updates(self, now: datetime) -> bool:
+        """Whether a vector that is retrained now would wait for first vectors that may make it stale."""
+        return self._is_closed and (self.stage is Stage.COLLECTING or self.paced_until(now) is not None)
+
+
+def _data_edition(vector: DataVector) -> tuple[str, int]:
+    return vector.spec.hospital, vector.data_sequence

@@ -1,0 +1,76 @@
+"""Debounces uploads: decides when a policy's next version is built.
+
+After a restore or a long outage the aggregator may have missed withdrawals, so hospitals get a grace period to send
+them again.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from datetime import datetime, timedelta
+
+from aggregator.control.planning.policy_state import PolicyState
+from aggregator.resources.common import MAX_CLOCK_SKEW, UNIX_EPOCH
+from aggregator.resources.version import Phase
+
+
+def merge_due_at(state: PolicyState, now: datetime) -> datetime | None:
+    """Return when the policy's desired version is to be built, or None for immediately.
+
+    New vectors, or new feature statistics, wait until none has arrived for quietPeriodSeconds. They wait at most
+    maxWaitSeconds after the first one arrived and there were enough hospitals. There is no wait if nothing new has
+    arrived, as after a withdrawal or a change of the policy, or if a withdrawal has left the policy without a version.
+    New vectors also wait for the last expected members, if these are too few to form a cohort of their own.
+    Nothing is due before the end of the grace period in which hospitals replay their withdrawals.
+    """
+    due_at = _debounced_time(state, now)
+    if now < state.replay_grace_until:
+        return max(due_at or now, state.replay_grace_until)
+    return due_at
+
+
+def _debounced_time(state: PolicyState, now: datetime) -> datetime | None:
+    """Return `merge_due_at` without regard to the grace period."""
+    trigger = state.policy.spec.trigger
+    quiet_period = timedelta(seconds=trigger.quiet_period_seconds)
+    max_wait = timedelta(seconds=trigger.max_wait_seconds)
+    arrival_count = len(state.arrivals)
+
+    phases = {version.status.phase for version in state.versions}
+    has_no_model = phases.isdisjoint((Phase.READY, Phase.PENDING)) and phases != {Phase.FAILED}
+    if has_no_model and len(state.hospitals) - arrival_count >= trigger.min_hospitals:
+        return None
+
+    if arrival_count:
+        # New vectors are merged only in cohorts (groups of several hospitals), for anonymity. The maximum wait starts
+        # once a cohort is complete, so that its earliest member's long wait does not shorten that of the others.
+        cohort_size = min(state.min_cohort_size, arrival_count)
+        wait_start = _nth_time(state.arrival_wait_starts, cohort_size - 1, now)
+        if not state.start:
+            wait_start = max(wait_start, _nth_time(state.hospital_wait_starts, trigger.min_hospitals - 1, now))
+        last_arrival = _nth_time(state.arrival_times, arrival_count - 1, now)
+        due_at = min(last_arrival + quiet_period, wait_start + max_wait)
+        wait = state.training_plan.waits(now).get(state.arrivals[0].spec.generation)
+        return max(due_at, wait.until) if wait and len(wait.hospitals) < state.min_cohort_size else due_at
+
+    # No new vector: look for new feature statistics, of hospitals (`visits`) or of DP-only participants (`guests`).
+    used_digests = {
+        visit.digest for version in state.versions for visit in (*version.spec.visits, *version.spec.guests)
+    }
+    backbone = state.desired_version.spec.backbone_id
+    visits = (*state.usable_visits(backbone).values(), *state.usable_guests(backbone).values())
+    times = [discard_future(visit.at, now) for visit in visits if visit.digest not in used_digests]
+    if not times:
+        return None
+    return min(max(times) + quiet_period, min(times) + max_wait)
+
+
+def discard_future(time: datetime, now: datetime) -> datetime:
+    """Replace a timestamp from the future by the Unix epoch, so that a wrong clock cannot cause a long wait."""
+    return time if time <= now + MAX_CLOCK_SKEW else UNIX_EPOCH
+
+
+def _nth_time(sorted_times: list[datetime], index: int, now: datetime) -> datetime:
+    """Compute `sorted(discard_future(time, now) for time in sorted_times)[index]` in logarithmic time."""
+    future_count = len(sorted_times) - bisect_right(sorted_times, now + MAX_CLOCK_SKEW)
+    return UNIX_EPOCH if index < future_count else sorted_times[index - future_count]

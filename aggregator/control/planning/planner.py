@@ -1,0 +1,132 @@
+"""Plans the aggregator's next actions, as a pure function of a snapshot and the time.
+
+Actions are grouped by *scope*, the unit of failure: a policy's name, or a label such as "the files of VERSION". An
+error stops only the remaining actions of its own scope, with two exceptions. If the store is unusable, only
+revocations are planned. If a policy has failed, no job is stopped and no file is erased.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from datetime import datetime
+
+from aggregator.control.planning.actions import Action, Fail, RecordReleases, RunJob, SaveStatus, StopJob
+from aggregator.control.planning.input_status import same_readiness, with_base_model_status, with_vector_status
+from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.retention import plan_erasure
+from aggregator.control.planning.snapshot import Snapshot
+from aggregator.control.planning.updates import plan_update
+from aggregator.control.planning.versions import abandon_versions, plan_versions, supersede
+from aggregator.resources.version import Phase
+
+# Scopes that concern no single policy or resource. Policy names cannot contain spaces, so these never collide.
+STORE_SCOPE = "the store"  # has no actions; the reconciler fails it if the store is missing or resources are lost
+STATUS_SCOPE = "status updates"
+ORPHANS_SCOPE = "versions without a policy"  # unrelated to the orphaned files of `garbage_collection`
+
+
+def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[str] = ()) -> dict[str, list[Action]]:
+    """Return the next actions by scope, from the first of these stages that has any.
+
+    1. Revoke versions with a vector whose hospital has withdrawn consent. All revocations are attempted first.
+    2. Update the status of resources, on which the next stage depends.
+    3. Begin and end updates, which decide the inputs of the next versions.
+    4. Erase files, then build versions. Erasing comes first because it may free the disk space that they need.
+
+    Args:
+        failed_scopes: Scopes that have already failed in this round, and are skipped.
+    """
+    revocations: dict[str, list[Action]] = {}
+    for version in snapshot.revoked:  # only those whose revocation is not saved yet
+        scope = f"the revocation of {version.name}"
+        if scope not in failed_scopes:
+            revocations[scope] = [SaveStatus(version)]
+    if revocations:
+        return revocations
+    if STORE_SCOPE in failed_scopes:
+        return {}
+
+    if STATUS_SCOPE not in failed_scopes:
+        status_updates = list(_plan_status_updates(snapshot, now))
+        if status_updates:
+            return {STATUS_SCOPE: status_updates}
+
+    updates = {
+        scope: actions
+        for name, state in snapshot.policy_states.items()
+        if (scope := f"the update of {name}") not in failed_scopes
+        and (actions := _plan_safely(plan_update, state, now))
+    }
+    if updates and not snapshot.restore.on_hold:
+        return updates
+
+    policy_names = {policy.name for policy in snapshot.policies}
+    plan = _plan_cleanup(snapshot, now) if policy_names.isdisjoint(failed_scopes) else {}
+    policyless_versions = (version for version in snapshot.versions if version.spec.policy_ref not in policy_names)
+    plan[ORPHANS_SCOPE] = abandon_versions(policyless_versions, now)
+    if not snapshot.restore.on_hold:  # merging is paused for a while after a restore from a backup
+        plan |= {name: _plan_safely(plan_versions, state, now) for name, state in snapshot.policy_states.items()}
+    return {scope: actions for scope, actions in plan.items() if scope not in failed_scopes}
+
+
+def _plan_safely(
+    plan: Callable[[PolicyState, datetime], list[Action]], state: PolicyState, now: datetime
+) -> list[Action]:
+    """Plan one policy, so that an error, such as an incompatible job report, does not stop other policies."""
+    try:
+        actions = plan(state, now)
+    except Exception as error:
+        return [Fail(error)]
+    # Without the base model, for example on an empty volume, the job would fail and its version be Failed for good.
+    return [action for action in actions if state.base or not isinstance(action, RunJob)]
+
+
+def _plan_status_updates(snapshot: Snapshot, now: datetime) -> Iterator[Action]:
+    """Record releases that are missing from the release history, and update the status of vectors and base models.
+
+    Versions are handled by `plan_versions`, except that a built version without a complete release is marked Superseded
+    here. It is then no longer served, and is built again if it is still the desired one.
+    """
+    if snapshot.unrecorded_releases:
+        yield RecordReleases(snapshot.unrecorded_releases)
+    unrecorded = {vector.name for vector in snapshot.unrecorded_withdrawals}
+    for vector in snapshot.vectors_to_update:
+        # Write a withdrawal to the store before the vector's status shows it: the resource may then be deleted.
+        if vector.name in unrecorded:
+            continue
+        updated_vector = with_vector_status(
+            vector,
+            snapshot.bases.get(vector.spec.base_model_ref),
+            snapshot.file_sizes.get(vector.name, vector.spec.artifact.size),
+            snapshot.merged_in.get(vector.name),
+            now,
+            is_awaiting_cohort=vector.name in snapshot.awaiting_cohort,
+        )
+        if updated_vector is not vector:
+            # `is_silent` suppresses the event, which would repeat the previous one.
+            yield SaveStatus(updated_vector, is_silent=same_readiness(vector, updated_vector))
+    reports = {name: report for state in snapshot.policy_states.values() for name, report in state.reports.items()}
+    for version in snapshot.versions:
+        has_succeeded = "weights_sha256" in reports.get(version.name, {})
+        if (version.status.phase is Phase.READY or has_succeeded) and version.name not in snapshot.releases:
+            yield supersede(version, "its files are gone from the store", now)
+    for base in snapshot.base_models:
+        updated_base = with_base_model_status(base, available=base.spec.artifact_digest in snapshot.bases, now=now)
+        if updated_base is not base:
+            yield SaveStatus(updated_base)
+
+
+def _plan_cleanup(snapshot: Snapshot, now: datetime) -> dict[str, list[Action]]:
+    """Return the actions that stop jobs and erase files, without stopping any job twice."""
+    actions = plan_erasure(
+        snapshot.versions,
+        snapshot.by_base.values(),
+        running=snapshot.running,
+        on_disk=snapshot.on_disk,
+        blobs=snapshot.blobs,
+        bodies_with_statistics=snapshot.bodies_with_statistics,
+        policies={policy.name for policy in snapshot.policies},
+        now=now,
+    )
+    already_requested = [StopJob(version) for version in snapshot.stopping]
+    return {scope: [action] for scope, action in actions.items() if action not in already_requested}

@@ -1,0 +1,585 @@
+"""The observed state of one policy, and what follows from it: the vectors to merge and the desired version.
+
+The slot table (see `slot_table`) is built one generation at a time, each as a version that starts from the one
+before. The *desired version* is the first of these that is missing, or else the last.
+
+Version names are hashes of the dicts that are built here. Their keys, and which keys are omitted, must not change.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+
+from aggregator.control.job_runner import JobFailure
+from aggregator.control.planning.admission import Admission
+from aggregator.control.planning.anonymity_cohorts import (
+    Cohort,
+    estimable_hospitals,
+    revealed_hospitals,
+    reveals_nothing_new,
+)
+from aggregator.control.planning.final_head import MIN_HOSPITALS_FOR_HEAD
+from aggregator.control.planning.release_gate import ResultsByHospital
+from aggregator.control.planning.revocation import mark_withdrawn, revoke_affected
+from aggregator.control.planning.slot_table import SlotTable, TableRow, last_generation
+from aggregator.control.planning.trainings import TrainingPlan
+from aggregator.control.planning.vector_index import VectorIndex, replacement_order, sort_by_digest
+from aggregator.resources.common import UNIX_EPOCH, Metadata
+from aggregator.resources.policy import MergePolicy
+from aggregator.resources.vector import DataVector
+from aggregator.resources.version import (
+    ModelVersion,
+    Phase,
+    VersionSpec,
+    Visit,
+    newest_ready,
+    newest_served,
+)
+from aggregator.store.updates import AgentStatus, Update
+from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.training_recipe import CNN_RECIPE
+from datavector.errors import ConfigError
+from datavector.labels import MIN_TRAINING_IMAGES, Classes, has_competing_classes
+from datavector.merge import get_method
+from datavector.utils.fs import canonical_json
+
+MAX_HOSPITALS_TO_SIMULATE = 40  # see `indispensable_hospitals`
+
+HASHED_KEYS = {"is_inherited": "held", "reported_count": "told_count"}  # the names of stored versions depend on them
+
+
+@dataclass(frozen=True)
+class PolicyState:
+    """Everything that the planner needs to know about one policy.
+
+    Attributes:
+        base: The policy's base model; None while it is missing from the store.
+        vectors: All vectors of that base model.
+        versions: The policy's versions.
+        released: The release history of all policies, as {backbone_id: {name of an added vector: hospital}}.
+        replay_grace_until: End of the grace period after a restore or a long outage, in which hospitals resend their
+            withdrawals of consent. No version is built earlier.
+        preceding_versions: Pending versions of other policies with the same base model that take precedence in the
+            cohort check. Policies are ordered by name.
+        reports: The reports of finished jobs, by version.
+        visits: Hospitals' feature statistics, by backbone_id and hospital.
+        guests: Guests' feature statistics that are not withdrawn, by backbone_id and guest.
+        evaluators: The hospitals that have evaluated each Ready version.
+        versions_with_thresholds: The versions whose release has a decision threshold for at least one class.
+        evaluation_results: The evaluation results of each Ready version; loaded only if the policy has a release gate.
+        running: The versions with a running job.
+        failures: The job failures of Pending versions, by version.
+        troubles: (reason, message) for each Pending version whose job makes no progress.
+        silent_hospitals: Hospitals that have connected but never uploaded anything.
+        other_bases: The other base models in the store.
+        without_weights: The Ready versions whose file of merged weights is missing.
+        spec_error: Why the policy's spec is invalid; empty if it is valid.
+        is_store_full: Whether the store lacks room for another vector and its version.
+        update: The policy's latest update, which may be of another base model.
+        agents: What each hospital's agent has done and declined.
+    """
+
+    policy: MergePolicy
+    base: BaseModel | None
+    vectors: tuple[DataVector, ...] = ()
+    versions: tuple[ModelVersion, ...] = ()
+    released: Mapping[str, Cohort] = field(default_factory=dict)
+    replay_grace_until: datetime = UNIX_EPOCH
+    preceding_versions: tuple[ModelVersion, ...] = ()
+    reports: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    visits: Mapping[str, Mapping[str, Visit]] = field(default_factory=dict)
+    guests: Mapping[str, Mapping[str, Visit]] = field(default_factory=dict)
+    evaluators: Mapping[str, frozenset[str]] = field(default_factory=dict)
+    versions_with_thresholds: frozenset[str] = frozenset()
+    evaluation_results: Mapping[str, ResultsByHospital] = field(default_factory=dict)
+    running: frozenset[str] = frozenset()
+    failures: Mapping[str, JobFailure] = field(default_factory=dict)
+    troubles: Mapping[str, tuple[str, str]] = field(default_factory=dict)
+    silent_hospitals: tuple[str, ...] = ()
+    other_bases: tuple[BaseModel, ...] = ()
+    without_weights: frozenset[str] = frozenset()
+    spec_error: str = ""
+    is_store_full: bool = False
+    update: Update | None = None
+    agents: Mapping[str, AgentStatus] = field(default_factory=dict)
+
+    @classmethod
+    def from_resources(
+        cls,
+        policy: MergePolicy,
+        base: BaseModel | None,
+        vectors: Iterable[DataVector],
+        versions: Collection[ModelVersion],
+        released: Mapping[str, Cohort],
+    ) -> PolicyState:
+        """Return the state that decides the slot table. `vectors` must be of `base`; `versions` of any policy."""
+        try:
+            policy.spec.check()
+            spec_error = ""
+        except ConfigError as error:
+            spec_error = str(error)
+        preceding_versions = tuple(
+            version
+            for version in versions
+            if version.status.phase is Phase.PENDING
+            and base
+            and version.spec.base_model_ref == base.digest
+            and version.spec.policy_ref < policy.name
+        )
+        return cls(
+            policy=policy,
+            base=base,
+            vectors=VectorIndex.wrap(vectors),
+            versions=tuple(version for version in versions if version.spec.policy_ref == policy.name),
+            released=released,
+            preceding_versions=preceding_versions,
+            spec_error=spec_error,
+        )
+
+    @property
+    def bases(self) -> dict[str, BaseModel]:
+        """All base models in the store, by digest."""
+        return {base.digest: base for base in (*self.other_bases, self.base) if base}
+
+    # --- Existing versions
+
+    @cached_property
+    def existing_version(self) -> ModelVersion | None:
+        """The existing resource of the desired version, in whatever phase; None if it has not been created."""
+        return {version.name: version for version in self.versions}.get(self.desired_version.name)
+
+    @cached_property
+    def pending(self) -> tuple[ModelVersion, ...]:
+        return tuple(version for version in self.versions if version.status.phase is Phase.PENDING)
+
+    @cached_property
+    def ready(self) -> tuple[ModelVersion, ...]:
+        return tuple(version for version in self.versions if version.status.phase is Phase.READY)
+
+    @cached_property
+    def held_at_gate(self) -> tuple[ModelVersion, ...]:
+        """The Ready versions that clients do not get yet (see `release_gate`), and are newer than the served one."""
+        held = [version for version in self.ready if not version.is_served]
+        served = newest_served(self.ready)
+        served_ready_at = served.status.ready_at if served else None
+        if served_ready_at is None:
+            return tuple(held)
+        return tuple(version for version in held if (version.status.ready_at or UNIX_EPOCH) > served_ready_at)
+
+    # --- Inputs of the next version
+
+    @cached_property
+    def admission(self) -> Admission:
+        versions = {
+            version.name: version
+            for version in self.versions
+            if self.base
+            and version.spec.base_model_ref == self.base.digest
+            and version.status.phase is not Phase.REVOKED
+        }
+        update = self.update if self.update and self.base and self.update.base == self.base.digest else None
+        return Admission(
+            self.policy, update, self.agents, VectorIndex.wrap(self.vectors if self.base else ()), versions
+        )
+
+    @cached_property
+    def hospitals_awaiting_update(self) -> set[str]:
+        """The hospitals with a deferred vector, or with deferred feature statistics for the newest backbone."""
+        admission = self.admission
+        newest = newest_ready(admission.versions.values())
+        visits = self.visits.get(newest.spec.backbone_id, {}) if newest else {}
+        late = {name for name, visit in visits.items() if not admission.admits_statistics(visit.digest)}
+        return admission.with_new_data | admission.with_late_vector | late
+
+    @cached_property
+    def table(self) -> SlotTable:
+        return SlotTable(
+            self.admission.admitted,
+            self.admission.versions,
+            self._release_history,
+            self.min_cohort_size,
+            last_generation(self.policy, self.base) if self.base else 0,
+        )
+
+    @cached_property
+    def training_plan(self) -> TrainingPlan:
+        return TrainingPlan(self.policy, self.table, self.built, self._resting_chain, self.admission)
+
+    @cached_property
+    def _rows(self) -> list[TableRow]:
+        """The generations that have vectors to merge."""
+        return [row for row in self.table.generations if row.merged]
+
+    @cached_property
+    def first_body(self) -> str:
+        """The backbone of generation 0; empty if it has nothing to merge."""
+        return self._merge_version(None, self._rows[0].merged.values()).spec.backbone_id if self._rows else ""
+
+    @cached_property
+    def built(self) -> tuple[ModelVersion, ...]:
+        """The Ready versions of the table's first generations, by number. Each is the parent model of the next.
+
+        Of several that differ only in the head, this has the one that the next generation builds on, or the newest.
+        """
+        matches = [version for version in self.ready if version.spec.backbone_id == self.first_body]
+        for row in self._rows[1:]:
+            added = {vector.name: hospital for hospital, vector in row.merged.items()}
+            starts = {version.name for version in matches}
+            successors = [
+                version
+                for version in self.ready
+                if version.spec.start in starts and version.added_vectors == added and self._has_method(version)
+            ]
+            if not successors:
+                break
+            matches = successors
+        built: list[ModelVersion] = []
+        last = newest_ready(matches)
+        while last:
+            built.insert(0, last)
+            last = self.table.versions.get(last.spec.start or "")
+        return tuple(built)
+
+    def is_only_start_model(self, version: ModelVersion) -> bool:
+        """Whether a version lacks a generation that an earlier model has, and that is about to be added to it."""
+        highest = max((other.spec.generation for other in self.ready if other.name in self.table.versions), default=0)
+        return version.spec.generation < min(highest, len(self._rows) - 1)
+
+    @cached_property
+    def version_to_evaluate(self) -> ModelVersion | None:
+        """The newest Ready version, unless clients will never get it."""
+        newest = newest_ready(self.versions)
+        return None if newest and not newest.is_served and self.is_only_start_model(newest) else newest
+
+    @cached_property
+    def _newest_allowed(self) -> ModelVersion | None:
+        """The newest Ready version, unless the policy now has another method or fewer generations."""
+        newest = newest_ready(self.table.versions.values())
+        is_allowed = newest and self._has_method(newest) and newest.spec.generation <= self.table.last_generation
+        return newest if is_allowed else None
+
+    @cached_property
+    def _resting_chain(self) -> ModelVersion | None:
+        """The chain that an older DataVector has built, until a hospital uploads or withdraws."""
+        chain = self._newest_allowed
+        if chain is None or not chain.is_chain or (self.update and self.update.number > 1):
+            return None
+        vectors = filter(self.table.has_valid_start, self.table.vectors.oldest_first)
+        latest = {vector.spec.hospital: vector.name for vector in vectors if vector.is_usable}
+        is_complete = latest.keys() <= set(chain.hospitals) and self.table.released_names.issuperset(latest.values())
+        return chain if is_complete else None
+
+    @cached_property
+    def _kept_version(self) -> ModelVersion | None:
+        """The newest version, if it stays although the table may differ from it.
+
+        It stays while the cohort rule would drop one of its hospitals, or while the table has only its first
+        generations, as after a late joiner's withdrawal. A chain stays until the table has something new, so that an
+        upgrade alone releases nothing.
+        """
+        newest = self._newest_allowed
+        if newest is None or self._resting_chain or self._would_lose_hospital(newest):
+            return newest
+        is_ahead = 0 < len(self._rows) == len(self.built) <= newest.spec.generation
+        return newest if (newest.is_chain or is_ahead) and not self._has_news(newest) else None
+
+    def _would_lose_hospital(self, version: ModelVersion) -> bool:
+        """Whether the table leaves out one of a version's hospitals, other than with a withdrawn hospital's cohort."""
+        first = self.table.generations[0]
+        left_later = {name for name, vector in first.withheld.items() if vector.name not in version.vector_names}
+        left_out = first.hospitals - first.merged.keys() - left_later
+        return any(entry.hospital in left_out for entry in version.summed_inputs)
+
+    def _has_news(self, version: ModelVersion) -> bool:
+        """Whether the table has a first vector that a version lacks, or a later one that was never released."""
+        return any(
+            vector.name not in version.vector_names and (not row.number or vector.name not in self.table.released_names)
+            for row in self._rows
+            for vector in row.merged.values()
+        )
+
+    @cached_property
+    def _desired_generation(self) -> TableRow | None:
+        if self._kept_version or not self._rows:
+            return None
+        return self._rows[min(len(self.built), len(self._rows) - 1)]
+
+    @cached_property
+    def start(self) -> ModelVersion | None:
+        """The version that the next version starts from; None for the base model."""
+        row = self._desired_generation
+        return self.built[row.number - 1] if row and row.number else self._kept_version
+
+    @cached_property
+    def vectors_to_add(self) -> tuple[DataVector, ...]:
+        """The vectors that the next version adds to its parent model, sorted by digest. There may be none."""
+        return sort_by_digest(self._desired_generation.merged.values()) if self._desired_generation else ()
+
+    @cached_property
+    def hospitals(self) -> frozenset[str]:
+        """The hospitals with a vector in the next version, added or inherited."""
+        inherited = self.start.hospitals if self.start else ()
+        return frozenset((*inherited, *(vector.spec.hospital for vector in self.vectors_to_add)))
+
+    @property
+    def queue(self) -> tuple[DataVector, ...]:
+        """The vectors that the next version adds, and those that the cohort rule withholds for now."""
+        return (*self.vectors_to_add, *self.vectors_awaiting_cohort, *self.training_plan.withheld_vectors)
+
+    def usable_visits(self, backbone_id: str) -> Mapping[str, Visit]:
+        """Return a backbone's feature statistics by hospital, or none if there are too few to fit a head."""
+        admits = self.admission.admits_statistics
+        visits = {name: visit for name, visit in self.visits.get(backbone_id, {}).items() if admits(visit.digest)}
+        return visits if len(visits) >= MIN_HOSPITALS_FOR_HEAD else {}
+
+    def usable_guests(self, backbone_id: str) -> Mapping[str, Visit]:
+        """Return a backbone's feature statistics by guest. They are usable only in addition to hospitals'."""
+        return self.guests.get(backbone_id, {}) if self.usable_visits(backbone_id) else {}
+
+    # --- Anonymity cohorts
+
+    @cached_property
+    def min_cohort_size(self) -> int:
+        """The policy's minimum cohort size, or 1 if its merge method exposes individual vectors anyway."""
+        return 1 if self.method_exposure else self.policy.spec.trigger.min_cohort_size
+
+    @cached_property
+    def method_exposure(self) -> str:
+        """How the merge method (such as Krum or the median) exposes individual vectors; empty if it does not.
+
+        The text completes the sentence "each version ...".
+        """
+        return "" if self.spec_error else get_method(self._method["name"]).exposure
+
+    @cached_property
+    def vectors_awaiting_cohort(self) -> tuple[DataVector, ...]:
+        """The unreleased vectors that wait for new vectors from other hospitals to form a cohort."""
+        return tuple(vector for row in self.training_plan.rows for vector in row.waiting.values())
+
+    @cached_property
+    def hospitals_awaiting_cohort(self) -> tuple[str, ...]:
+        return tuple(sorted({vector.spec.hospital for vector in self.vectors_awaiting_cohort}))
+
+    @cached_property
+    def hospitals_to_retrain(self) -> tuple[str, ...]:
+        """The hospitals with a vector that dropped out of the model because a member of its cohort withdrew."""
+        return tuple(sorted({vector.spec.hospital for vector in self.training_plan.withheld_vectors}))
+
+    @cached_property
+    def revealed(self) -> tuple[str, ...]:
+        """The hospitals whose vectors can be computed from the past releases. This cannot be undone."""
+        return tuple(sorted(revealed_hospitals([*self.released.values()])))
+
+    @cached_property
+    def estimable(self) -> tuple[str, ...]:
+        """The further hospitals with a vector that an average of the past releases approaches."""
+        return tuple(sorted(estimable_hospitals([*self.released.values()]).difference(self.revealed)))
+
+    @cached_property
+    def indispensable_hospitals(self) -> tuple[str, ...]:
+        """The hospitals whose withdrawal would leave the policy without a model until others upload new vectors.
+
+        Empty above MAX_HOSPITALS_TO_SIMULATE hospitals: the check simulates one withdrawal per hospital, and large
+        groups survive any single one.
+        """
+        if self.min_cohort_size == 1 or not newest_served(self.versions):
+            return ()
+        if len(self.hospitals) > MAX_HOSPITALS_TO_SIMULATE:
+            return ()
+        return tuple(name for name in sorted(self.hospitals) if not self._survives_withdrawal(name))
+
+    def _survives_withdrawal(self, hospital: str) -> bool:
+        """Whether a version would still be served, or could be built, after this hospital's withdrawal."""
+        vectors = [
+            mark_withdrawn(vector, UNIX_EPOCH) if vector.spec.hospital == hospital else vector
+            for vector in self.vectors
+        ]
+        digests = {vector.spec.artifact.digest for vector in self.vectors if vector.spec.hospital == hospital}
+        revoked = {version.name: version for version in revoke_affected(digests, self.versions, UNIX_EPOCH)}
+        versions = tuple(revoked.get(version.name, version) for version in self.versions)
+        simulated = replace(self, vectors=VectorIndex(vectors), versions=versions, update=None)
+        return bool(newest_served(versions)) or len(simulated.hospitals) >= self.policy.spec.trigger.min_hospitals
+
+    def preserves_cohorts(self, version: ModelVersion) -> bool:
+        """Whether a version still reveals no hospital, given what other policies have released since its creation."""
+        return self.min_cohort_size == 1 or reveals_nothing_new(version.added_vectors, self._release_history)
+
+    @cached_property
+    def _release_history(self) -> list[Cohort]:
+        """The vectors that each release added, with `preceding_versions` counted as if they were released."""
+        return [*self.released.values(), *(version.added_vectors for version in self.preceding_versions)]
+
+    # --- The desired version
+
+    @cached_property
+    def desired_version(self) -> ModelVersion:
+        """The version that the current vectors and feature statistics define. `hospitals` must not be empty.
+
+        Its name is a hash of its inputs and merge method.
+        """
+        if self.start and not self.vectors_to_add:
+            return self._with_current_statistics(self.start)
+        return self._merge_version(self.start, self.vectors_to_add)
+
+    @cached_property
+    def _method(self) -> dict[str, Any]:
+        return self.policy.spec.method.resolve((self.base.recipe if self.base else CNN_RECIPE).method)
+
+    def _has_method(self, version: ModelVersion) -> bool:
+        return version.spec.method.model_dump(include={"name", "parameters"}) == self._method
+
+    def _merge_version(self, start: ModelVersion | None, vectors: Collection[DataVector]) -> ModelVersion:
+        """Return the version that adds one generation's vectors to `start`.
+
+        It inherits the inputs of `start` and of the versions that the vectors were trained from, so that it is revoked
+        if one of those is withdrawn.
+        """
+        assert self.base  # noqa: S101  there are vectors, so there is a base model
+        parent_names = {start.name, *(vector.spec.start for vector in vectors)} if start else set()
+        parents = [version for version in self.versions if version.name in parent_names]
+        inherited = {entry.data_vector: entry for parent in parents for entry in parent.spec.inputs}
+        guests = {guest.digest: guest for parent in parents for guest in parent.spec.guests}
+        entries = {name: {**entry.model_dump(), "is_inherited": True} for name, entry in inherited.items()}
+        entries |= {vector.name: _input_entry(vector) for vector in vectors}
+        inputs = sorted(entries.values(), key=lambda entry: (entry["digest"], entry["data_vector"]))
+        start_fields = {"start": start.name, "generation": start.spec.generation + 1} if start else {}
+        hashed_inputs = [{HASHED_KEYS.get(key, key): value for key, value in entry.items()} for entry in inputs]
+        backbone_id = _hash_json([self.base.digest, self._method, hashed_inputs, *start_fields.values()])
+        spec = {
+            "policy_ref": self.policy.name,
+            "base_model_ref": self.base.digest,
+            "method": self._method,
+            "inputs": inputs,
+            **start_fields,
+            "backbone_id": backbone_id,
+            **self._statistics_fields(
+                backbone_id, [{**guest.model_dump(), "is_inherited": True} for guest in guests.values()]
+            ),
+        }
+        if start:
+            summed = {*(entry.data_vector for entry in start.summed_inputs), *(vector.name for vector in vectors)}
+            spec["replaced"] = sorted(entries.keys() - summed)
+        class_counts = self._class_counts(inputs)
+        spec["rare_classes"] = _rare_classes(class_counts.values(), self.base.classes) or None
+        if self.base.classes.is_multilabel:
+            spec["class_counts"] = class_counts
+        return self._new_version(VersionSpec.model_validate(spec))
+
+    def _with_current_statistics(self, version: ModelVersion) -> ModelVersion:
+        """Return a version with the same backbone and all feature statistics so far.
+
+        If its parent model or one of its added vectors is gone, it cannot be built, and `version` itself is returned.
+        """
+        usable_names = {vector.name for vector in VectorIndex.wrap(self.vectors).usable}
+        has_start = version.spec.start in (None, *(ready.name for ready in self.ready))
+        if not (has_start and version.added_vectors.keys() <= usable_names):
+            return version
+        spec = version.spec
+        inherited_guests = [guest.model_dump() for guest in spec.guests if guest.is_inherited]
+        fields = {**spec.model_dump(), **self._statistics_fields(spec.backbone_id, inherited_guests)}
+        return self._new_version(VersionSpec.model_validate(fields))
+
+    def _new_version(self, spec: VersionSpec) -> ModelVersion:
+        return ModelVersion(metadata=Metadata(name=f"{self.policy.name}-{spec.inputs_hash[:10]}"), spec=spec)
+
+    def _statistics_fields(self, backbone_id: str, inherited_guests: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+        """Return the spec fields that list a backbone's feature statistics, and the hash of backbone and statistics."""
+        visits = _visit_entries(self.usable_visits(backbone_id))
+        guests = _visit_entries(self.usable_guests(backbone_id))
+        hashed: list[Any] = [backbone_id, *visits]
+        if guests:  # omitted otherwise, so that versions without guests keep their names
+            hashed.append({"guests": guests})
+        return {"visits": visits, "guests": [*guests, *inherited_guests], "inputs_hash": _hash_json(hashed)}
+
+    def _class_counts(self, inputs: Sequence[Mapping[str, Any]]) -> dict[str, tuple[int, ...]]:
+        """Return each hospital's training images per class, as reported with its newest vector among `inputs`."""
+        names = {entry["data_vector"] for entry in inputs}
+        vectors = sorted((vector for vector in self.vectors if vector.name in names), key=replacement_order)
+        return {vector.spec.hospital: vector.spec.class_counts for vector in vectors}
+
+    # --- Times for debouncing
+
+    @cached_property
+    def arrivals(self) -> tuple[DataVector, ...]:
+        """The vectors to add that are in none of the policy's versions yet."""
+        return tuple(vector for vector in self.vectors_to_add if vector.name not in self._merged_names)
+
+    @cached_property
+    def arrival_times(self) -> list[datetime]:
+        """When the `arrivals` were stored, sorted."""
+        return sorted(vector.arrived_at for vector in self.arrivals)
+
+    @cached_property
+    def arrival_wait_starts(self) -> list[datetime]:
+        """When the hospitals of the `arrivals` began to wait for a merge, sorted."""
+        return sorted(self._wait_start(vector) for vector in self.arrivals)
+
+    @cached_property
+    def hospital_wait_starts(self) -> list[datetime]:
+        """When the hospitals of all `vectors_to_add` began to wait for a merge, sorted."""
+        return sorted(self._wait_start(vector) for vector in self.vectors_to_add)
+
+    def _wait_start(self, vector: DataVector) -> datetime:
+        return self._first_unmerged_arrivals.get(vector.spec.hospital, vector.arrived_at)
+
+    @cached_property
+    def _first_unmerged_arrivals(self) -> Mapping[str, datetime]:
+        """By hospital, the earliest arrival among its vectors that are newer than its last merged one.
+
+        Waiting from this time keeps a hospital that uploads continually from delaying others beyond maxWaitSeconds.
+        """
+        first_arrivals: dict[str, datetime] = {}
+        valid_starts = {None, *(version.name for version in self.versions)}
+        for vector in VectorIndex.wrap(self.vectors).oldest_first:
+            if vector.spec.start not in valid_starts:
+                continue
+            hospital = vector.spec.hospital
+            if vector.name in self._merged_names:
+                first_arrivals.pop(hospital, None)
+            else:
+                first_arrivals[hospital] = min(first_arrivals.get(hospital, vector.arrived_at), vector.arrived_at)
+        return first_arrivals
+
+    @cached_property
+    def _merged_names(self) -> frozenset[str]:
+        """The names of the vectors in any of the policy's versions."""
+        return frozenset(name for version in self.versions for name in version.vector_names)
+
+
+def _input_entry(vector: DataVector) -> dict[str, Any]:
+    """Return a vector's entry in a version's `spec.inputs`."""
+    spec = vector.spec
+    entry = {
+        "data_vector": vector.name,
+        "hospital": spec.hospital,
+        "digest": spec.artifact.digest,
+        "sample_count": spec.sample_count,
+        "reported_count": sum(spec.class_counts),  # omits the classes whose small counts the hospital suppressed
+    }
+    if spec.generation:  # omitted otherwise, so that versions of generation 0 keep their names
+        entry["generation"] = spec.generation
+    return entry
+
+
+def _rare_classes(class_counts: Collection[Sequence[int]], classes: Classes) -> list[int]:
+    """Return the indices of the classes on which no hospital has trained; none if an old agent has sent no counts."""
+    if any(len(counts) != len(classes) for counts in class_counts):
+        return []
+    has_enough = np.array([*class_counts]) >= MIN_TRAINING_IMAGES  # (hospitals, classes)
+    is_trained = has_enough & has_competing_classes(has_enough, classes.softmax_size).reshape(has_enough.shape)
+    return [int(index) for index in np.flatnonzero(~is_trained.any(axis=0))]
+
+
+def _visit_entries(visits: Mapping[str, Visit]) -> list[dict[str, str]]:
+    return [{"hospital": hospital, "digest": visit.digest} for hospital, visit in sorted(visits.items())]
+
+
+def _hash_json(content: list[Any]) -> str:
+    return hashlib.sha256(canonical_json(content)).hexdigest()

@@ -1,0 +1,201 @@
+"""The checks that hold a Ready version back from clients: the policy's release gate, and built-in safeguards.
+
+Hospitals evaluate a Ready version on their own patients, and upload score histograms. A class's *decision thresholds*
+are chosen from these, and a score above one raises an alarm.
+
+Each check returns a human-readable reason, or an empty string if the version passes. `served` is always the version
+that clients currently get, or None.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from aggregator.control.planning.final_head import missing_statistics_reason
+from aggregator.control.planning.slot_table import last_generation
+from aggregator.resources.policy import GateCriterion, MergePolicy, ReleaseGate
+from aggregator.resources.version import ModelVersion
+from datavector.artifacts.base_model import BaseModel
+from datavector.evaluation.patient_counts import EvaluationResults
+from datavector.evaluation.roc import MIN_PATIENTS, ScoreHistograms, StratifiedScores, at_threshold, operating_points
+from datavector.release.pooled_results import pool_scores, stratify_scores
+from datavector.utils.console import format_count, format_list
+
+ResultsByHospital = Mapping[str, EvaluationResults]
+"""The evaluation results of one version."""
+
+
+class _ClassScores(NamedTuple):
+    """A version's evaluation results, and the position of one class among those of its own base model."""
+
+    results: ResultsByHospital
+    class_index: int
+
+    def histograms(self, hospitals: Collection[str]) -> ScoreHistograms:
+        """Sum these hospitals' score histograms. Shape (2, bins): negative patients, then positive ones."""
+        scores = (self.results[name].scores for name in hospitals)
+        histograms = [by_class[self.class_index] for by_class in scores if by_class is not None]
+        return np.sum(histograms, axis=0) if histograms else np.zeros((2, 1), dtype=np.int64)
+
+    def stratified(self, hospitals: Collection[str]) -> StratifiedScores:
+        """Return the scores at each of these hospitals, at least one of which must have histograms."""
+        return stratify_scores([self.results[name] for name in sorted(hospitals)])[self.class_index]
+
+
+def missing_thresholds_reason(
+    version: ModelVersion, served: ModelVersion | None, versions_with_thresholds: Collection[str]
+) -> str:
+    """Hold back a version without decision thresholds if the served one has some, as clients would lose alarms."""
+    if served is None or served.name not in versions_with_thresholds or version.name in versions_with_thresholds:
+        return ""
+    evaluator_count = len(version.status.evaluation.hospitals) if version.status.evaluation else 0
+    if evaluator_count:
+        awaited = f"evaluations on more patients ({format_count(evaluator_count, 'hospital')} evaluated it)"
+    else:
+        awaited = "a hospital to evaluate it"
+    return f"it waits for {awaited}, as it has no thresholds until then, and clients would get no decisions"
+
+
+def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, base: BaseModel) -> str:
+    """Hold back a version with a provisional head if the served one has a final head, and this one can get one.
+
+    The final head is fitted on the feature statistics that hospitals upload (`spec.visits`). Until then, a version
+    has a provisional head, which can miss rare classes far more often. Within one base model, legacy modes are exempt.
+    """
+    if served is None or version.has_final_head or not served.has_final_head:
+        return ""
+    if served.spec.base_model_ref == base.digest and base.recipe.mode.is_legacy:
+        return ""
+    if missing_statistics_reason(base, version.disclosed_sizes.values()):
+        return ""
+    return (
+        "its head is provisional until two hospitals have sent usable feature statistics; if they cannot, approve it "
+        "with spec.gate.approved (see docs/aggregator.md#release-gate)"
+    )
+
+
+def unfinished_move_reason(
+    version: ModelVersion, served: ModelVersion | None, policy: MergePolicy, bases: Mapping[str, BaseModel]
+) -> str:
+    """Hold back a version of a new base model until the served version's hospitals have got as far with it.
+
+    If the policy lists `expectedMembers`, only these count. If it lists none of them, the new version's hospitals do.
+    """
+    base = bases.get(version.spec.base_model_ref)
+    if served is None or base is None or served.spec.base_model_ref == base.digest:
+        return ""
+    generation = last_generation(policy, base)
+    if served.spec.generation < last_generation(policy, bases.get(served.spec.base_model_ref, base)):
+        generation = min(generation, served.spec.generation)  # its hospitals may never retrain
+    finished = version.latest_contributors if version.spec.generation >= generation else frozenset[str]()
+    unfinished = (set(served.hospitals) - set(version.hospitals)) | (served.latest_contributors - finished)
+    if members := set(policy.spec.expected_members or ()):
+        has_same_hospitals = not members.isdisjoint(served.hospitals)
+        unfinished = unfinished & members if has_same_hospitals else set(version.hospitals) - finished
+    if not unfinished:
+        return ""
+    return (
+        f"these hospitals have not finished training the new base model: {format_list(sorted(unfinished), 20)} "
+        "(to go on without one, list only the others in expectedMembers)"
+    )
+
+
+def gate_failure_reason(
+    version: ModelVersion,
+    served: ModelVersion | None,
+    gate: ReleaseGate,
+    bases: Mapping[str, BaseModel],
+    results_by_version: Mapping[str, ResultsByHospital],
+) -> str:
+    """Hold back a version that fails one of the gate's criteria (`demands`). `bases` are keyed by digest."""
+    if not gate.demands:
+        return "it waits for manual approval"
+    if any(model and model.spec.base_model_ref not in bases for model in (version, served)):
+        return "the store lacks its base model, or that of the served version: import it again"
+    classes = bases[version.spec.base_model_ref].classes
+    spec_errors = [_criterion_error(criterion, classes) for criterion in gate.demands]
+    if any(spec_errors):
+        return f"{'; '.join(filter(None, spec_errors))}: change spec.gate of the policy"
+    all_results = results_by_version.get(version.name, {})
+    results = {hospital: result for hospital, result in all_results.items() if result.scores is not None}
+    if len(results) < gate.min_hospitals:
+        return f"{len(results)} of {gate.min_hospitals} hospitals have evaluated it"
+    reasons = []
+    for criterion in gate.demands:
+        served_scores = None  # also for a class that the served version lacks: there is nothing to compare with
+        if served and criterion.label in (served_classes := bases[served.spec.base_model_ref].classes):
+            served_scores = _ClassScores(results_by_version.get(served.name, {}), served_classes.index(criterion.label))
+        reasons.append(
+            _check_criterion(criterion, _ClassScores(results, classes.index(criterion.label)), served_scores)
+        )
+    return "; ".join(filter(None, reasons))
+
+
+def _criterion_error(criterion: GateCriterion, classes: Sequence[str]) -> str:
+    """Return why a criterion is invalid, or an empty string."""
+    if criterion.label not in classes:
+        return f"the gate names {criterion.label!r}, which is not a class of the base model"
+    if criterion.least is None and criterion.most_below is None:
+        return f"the gate has neither least nor mostBelow for the {criterion.measure} of {criterion.label}"
+    return ""
+
+
+def _check_criterion(criterion: GateCriterion, scores: _ClassScores, served: _ClassScores | None) -> str:
+    """Return why a version's `scores` do not meet a criterion, or an empty string.
+
+    `criterion.least` is the metric's minimum, and `criterion.most_below` its maximum drop below the served version's.
+    The two versions are compared only at the hospitals that evaluated both. Sensitivity and specificity are measured
+    at the served version's screening (high-sensitivity) threshold, which clients have configured, or if there is none,
+    at the new version's. The AUROC is that within hospitals.
+    """
+    if shortage := _describe_shortage(criterion, scores, scores.results):
+        return f"it was evaluated on {shortage}"
+    served_pooled = pool_scores([*served.results.values()]) if served else None
+    served_points = operating_points(*served_pooled[served.class_index]) if served and served_pooled is not None else {}
+    threshold = (served_points or operating_points(*scores.histograms(scores.results)))["screening"].threshold
+    metric_name = f"its {criterion.measure} for {criterion.label}"
+    scope = " within hospitals" if criterion.measure == "auroc" else ""
+
+    if criterion.least is not None:
+        value = _compute_metric(criterion, scores, scores.results, threshold)
+        if value < criterion.least:
+            return f"{metric_name} is {value:.3f}{scope}, but {criterion.least:g} is required"
+    if criterion.most_below is None or served is None:
+        return ""
+
+    common_hospitals = scores.results.keys() & served.results.keys()
+    for version_scores in (scores, served):
+        if shortage := _describe_shortage(criterion, version_scores, common_hospitals):
+            return f"it can be compared with the served version on {shortage}"
+    value = _compute_metric(criterion, scores, common_hospitals, threshold)
+    served_value = _compute_metric(criterion, served, common_hospitals, threshold)
+    if served_value - value > criterion.most_below:
+        comparison = f"that of the served version {served_value:.3f} at the same hospitals"
+        return f"{metric_name} is {value:.3f}{scope}, and {comparison}"
+    return ""
+
+
+def _describe_shortage(criterion: GateCriterion, scores: _ClassScores, hospitals: Collection[str]) -> str:
+    """Describe the patients of these hospitals if they are too few for a criterion, or return an empty string."""
+    negatives, positives = scores.histograms(hospitals).sum(axis=1)
+    scope = ""
+    if criterion.measure == "auroc" and min(negatives, positives) >= MIN_PATIENTS:
+        negatives, positives = scores.stratified(hospitals).histograms.sum(axis=(0, 2))
+        scope = " at hospitals that have both"
+    if min(negatives, positives) >= MIN_PATIENTS:
+        return ""
+    patients = f"{positives:.0f} patients with {criterion.label} and {negatives:.0f} without it"
+    return f"only {patients}{scope} ({MIN_PATIENTS} of each are needed)"
+
+
+def _compute_metric(
+    criterion: GateCriterion, scores: _ClassScores, hospitals: Collection[str], threshold: float
+) -> float:
+    if criterion.measure == "auroc":
+        return scores.stratified(hospitals).area
+    negatives, positives = scores.histograms(hospitals)
+    point = at_threshold(negatives, positives, threshold)
+    return point.sensitivity.value if criterion.measure == "sensitivity" else point.specificity.value

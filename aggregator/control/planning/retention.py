@@ -1,0 +1,124 @@
+"""Data retention: which jobs to stop, which files to erase, and which resources have expired.
+
+The *terminal phases* of a version are Superseded, Failed and Revoked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from datetime import datetime, timedelta
+
+from aggregator.control.planning.actions import Action, EraseBlob, EraseFeatureStatistics, EraseVersion, StopJob
+from aggregator.control.planning.input_status import mark_erased
+from aggregator.control.planning.vector_index import VectorIndex
+from aggregator.resources.policy import MergePolicy, PolicySpec
+from aggregator.resources.vector import DataVector
+from aggregator.resources.version import TERMINAL_PHASES, ModelVersion, Phase, current_vectors
+from aggregator.store.erasure import Lineage
+
+
+def plan_erasure(
+    versions: Collection[ModelVersion],
+    vectors_by_base: Iterable[VectorIndex],
+    *,
+    running: Collection[str],
+    on_disk: Collection[str],
+    bodies_with_statistics: Collection[str],
+    policies: Collection[str],
+    now: datetime,
+    blobs: Collection[tuple[str, str]] = (),
+) -> dict[str, Action]:
+    """Return actions that erase the files which must not or need not be kept.
+
+    Each is keyed by a scope of its own (a unit of failure, see `planner`), so one failure does not stop the others.
+
+    - A version in a terminal phase: its job is stopped first, and then its files are erased.
+    - A vector that was withdrawn, replaced, or retrained from a revoked version: its file is erased, unless a version
+      is being built from it. The file also stays while the vector is in the sum of a policy's newest model, because
+      it is merged again until its replacement has a cohort.
+    - Feature statistics: they are erased once all versions with their backbone are in a terminal phase.
+
+    Args:
+        versions: All versions, including those of deleted policies.
+        vectors_by_base: All vectors, grouped by base model.
+        running: The versions with a running job.
+        on_disk: The versions with files in the store.
+        bodies_with_statistics: The digests of the backbones for which there are feature statistics.
+        policies: The names of the existing policies.
+        blobs: (hospital, SHA-256) of each vector file. A restore may bring back the file of an erased vector.
+    """
+    actions: dict[str, Action] = {}
+    live_backbones: set[str] = set()
+    vectors_in_use: set[str] = set()
+    for version in versions:
+        if version.status.phase not in TERMINAL_PHASES:
+            live_backbones.add(version.spec.backbone_id)
+        elif version.name in running:
+            actions[f"the job of {version.name}"] = StopJob(version.name)
+        elif version.name in on_disk:
+            actions[f"the files of {version.name}"] = EraseVersion(version.name)
+        if version.status.phase is Phase.PENDING or version.name in running:
+            vectors_in_use |= version.vector_names
+    for policy_name in policies:
+        vectors_in_use |= current_vectors(version for version in versions if version.spec.policy_ref == policy_name)
+
+    revoked = [version for version in versions if version.status.phase is Phase.REVOKED]
+    for index in vectors_by_base:
+        withdrawn = Lineage.of(index.retrained if revoked else (), revoked).withdrawn_data(index.withdrawn_digests)
+        without_consent = (
+            vector
+            for vector in index
+            if (not vector.status.erased_at or vector.blob_key in blobs)
+            and withdrawn.covers_vector(vector.spec.hospital, vector.spec.artifact.digest)
+        )
+        erasable = {vector.name: vector for vector in (*without_consent, *index.obsolete)}
+        for vector in erasable.values():
+            if vector.name not in vectors_in_use:
+                revoked_start = vector.spec.start if vector.spec.start in withdrawn.versions else None
+                actions[f"the file of {vector.name}"] = EraseBlob(mark_erased(vector, now, revoked_start=revoked_start))
+
+    terminal_backbones = {version.spec.backbone_id for version in versions if version.status.phase in TERMINAL_PHASES}
+    for backbone in sorted(terminal_backbones.intersection(bodies_with_statistics) - live_backbones):
+        actions[f"the feature statistics for {backbone}"] = EraseFeatureStatistics(backbone)
+    return actions
+
+
+def expired_resources(
+    policies: Iterable[MergePolicy],
+    versions: Iterable[ModelVersion],
+    vectors: Collection[DataVector],
+    *,
+    on_disk: Collection[str],
+    now: datetime,
+) -> list[ModelVersion | DataVector]:
+    """Return the terminal versions and erased vectors whose retention period is over.
+
+    Vectors, and versions of deleted policies, get the longest retention period of all policies. A vector is kept while
+    a version contains it. A version is kept while it has files, or while a vector that was retrained from it is not
+    erased. The store keeps its own record of withdrawals permanently.
+
+    Args:
+        on_disk: The versions with files in the store.
+    """
+    retention = {policy.name: timedelta(days=policy.spec.retention_days) for policy in policies}
+    default_retention = timedelta(days=PolicySpec.model_fields["retention_days"].default)
+    max_retention = max(retention.values(), default=default_retention)
+    start_version_names = {vector.spec.start for vector in vectors if not vector.status.erased_at}
+    expired: list[ModelVersion | DataVector] = []
+    vectors_in_use: set[str] = set()
+    for version in versions:
+        changed_at = max((condition.last_transition_time for condition in version.status.conditions), default=now)
+        is_unused = (
+            version.status.phase in TERMINAL_PHASES
+            and version.name not in on_disk
+            and version.name not in start_version_names
+        )
+        if is_unused and now - changed_at > retention.get(version.spec.policy_ref, max_retention):
+            expired.append(version)
+        else:
+            vectors_in_use |= version.vector_names
+    for vector in vectors:
+        erased_at = vector.status.erased_at
+        if erased_at and now - erased_at > max_retention and vector.name not in vectors_in_use:
+            expired.append(vector)
+    return expired

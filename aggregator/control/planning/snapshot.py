@@ -1,0 +1,120 @@
+"""The planner's only input: the resources, files and jobs at one moment."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import cached_property
+
+from aggregator.control.planning.anonymity_cohorts import Cohort
+from aggregator.control.planning.input_status import awaits_cohort, is_status_current
+from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.vector_index import VectorIndex
+from aggregator.resources.base_model import BaseModelResource
+from aggregator.resources.common import UNIX_EPOCH
+from aggregator.resources.policy import MergePolicy
+from aggregator.resources.vector import DataVector
+from aggregator.resources.version import ModelVersion, Phase, served_by_policy
+from aggregator.store.files import find_bases
+from aggregator.store.restore_hold import RestoreState
+from datavector.artifacts.base_model import BaseModel
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """The resources, files and jobs at one moment.
+
+    Attributes:
+        vectors: All vectors. A withdrawn vector is Withdrawn here, even if only the store has recorded that.
+        by_base: The same vectors, by the digest of their base model.
+        versions: All versions. One that contains withdrawn data is Revoked here, even if its resource is not yet.
+        revoked: The versions that are Revoked here but not yet in the registry.
+        unrecorded_withdrawals: Vectors that are withdrawn in the registry or in the store, but not yet in both. They
+            appear as the registry has them.
+        bases: The store's base models, by digest.
+        file_sizes: The file size in bytes, or None without a file, of each vector that is not marked as stored or
+            whose file has disappeared.
+        released: The release history, as {body: {name of a vector that was merged into it: hospital}}.
+        replay_grace_until: End of the grace period after a restore or a long outage, in which hospitals resend their
+            withdrawals of consent. No version is built earlier.
+        restore: After a restore from a backup: whether merging is paused, and which hospitals have yet to connect.
+        unrecorded_releases: Released versions that are missing from the store's release history.
+        on_disk: The versions with files in the store.
+        releases: The versions with a complete release in the store.
+        blobs: (hospital, SHA-256) of each vector file in the store.
+        bodies_with_statistics: The backbones for which the store has feature statistics.
+        withdrawn: The digests of all withdrawn vectors and guest statistics.
+        running: The versions with a running job.
+        stopping: The versions whose running job was asked to stop.
+        policy_states: The state of each policy, by policy name.
+        unreadable: The error of each policy whose state could not be read, by policy name.
+    """
+
+    policies: list[MergePolicy] = field(default_factory=list)
+    base_models: list[BaseModelResource] = field(default_factory=list)
+    vectors: list[DataVector] = field(default_factory=list)
+    by_base: Mapping[str, VectorIndex] = field(default_factory=dict)
+    versions: list[ModelVersion] = field(default_factory=list)
+    revoked: list[ModelVersion] = field(default_factory=list)
+    unrecorded_withdrawals: list[DataVector] = field(default_factory=list)
+    bases: Mapping[str, BaseModel] = field(default_factory=dict)
+    file_sizes: Mapping[str, int | None] = field(default_factory=dict)
+    released: Mapping[str, Cohort] = field(default_factory=dict)
+    replay_grace_until: datetime = UNIX_EPOCH
+    restore: RestoreState = field(default_factory=RestoreState)
+    unrecorded_releases: tuple[ModelVersion, ...] = ()
+    on_disk: Collection[str] = ()
+    releases: Collection[str] = ()
+    blobs: Collection[tuple[str, str]] = ()
+    bodies_with_statistics: Collection[str] = ()
+    withdrawn: frozenset[str] = frozenset()
+    running: frozenset[str] = frozenset()
+    stopping: frozenset[str] = frozenset()
+    policy_states: Mapping[str, PolicyState] = field(default_factory=dict)
+    unreadable: Mapping[str, Exception] = field(default_factory=dict)
+
+    def resolve_base_ref(self, policy: MergePolicy) -> str:
+        """Return a policy's baseModelRef, with the name of a BaseModel resource replaced by its digest."""
+        digests = {base.name: base.spec.artifact_digest for base in self.base_models}
+        return digests.get(policy.spec.base_model_ref, policy.spec.base_model_ref)
+
+    def base(self, policy: MergePolicy) -> BaseModel | None:
+        """Return a policy's base model, or None if it is missing from the store or its name is ambiguous."""
+        matches = find_bases(self.bases.values(), self.resolve_base_ref(policy))
+        return matches[0] if len(matches) == 1 else None
+
+    def served_version(self, policy: MergePolicy) -> ModelVersion | None:
+        """Return the version that a policy's clients can load now."""
+        served = served_by_policy(self.versions).get(policy.name)
+        return served if served and served.name in self.releases and not self.restore.on_hold else None
+
+    @cached_property
+    def merged_in(self) -> Mapping[str, tuple[str, ...]]:
+        """The names of the Ready versions that contain each vector, by vector name."""
+        versions_by_vector = defaultdict[str, list[str]](list)
+        for version in self.versions:
+            if version.status.phase is Phase.READY:
+                for name in version.vector_names:
+                    versions_by_vector[name].append(version.name)
+        return {name: tuple(sorted(versions)) for name, versions in versions_by_vector.items()}
+
+    @cached_property
+    def awaiting_cohort(self) -> frozenset[str]:
+        """The names of the vectors that wait for other hospitals' vectors, because alone they could be inferred."""
+        waiting = {vector.name for state in self.policy_states.values() for vector in state.vectors_awaiting_cohort}
+        return frozenset(waiting - self.merged_in.keys())
+
+    @cached_property
+    def vectors_to_update(self) -> list[DataVector]:
+        """The vectors that lack a file or a base model, or whose status is outdated. Usually there are none."""
+        return [
+            vector
+            for vector in self.vectors
+            if vector.name in self.file_sizes
+            or vector.status.merged_in != self.merged_in.get(vector.name)
+            or vector.spec.base_model_ref not in self.bases
+            or awaits_cohort(vector) != (vector.name in self.awaiting_cohort)
+            or not is_status_current(vector)
+        ]

@@ -1,0 +1,149 @@
+"""The step that a running update has reached, and the hospitals for which it waits.
+
+    collecting first vectors -> retraining -> final head -> thresholds
+
+A step waits `generations.waitSeconds` for the hospitals that have connected during the update. It waits longer only
+while it lacks the minimum for a result, such as a cohort, and some agent can still supply that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from datetime import datetime, timedelta
+from enum import StrEnum
+from typing import NamedTuple
+
+from aggregator.control.planning.debounce import discard_future
+from aggregator.control.planning.final_head import MIN_HOSPITALS_FOR_HEAD
+from aggregator.control.planning.policy_state import PolicyState
+from aggregator.resources.version import ModelVersion, Phase, newest_served
+from aggregator.store.updates import Stage, Update
+
+MAX_STALL = timedelta(days=35)  # long enough for agents that connect once a month
+
+
+class StepName(StrEnum):
+    COLLECTING = "collecting first vectors"
+    RETRAINING = "retraining"
+    HEAD = "fitting the final head"
+    THRESHOLDS = "choosing thresholds"
+
+
+class Step(NamedTuple):
+    """An unfinished step.
+
+    Attributes:
+        until: When it goes on without the `hospitals`; None while it waits for a merge or its cohort.
+        delays_merge: Whether the next version waits too, as it would only be an interim one.
+    """
+
+    name: StepName
+    hospitals: Collection[str] = ()
+    until: datetime | None = None
+    delays_merge: bool = False
+
+
+def current_step(state: PolicyState, now: datetime) -> Step | None:
+    """Return the first unfinished step of a policy's update, or None if it has none."""
+    admission = state.admission
+    if admission.update is None or admission.stage is Stage.ENDED:
+        return None
+    if admission.stage is Stage.COLLECTING:
+        until = discard_future(admission.update.started_at, now) + state.policy.spec.generations.max_wait
+        return Step(StepName.COLLECTING, admission.unanswered, until) if now < until else None
+    if admission.stage is Stage.MERGING:
+        return _merging_step(admission.update, state, now)
+    if not (state.agents and state.hospitals):
+        return None
+    if state.existing_version and state.existing_version.status.phase is Phase.FAILED:
+        return None
+    return next(_finishing_steps(state, now), None)
+
+
+def _merging_step(update: Update, state: PolicyState, now: datetime) -> Step:
+    """While new first vectors wait for a top-up, late work on the previous model gives no version of its own."""
+    until = discard_future(update.started_at, now) + MAX_STALL
+    is_unchanged = update.replaces_final_model and state.first_body == update.first_body
+    expects_top_up = is_unchanged and now < until and state.training_plan.trainers(0, now) & state.agents.keys()
+    return Step(StepName.COLLECTING, until=until, delays_merge=True) if expects_top_up else Step(StepName.COLLECTING)
+
+
+def _finishing_steps(state: PolicyState, now: datetime) -> Iterator[Step]:
+    desired = state.desired_version
+    is_built = state.existing_version in state.ready
+    for start, row in zip(state.built, state.training_plan.rows[1:], strict=False):
+        trainers = state.training_plan.trainers(row.number, now) & state.agents.keys()
+        is_needed = not row.merged and len(trainers | row.hospitals) >= state.min_cohort_size
+        is_needed |= bool((trainers & _hospitals_to_move(state)) - row.hospitals)
+        yield from _wait(StepName.RETRAINING, state, trainers, _same_backbone(state, start), now, is_needed=is_needed)
+    if state.training_plan.waits(now):
+        yield Step(StepName.RETRAINING)
+
+    siblings = _same_backbone(state, desired)
+    if not siblings:
+        yield Step(StepName.RETRAINING if desired.spec.start else StepName.COLLECTING)
+        return
+    contributors = set(state.visits.get(desired.spec.backbone_id, ()))
+    senders = _yet_to_evaluate(state, siblings).intersection(desired.hospitals) - contributors
+    is_needed = len(contributors) < MIN_HOSPITALS_FOR_HEAD <= len(contributors | senders)
+    yield from _wait(StepName.HEAD, state, senders, siblings, now, is_needed=is_needed)
+    if not (is_built and (version := state.existing_version)):
+        yield Step(StepName.HEAD)
+        return
+
+    gate = state.policy.spec.gate
+    lacks_results = gate is not None and len(state.evaluators.get(version.name, ())) < gate.min_hospitals
+    is_needed = lacks_results or version.name not in state.versions_with_thresholds
+    if is_needed or not version.is_served:
+        evaluators = _yet_to_evaluate(state, [version]) & {*version.hospitals, *state.admission.present}
+        yield from _wait(StepName.THRESHOLDS, state, evaluators, [version], now, is_needed=is_needed)
+
+
+def _hospitals_to_move(state: PolicyState) -> set[str]:
+    """Return the hospitals without whose retraining clients keep the former base model."""
+    served = newest_served(state.ready)
+    if served is None or served.name in state.table.versions:
+        return set()
+    return set(served.latest_contributors).intersection(state.policy.spec.expected_members or served.hospitals)
+
+
+def _wait(
+    name: StepName,
+    state: PolicyState,
+    hospitals: set[str],
+    versions: Collection[ModelVersion],
+    now: datetime,
+    *,
+    is_needed: bool,
+) -> Iterator[Step]:
+    """Yield the step if it still waits for these hospitals' work on one of the `versions`."""
+    update = state.admission.update
+    assert update  # noqa: S101  it has steps
+    offered_at = min(version.status.ready_at or now for version in versions)
+    since = discard_future(max(offered_at, update.merged_at), now)
+    max_wait = state.policy.spec.generations.max_wait
+    present = hospitals & state.admission.present
+    if present and now < since + max_wait:
+        yield Step(name, present, since + max_wait, delays_merge=update.replaces_final_model)
+    elif is_needed and hospitals and now < (until := since + max(max_wait, MAX_STALL)):
+        yield Step(name, hospitals, until)
+
+
+def _same_backbone(state: PolicyState, version: ModelVersion) -> list[ModelVersion]:
+    return [other for other in state.ready if other.spec.backbone_id == version.spec.backbone_id]
+
+
+def _yet_to_evaluate(state: PolicyState, versions: Collection[ModelVersion]) -> set[str]:
+    """Return the hospitals that evaluate releases, and have reported on none of these.
+
+    Older agents do not say whether they evaluate, but one that retrains does.
+    """
+    names = {version.name for version in versions}
+    willing = {
+        hospital
+        for hospital, agent in state.agents.items()
+        if not agent.evaluation_refusal
+        and (agent.visited or not agent.retraining_refusal)
+        and agent.visited not in names
+    }
+    return willing.difference(*(state.evaluators.get(name, ()) for name in names))

@@ -1,0 +1,347 @@
+"""Plans the next actions for one policy, as a pure function of its state and the time.
+
+Version names are deterministic, so planning again after a crash yields the same resources. The caller executes the
+actions and plans again, until only `WakeAt` actions are left.
+
+To *supersede* a version is to retire it, whether or not another replaces it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from datetime import datetime, timedelta
+from typing import Any
+
+from aggregator.control.job_runner import MAX_ATTEMPTS, JobFailure
+from aggregator.control.planning.actions import Action, CreateVersion, RecordEvaluations, RunJob, SaveStatus, WakeAt
+from aggregator.control.planning.debounce import discard_future, merge_due_at
+from aggregator.control.planning.input_status import mark_quarantined
+from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.release_gate import (
+    gate_failure_reason,
+    missing_thresholds_reason,
+    provisional_head_reason,
+    unfinished_move_reason,
+)
+from aggregator.control.planning.update_steps import current_step
+from aggregator.resources.version import (
+    JOB_FAILED,
+    SERVED,
+    Evaluation,
+    HeadReport,
+    ModelVersion,
+    Phase,
+    current_versions,
+    newest_served,
+)
+
+TRANSIENT_RETRY_DELAY = timedelta(seconds=30)
+
+
+def plan_versions(state: PolicyState, now: datetime) -> list[Action]:
+    """Return a policy's next actions, in execution order.
+
+    Job failures are recorded first, then the desired version is created, and then the existing versions advance.
+    Nothing happens during the grace period after a restore or outage, in which hospitals resend withdrawals of consent.
+    """
+    if now < state.replay_grace_until:
+        return [WakeAt(state.replay_grace_until)]
+    job_updates = _record_job_problems(state, now) or _supersede_without_weights(state, now)
+    if job_updates:
+        return job_updates
+    creation = _plan_desired_version(state, now)
+    if creation and not isinstance(creation[0], WakeAt):
+        return creation
+    builds = [action for version in state.pending for action in _advance_pending(version, state, now)]
+    retirements = _retire_left_behind(state, now) or _enforce_history_limit(state, now)
+    return [*creation, *builds, *plan_gate(state, now), *retirements, *_deadlines(state, now)]
+
+
+def plan_gate(state: PolicyState, now: datetime) -> list[Action]:
+    """Record new evaluation results, and only then let the gate consider them."""
+    return _record_new_evaluations(state) or _apply_gate(state, now)
+
+
+def _deadlines(state: PolicyState, now: datetime) -> list[Action]:
+    """Wake up when a wait for hospitals, or for the pace, is over."""
+    step = current_step(state, now)
+    waits = (wait.until for wait in state.training_plan.waits(now).values())
+    return [WakeAt(time) for time in (*waits, step.until if step else None, state.admission.paced_until(now)) if time]
+
+
+def abandon_versions(versions: Iterable[ModelVersion], now: datetime) -> list[Action]:
+    """Supersede the Pending versions of a deleted policy."""
+    pending = (version for version in versions if version.status.phase is Phase.PENDING)
+    return [supersede(version, "its policy is gone", now) for version in pending]
+
+
+def supersede(version: ModelVersion, message: str, now: datetime) -> SaveStatus:
+    return SaveStatus(version.with_phase(Phase.SUPERSEDED, now=now, message=message))
+
+
+def parse_evaluation(evaluation: Mapping[str, Any]) -> Evaluation:
+    """Convert the `evaluation` entry of `release.json` to its form in a version's status."""
+    scores = {
+        "site": _fill_balanced_accuracy(evaluation["site"]),  # on the aggregator's own labelled images
+        "hospitals": {name: _fill_balanced_accuracy(score) for name, score in evaluation["hospitals"].items()},
+        "all": _fill_balanced_accuracy(evaluation["all"]),
+    }
+    return Evaluation.model_validate(scores, extra="ignore")
+
+
+def _fill_balanced_accuracy(score: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
+    """Substitute the accuracy where the balanced accuracy is undefined, that is, with fewer than two classes."""
+    if score is None or score["balancedAccuracy"] is not None:
+        return score
+    return {**score, "balancedAccuracy": score["accuracy"], "balancedMargin": score["margin"]}
+
+
+# --- Job failures -----------------------------------------------------------------------------------------------
+
+
+def _record_job_problems(state: PolicyState, now: datetime) -> list[Action]:
+    """Write into each Pending version's status why its job failed or is stuck, and clear that once it runs again."""
+    updated = []
+    for version in state.pending:
+        recorded_message = version.status.message
+        retry_at = version.status.retry_at
+        failure = state.failures.get(version.name)
+        reason, message = state.troubles.get(version.name, (Phase.PENDING.value, ""))
+        if failure and (retry_at is None or retry_at <= failure.at):
+            updated.append(apply_job_failure(version, failure))
+        elif message and message != recorded_message:
+            updated.append(version.with_message(reason, message, now=now))
+        elif recorded_message and not message and version.name in state.running and retry_at is None:
+            updated.append(version.with_message(reason, "", now=now))  # the job makes progress again
+    return [SaveStatus(version) for version in updated]
+
+
+def _supersede_without_weights(state: PolicyState, now: datetime) -> list[Action]:
+    """Have the versions rebuilt whose lost weights are still needed, as a parent model or for an evaluation."""
+    served = newest_served(state.ready)
+    starts = {version.spec.start for version in state.pending}
+    needed = {
+        version.name
+        for version in state.built
+        if version is not served or version.spec.generation < state.table.last_generation
+    }
+    lost = state.without_weights & (needed | starts)
+    return [
+        supersede(version, "its weights are gone from the store", now)
+        for version in state.ready
+        if version.name in lost
+    ]
+
+
+def apply_job_failure(version: ModelVersion, failure: JobFailure) -> ModelVersion:
+    """Return the version after its job failed: Pending with a retry time, or Failed if no attempt is left."""
+    attempts = version.status.attempts
+    if not failure.is_transient:
+        attempts += failure.attempts_used
+    if attempts >= MAX_ATTEMPTS:
+        return version.with_phase(Phase.FAILED, now=failure.at, message=failure.message)
+    delay = TRANSIENT_RETRY_DELAY if failure.is_transient else timedelta(seconds=2.0**attempts)
+    return version.with_message(
+        JOB_FAILED, failure.message, now=failure.at, attempts=attempts, retry_at=failure.at + delay
+    )
+
+
+# --- The desired version ----------------------------------------------------------------------------------------
+
+
+def _plan_desired_version(state: PolicyState, now: datetime) -> list[Action]:
+    """Create or rebuild the desired version once it is due, and supersede the other Pending versions.
+
+    A build that reports no problem may finish first, within seconds. Frequent uploads therefore cannot prevent a
+    model from ever becoming Ready.
+    """
+    spec = state.policy.spec
+    if state.spec_error or spec.suspend or len(state.hospitals) < spec.trigger.min_hospitals:
+        return []
+    desired = state.desired_version
+    existing = state.existing_version
+    if existing is not None and existing.status.phase is not Phase.SUPERSEDED:
+        return [*_supersede_other_pending(existing, state, now), *_promote_to_newest(existing, state, now)]
+    has_healthy_build = any(version.name in state.reports or not version.status.message for version in state.pending)
+    step = current_step(state, now)
+    if has_healthy_build or (step and step.delays_merge):
+        return []
+    due_at = merge_due_at(state, now)
+    if due_at is not None and now < due_at:
+        return [WakeAt(due_at)]
+    creation: Action = CreateVersion(desired) if existing is None else SaveStatus(_reset_to_pending(existing, now))
+    return [*_supersede_other_pending(desired, state, now), creation]
+
+
+def _reset_to_pending(version: ModelVersion, now: datetime) -> ModelVersion:
+    """Prepare a Superseded version for a rebuild, by clearing the status fields that describe its erased files."""
+    return version.with_phase(
+        Phase.PENDING, now=now, head=None, evaluation=None, weights_sha256="", release_digest="", ready_at=None
+    )
+
+
+def _supersede_other_pending(desired: ModelVersion, state: PolicyState, now: datetime) -> list[Action]:
+    """Supersede the other Pending versions, except those whose job has finished and only awaits a status update."""
+    return [
+        supersede(version, f"overtaken by {desired.name}", now)
+        for version in state.pending
+        if version.name != desired.name and version.name not in state.reports
+    ]
+
+
+def _promote_to_newest(desired: ModelVersion, state: PolicyState, now: datetime) -> list[Action]:
+    """Make an older Ready version the newest again, as is needed after a policy change was reverted."""
+    ready_times = {version.name: version.status.ready_at for version in state.ready}
+    desired_ready_at = ready_times.pop(desired.name, None)
+    latest_other = max((ready_at for ready_at in ready_times.values() if ready_at), default=None)
+    if desired_ready_at is None or latest_other is None or desired_ready_at > latest_other:
+        return []
+    ready_at = max(now, latest_other + timedelta(microseconds=1))
+    promoted = desired.with_phase(Phase.READY, now=now, message=desired.status.message, ready_at=ready_at)
+    return [SaveStatus(_hold_if_regression(promoted, state, now))]
+
+
+def _hold_if_regression(newest: ModelVersion, state: PolicyState, now: datetime) -> ModelVersion:
+    """Do not serve the newest Ready version yet if `_regression_reason` objects, unless the gate has decided on it."""
+    reason = _regression_reason(newest, state)
+    if reason and not newest.condition(SERVED).reason:
+        return newest.with_gate_decision(reason, now=now)
+    return newest
+
+
+def _regression_reason(version: ModelVersion, state: PolicyState) -> str:
+    """Return why a version must not replace the served one even without a gate, or an empty string."""
+    served = newest_served(state.ready)
+    if served and served.spec.generation > version.spec.generation and state.is_only_start_model(version):
+        return f"it is only the parent model of generation {version.spec.generation + 1}"
+    base = state.bases.get(version.spec.base_model_ref)
+    return (
+        unfinished_move_reason(version, served, state.policy, state.bases)
+        or (provisional_head_reason(version, served, base) if base else "")
+        or missing_thresholds_reason(version, served, state.versions_with_thresholds)
+    )
+
+
+# --- Existing versions ------------------------------------------------------------------------------------------
+
+
+def _advance_pending(version: ModelVersion, state: PolicyState, now: datetime) -> list[Action]:
+    """Run a Pending version's job, or apply the report that the finished job wrote."""
+    if state.base and version.spec.base_model_ref != state.base.digest:
+        return [supersede(version, "the policy has another base model now", now)]
+    report = state.reports.get(version.name)
+    if report is None:
+        return _run_job_when_due(version, state, now)
+    quarantines = _quarantine(report["outliers"], state, now)
+    if quarantines:
+        names = ", ".join(action.resource.name for action in quarantines)
+        return [*quarantines, supersede(version, f"{names} is quarantined as an outlier and needs review", now)]
+    if "failure" in report:  # the outliers were accepted manually, but the build failed
+        return [SaveStatus(version.with_phase(Phase.FAILED, now=now, message=report["failure"]))]
+    if not state.preserves_cohorts(version):
+        return [supersede(version, "together with another policy's new model it would reveal a hospital's vector", now)]
+    head = HeadReport.model_validate(report["head"])
+    ready = version.with_phase(
+        Phase.READY,
+        now=now,
+        message=head.note if version.spec.visits else "",  # says whose feature statistics were excluded, and why
+        ready_at=now,
+        head=head,
+        evaluation=parse_evaluation(report["evaluation"]),
+        weights_sha256=report["weights_sha256"],
+    )
+    if state.policy.spec.gate is None:
+        return [SaveStatus(_hold_if_regression(ready, state, now))]
+    return [SaveStatus(ready.with_gate_decision("no hospital has evaluated it yet", now=now))]
+
+
+def _run_job_when_due(version: ModelVersion, state: PolicyState, now: datetime) -> list[Action]:
+    if version.name in state.running:
+        return []
+    retry_at = version.status.retry_at
+    if retry_at and now < discard_future(retry_at, now):
+        return [WakeAt(retry_at)]
+    return [RunJob(version.name)]
+
+
+def _quarantine(outliers: Mapping[str, str], state: PolicyState, now: datetime) -> list[SaveStatus]:
+    """Exclude the `outliers` ({vector name: reason}) from merges until reviewed, unless they were accepted manually."""
+    return [
+        SaveStatus(mark_quarantined(vector, outliers[vector.name], now))
+        for vector in state.vectors
+        if vector.name in outliers and not vector.accepted
+    ]
+
+
+def _record_new_evaluations(state: PolicyState) -> list[Action]:
+    """Record evaluation results that are in the store but not yet in a Ready version's status."""
+    actions: list[Action] = []
+    for version in state.ready:
+        evaluation = version.status.evaluation
+        recorded = evaluation.hospitals if evaluation else {}
+        if state.evaluators.get(version.name, frozenset()) - recorded.keys():
+            actions.append(RecordEvaluations(version.name))
+    return actions
+
+
+def _apply_gate(state: PolicyState, now: datetime) -> list[Action]:
+    """Serve the versions that no longer need to be held back, and update the reason for the others."""
+    if state.base is None:
+        return []
+    gate = state.policy.spec.gate
+    served = newest_served(state.ready)
+    actions: list[Action] = []
+    for version in state.held_at_gate:
+        hold_reason = ""
+        approver = ""
+        if gate and gate.approved == version.name:
+            approver = gate.approved_by or "a person"
+        else:
+            if gate:
+                hold_reason = gate_failure_reason(version, served, gate, state.bases, state.evaluation_results)
+            hold_reason = hold_reason or _regression_reason(version, state)
+        condition = version.condition(SERVED)
+        if condition.reason and condition.message != hold_reason:
+            actions.append(
+                SaveStatus(
+                    version.with_gate_decision(hold_reason, now=now, approver=approver), is_silent=bool(hold_reason)
+                )
+            )
+    return actions
+
+
+def _retire_left_behind(state: PolicyState, now: datetime) -> list[Action]:
+    """Supersede chains and versions of former base models once clients have moved on, so that none is a fallback."""
+    served = newest_served(state.ready)
+    if served is None or served.is_chain or served.name not in state.table.versions:
+        return []
+    needed = {version.name for version in (*state.built, *state.held_at_gate)}
+    starts = {version.spec.start for version in (served, *state.pending)}
+    return [
+        supersede(version, f"clients have moved on to {served.name}", now)
+        for version in state.ready
+        if (version.is_chain or version.name not in state.table.versions) and version.name not in needed | starts
+    ]
+
+
+def _enforce_history_limit(state: PolicyState, now: datetime) -> list[Action]:
+    """Supersede the Ready versions beyond the policy's `historyLimit`.
+
+    Also kept are the served version, the manually approved one, and those that the next version is built from. With
+    generations, so is the last model that was served before a hospital joined: it outlasts that hospital's withdrawal.
+    """
+    newest_first = sorted(state.ready, key=lambda version: (version.status.ready_at or now, version.name), reverse=True)
+    limit = state.policy.spec.history_limit
+    if len(newest_first) <= limit:
+        return []
+    newest = newest_first[0]
+    kept = [newest_served(state.ready), *state.built]
+    if state.is_only_start_model(newest):
+        kept += current_versions(state.table.versions.values())
+    protected = {version.spec.start for version in (newest, *state.pending)}
+    fallback = newest_served(version for version in state.ready if set(version.hospitals) < set(newest.hospitals))
+    if fallback and state.table.last_generation:
+        protected |= {fallback.name, fallback.spec.start}
+    protected |= {state.policy.approved_version, *(version.name for version in kept if version)}
+    excess = [version for version in newest_first[limit:] if version.name not in protected]
+    return [supersede(version, "older than historyLimit", now) for version in excess]

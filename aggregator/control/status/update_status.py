@@ -1,0 +1,81 @@
+"""What a policy's status says about its update: the step, who is asked for what, and what waits for the next one."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from datetime import datetime
+
+from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.trainings import Purpose
+from aggregator.control.planning.update_steps import current_step
+from datavector.utils.console import format_list
+
+MAX_NAMES_IN_MESSAGE = 20
+TIME_FORMAT = "%Y-%m-%d %H:%M:%SZ"
+TRAINING_MESSAGES = {
+    Purpose.EMPTY_SLOT: "asked to retrain for generation {generation}: {names}",
+    Purpose.STALE_START: "asked to repeat generation {generation}: {names}, as their parent models lack newer vectors",
+    Purpose.WITHHELD: "asked for new vectors: {names}, as the old ones would reveal {revealed}",
+    Purpose.LOST_TOP_UP: "asked for new vectors: {names}, as the files of the old ones are lost",
+    Purpose.TOP_UP: "asked for a top-up of generation {generation}, as far as the cohort needs one: any of {names}",
+}
+
+
+def describe_update(state: PolicyState, now: datetime) -> list[str]:
+    """Return clauses on the running update's step, and on the next update. The first model's steps need none."""
+    update = state.admission.update
+    if update is None or state.spec_error:
+        return []
+    clauses = []
+    step = current_step(state, now)
+    waiting = () if update.is_open else state.hospitals_awaiting_update
+    if step and (update.replaces_final_model or waiting):
+        wait = f", and waits until {step.until:{TIME_FORMAT}} for {_names(step.hospitals)}" if step.hospitals else ""
+        clauses.append(f"update {update.number} is {step.name}{wait}")
+    has_joiner = not state.admission.with_new_data <= state.admission.members
+    paced_until = None if has_joiner else state.admission.paced_until(now)
+    if waiting or paced_until:
+        when = f"at {paced_until:{TIME_FORMAT}}" if paced_until else "when this one has ended"
+        inputs = f", with the waiting uploads of {_names(waiting)}" if waiting else ""
+        clauses.append(f"the next update can begin {when}{inputs}")
+    return clauses
+
+
+def describe_trainings(state: PolicyState, now: datetime) -> list[str]:
+    """Return clauses that say for whom the policy waits, who is asked for which training and why, and who declines."""
+    plan = state.training_plan
+    clauses = [
+        f"generation {number} waits until {wait.until:{TIME_FORMAT}} for the expected members {_names(wait.hospitals)}"
+        for number, wait in plan.waits(now).items()
+    ]
+    requests = [*plan.requests(now).items()]
+    if cohort := plan.open_cohort(now):
+        busy = {name for name, request in requests if request.generation <= cohort.request.generation}
+        requests += [(name, cohort.request) for name in cohort.candidates - busy]
+    asked = defaultdict[tuple[int, Purpose], list[str]](list)
+    declined = defaultdict[str, list[str]](list)
+    for hospital, request in requests:
+        if refusal := plan.refusal(hospital, request.generation):
+            training = "a top-up of generation" if request.purpose is Purpose.TOP_UP else "generation"
+            declined[f"{training} {request.generation}"].append(f"{hospital} ({refusal})")
+        else:
+            asked[request.generation, request.purpose].append(hospital)
+    revealed = "a withdrawn vector" if state.table.vectors.withdrawn_digests else "a single hospital's vector"
+    for (generation, purpose), names in asked.items():
+        clauses.append(TRAINING_MESSAGES[purpose].format(generation=generation, names=_names(names), revealed=revealed))
+    return clauses + [f"declined to train {training}: {_names(names)}" for training, names in declined.items()]
+
+
+def describe_declined_evaluations(state: PolicyState) -> Iterator[str]:
+    """Name the agents that will not evaluate the newest version, with their settings."""
+    if version := state.version_to_evaluate:
+        hospitals = {*version.hospitals, *state.admission.present} & state.agents.keys()
+        hospitals -= state.evaluators.get(version.name, frozenset())
+        refusals = {name: state.agents[name].refusal_to_evaluate(version.name) for name in hospitals}
+        if names := [f"{name} ({refusal})" for name, refusal in refusals.items() if refusal]:
+            yield f"declined to evaluate {version.name}: {_names(names)}"
+
+
+def _names(hospitals: Iterable[str]) -> str:
+    return format_list(sorted(hospitals), MAX_NAMES_IN_MESSAGE)
