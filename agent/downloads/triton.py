@@ -157,7 +157,9 @@ class Triton:
         still_loaded = [copy.release for copy in self._forbidden_copies(release)]
         self._revoked_gauge.set(1 if still_loaded else 0)
         if still_loaded:
-            problems.insert(0, f"REVOKED, BUT {self.url} MAY STILL SERVE IT: {format_list(still_loaded)}")
+            # Users' log rules match either phrase.
+            warning = f"REVOKED, BUT {self.url} MAY STILL ANSWER WITH IT, AND MAY STILL SERVE IT"
+            problems.insert(0, f"{warning}: {format_list(still_loaded)}")
         self._on_status("; ".join(problems), logging.CRITICAL if still_loaded else logging.WARNING)
 
     def _forbidden_copies(self, release: Path | None) -> list[TritonCopy]:
