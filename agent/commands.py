@@ -21,6 +21,7 @@ from datavector.commands.groups import (
     ImagesPerCaseOption,
     OutputOption,
     PercentilesOption,
+    PredictionsOption,
     SetOption,
     TaskOption,
     UncertainOption,
@@ -141,6 +142,7 @@ def evaluate_release(
     by: Annotated[str, typer.Option(help="Manifest columns that define subgroups, such as sex,device.")] = "",
     use_all: Annotated[bool, typer.Option("--all", help="Use all images; only if none was used in training.")] = False,
     report: Annotated[Path, typer.Option(help="HTML report to write, with patient images.")] = Path("evaluation.html"),
+    predictions: PredictionsOption = True,
     names: Annotated[
         bool, typer.Option("--show-filenames", help="Show file names, which may contain patient names.")
     ] = False,
@@ -161,7 +163,8 @@ def evaluate_release(
         show_file_paths()
 
     columns = [name.strip() for name in by.split(",") if name.strip()]
-    evaluate(release, settings, by=columns, use_all=use_all, page=report, ca=resolve_signature_ca(ca, unsigned))
+    ca = resolve_signature_ca(ca, unsigned)
+    evaluate(release, settings, by=columns, use_all=use_all, page=report, ca=ca, predictions=predictions)
 
 
 @agent_app.callback(invoke_without_command=True)

@@ -60,8 +60,8 @@ def format_argument(argument: Any) -> str:
 
 
 def format_flag(option: Any) -> str:
-    """Format an option by its first name, in bold if it is required."""
-    flag = f"`{option.opts[0]}`"
+    """Format an option by its first name, in bold if it is required. A switch that is on shows how to turn it off."""
+    flag = f"`{(option.secondary_opts if option.default is True else option.opts)[0]}`"
     return f"**{flag}**" if option.required else flag
 
 

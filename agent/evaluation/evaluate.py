@@ -51,7 +51,14 @@ from datavector.wire.v1.exchange_pb2 import VectorInfo
 
 
 def evaluate(
-    release: Path, settings: AgentSettings, *, by: Sequence[str], use_all: bool, page: Path, ca: Path | None
+    release: Path,
+    settings: AgentSettings,
+    *,
+    by: Sequence[str],
+    use_all: bool,
+    page: Path,
+    ca: Path | None,
+    predictions: bool = True,
 ) -> Comparison:
     """Evaluate a release, compare it with the local model if there is one, print the results and write the HTML page.
 
@@ -61,6 +68,7 @@ def evaluate(
         use_all: evaluate on all images instead of the held-out ones.
         page: the HTML report to write.
         ca: the CA that must have issued the release's signing certificate; None skips that check.
+        predictions: write each image's probabilities beside the page; otherwise remove those of an earlier run.
     """
     data = settings.require_data()
     device = choose_device(settings.training.device)
@@ -103,13 +111,16 @@ def evaluate(
     comparison.write(page)
     write_tables(comparison, page)
     print("{} and {}: the figures".format(*table_paths(page)))
-    _write_predictions(comparison, settings.hospital or Identity.read(state).hospital, page)
+    predictions_file = page.with_suffix(f".{PREDICTIONS_FILE}")
+    if predictions:
+        _write_predictions(comparison, settings.hospital or Identity.read(state).hospital, predictions_file)
+    else:
+        predictions_file.unlink(missing_ok=True)
     print(f"{page}: shows the images that it missed, and is for this hospital alone")
     return comparison
 
 
-def _write_predictions(comparison: Comparison, hospital: str, page: Path) -> None:
-    path = page.with_suffix(f".{PREDICTIONS_FILE}")
+def _write_predictions(comparison: Comparison, hospital: str, path: Path) -> None:
     records = comparison.images.records
     logits = {MODEL_KEYS[name]: comparison.model_logits(name) for name in comparison.logits}
     write_predictions(path, records, [hospital] * len(records), comparison.classes, logits, comparison.is_ood)

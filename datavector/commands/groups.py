@@ -52,6 +52,9 @@ SetOption = Annotated[
     list[str] | None,
     typer.Option("--set", metavar="NAME=VALUE", help="Any setting by its name, as in the TOML file; may be repeated."),
 ]
+PredictionsOption = Annotated[
+    bool, typer.Option(help="Write the CSV file of predictions, which holds patient IDs; or remove an earlier one.")
+]
 DeviceOption = Annotated[
     Literal["auto", "cpu", "cuda", "mps"] | None,
     typer.Option(

@@ -15,6 +15,7 @@ from datavector.commands.groups import (
     ImagesPerCaseOption,
     ModelArgOption,
     PercentilesOption,
+    PredictionsOption,
     SetOption,
     TaskOption,
     UncertainOption,
@@ -61,6 +62,7 @@ def simulate(
     output: Annotated[Path, typer.Option(help="Folder for the results. The same command resumes in it.")] = Path(
         "simulation"
     ),
+    predictions: PredictionsOption = True,
     rows: Annotated[
         str,
         typer.Option(help="Rows of the table; also fedavg. The quickest is alone,merged with --generations 0."),
@@ -139,6 +141,7 @@ def simulate(
         data,
         test=test,
         output=output,
+        predictions=predictions,
         hospital_column=hospital_column,
         hospitals=hospitals,
         dirichlet_alpha=dirichlet_alpha,
@@ -166,7 +169,6 @@ def simulate(
     )
     curves = "; the curves in training.csv and training.png" if result.curves else ""
     typer.echo(f"\nSaved in {output}: results.txt (all tables), results.json and results.png{curves}")
-    typer.echo("predictions.csv beside them names files and patients: treat it as patient data")
     if result.release is not None:
         release = shlex.quote(str(result.release))
         typer.echo(f"Use the merged model: datavector predict --format table --unsigned {release} IMAGE")

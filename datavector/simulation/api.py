@@ -46,6 +46,7 @@ def simulate(
     *,
     test: PathLike | None = None,
     output: PathLike = "simulation",
+    predictions: bool = True,
     hospital_column: str | None = None,
     hospitals: int | None = None,
     dirichlet_alpha: float | None = None,
@@ -82,7 +83,9 @@ def simulate(
     Args:
         data: a folder or manifest for each hospital, or a single one that `hospital_column` or `hospitals` divides.
         test: the common test set. By default the images that `data` marks as test, or else 20% of the patients.
-        output: the folder for the results, predictions.csv, the training curves, release/ and work/.
+        output: the folder for the results, the training curves, release/, and work/, which is patient data.
+        predictions: also write predictions.csv there. It holds patient IDs, file paths and diagnoses. False removes
+            that of an earlier call too.
         hospital_column: the manifest's column that names the hospital; by default "hospital".
         hospitals: partition the patients among this many hospitals.
         dirichlet_alpha: the concentration of that partition, by default 0.5; smaller is more unequal.
@@ -157,6 +160,8 @@ def simulate(
             "policy name": policy,
         }
         workspace.prepare_folder(work, partition, inputs)
+        if not predictions:
+            (folder / PREDICTIONS_FILE).unlink(missing_ok=True)
         workspace.write_manifests(work, partition)
         base_model = base_model or workspace.create_base_model(work, partition, network, agent.training)
         federation = workspace.load_federation(work, partition, base_model, agent, policy_options)
@@ -178,10 +183,12 @@ def simulate(
             with suppress(DataVectorError, OSError):  # such as a full disk; the first error is the one to report
                 if (finished := experiment.result(kinds)).rows:
                     _save(finished, notes, folder)
-                    _save_predictions(experiment, kinds, folder)
+                    if predictions:
+                        _save_predictions(experiment, kinds, folder)
                     print_line(f"the finished rows are saved in {folder / 'results.txt'}")
             raise
-        _save_predictions(experiment, kinds, folder)
+        if predictions:
+            _save_predictions(experiment, kinds, folder)
         return _export_release(_save(result, notes, folder), experiment, folder / "release")
 
 
@@ -247,6 +254,7 @@ def _save_predictions(experiment: Experiment, kinds: Collection[RowKind], folder
     hospitals = [experiment.titles.get(name, name) for name in evaluator.samples.hospitals]
     logits = {model.model: model.logits for model in experiment.logits(kinds)}
     write_predictions(folder / PREDICTIONS_FILE, evaluator.test.records, hospitals, evaluator.base.classes, logits)
+    print_line(f"{folder / PREDICTIONS_FILE} holds patient IDs, file paths and diagnoses: treat it as patient data")
 
 
 def _export_release(result: SimulationResult, experiment: Experiment, folder: Path) -> SimulationResult:

@@ -12,9 +12,11 @@ import numpy as np
 import onnx
 import pytest
 from PIL import Image
+from typer.testing import CliRunner
 
 from agent.evaluation.evaluate import evaluate
 from agent.settings import PLACEHOLDER_CONNECTION, AgentSettings
+from datavector.commands.main import command_line
 from datavector.config import load_settings
 from datavector.errors import DataError, UsageError
 from datavector.release import DESCRIPTION_FILE, MODEL_FILE
@@ -58,6 +60,13 @@ def test_evaluate_matches_predict_and_reports_requested_subgroups(release, agent
     assert "data:image/png" in page.read_text(encoding="utf-8")
     rows = csv.DictReader((tmp_path / "page.predictions.csv").read_text(encoding="utf-8").splitlines())
     assert [max(CLASSES, key=lambda label: float(row[f"release: {label}"])) for row in rows] == expected
+
+
+def test_no_predictions_leaves_only_the_table_of_metrics(release, agent_settings, tmp_path):
+    command = ["evaluate", str(release), str(agent_settings.data.path), "--unsigned", f"--report={tmp_path}/page.html"]
+    for flags, tables in (([], {"page.metrics", "page.predictions"}), (["--no-predictions"], {"page.metrics"})):
+        assert CliRunner().invoke(command_line(), [*command, *flags]).exit_code == 0
+        assert {path.stem for path in tmp_path.glob("page.*.csv")} == tables
 
 
 def test_evaluate_reports_threshold_shortfalls_and_ood_images(release, agent_settings, tmp_path, capsys):

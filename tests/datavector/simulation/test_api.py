@@ -3,6 +3,7 @@ import errno
 import json
 import os
 import shutil
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -99,6 +100,22 @@ def test_last_block_is_merged_only_if_all_agents_upload_it_as_older_versions_do(
     with base.open() as pretrained, base.open_weights(store.weights(min(store.versions()))) as merged:
         names = [f"encoder.layers.encoder_layer_{block}.mlp.3.weight" for block in (1, 2)]
         assert [not np.array_equal(merged.read(name), pretrained.read(name)) for name in names] == [True, is_merged]
+
+
+def test_only_predictions_and_work_name_patients(simulate, images, tmp_path, capsys):
+    files = sorted((images / "test").rglob("*.png"))
+    rows = [f"{file},{file.parent.name},MRN-7731{number}" for number, file in enumerate(files)]
+    (tmp_path / "test.csv").write_text("\n".join(["file,label,patient", *rows]))
+
+    def entries_with_patient_ids(**options):
+        simulate(test=tmp_path / "test.csv", rows="alone,merged", generations=0, **options)
+        written = filter(Path.is_file, (tmp_path / "out").rglob("*"))
+        return {path.relative_to(tmp_path / "out").parts[0] for path in written if b"MRN-7731" in path.read_bytes()}
+
+    assert entries_with_patient_ids() == {"work", "predictions.csv"}
+    assert "predictions.csv holds patient IDs" in capsys.readouterr().out
+    assert entries_with_patient_ids(predictions=False) == {"work"}
+    assert "predictions.csv" not in capsys.readouterr().out
 
 
 def test_interrupted_simulation_resumes_and_rejects_changed_settings(simulate, tmp_path, monkeypatch):
