@@ -27,6 +27,7 @@ from datavector.artifacts.training_recipe import (
     CNN_RECIPE,
     LAST_BLOCKS_CASE_LEVEL_RECIPE,
     LAST_BLOCKS_RECIPE,
+    MIN_STEPS_LIMIT,
     Recipe,
     full_fine_tuning_recipe,
     timm_recipe,
@@ -67,6 +68,7 @@ class NetworkOptions(InputOptions, total=False):
     name: str | None
     size: int | None
     blocks: int | None
+    min_steps: int | None
     model_args: ModelArguments | None
 
 
@@ -87,6 +89,7 @@ def create_base(
     name: str | None = None,
     size: int | None = None,
     blocks: int | None = None,
+    min_steps: int | None = None,
     model_args: ModelArguments | None = None,
     seed: int = 0,
     **input_options: Unpack[InputOptions],
@@ -104,6 +107,7 @@ def create_base(
             the size at which the weights were pretrained.
         blocks: train only this many of DINOv2's last blocks, without augmentation, which agents before 0.15.0 support.
             Default: full fine-tuning, as for all other architectures.
+        min_steps: the optimiser steps that a small hospital reaches by repeating its images. Default: the recipe's.
         model_args: keyword arguments of a timm model that the weights' `config.json` lacks.
         seed: seed of the new head, and of random weights.
         input_options: pixel type, intensity window, resize mode and allowed flips; see `Input`.
@@ -116,6 +120,8 @@ def create_base(
         raise UsageError(f"{architecture} is always fully fine-tuned", remedy="omit --trainable-blocks")
     if model_args and not is_timm(architecture):
         raise UsageError(f"{architecture} is not a timm architecture", remedy="omit --model-arg")
+    if min_steps is not None:
+        _require_valid_min_steps(architecture, blocks, min_steps)
 
     request = _Request(architecture, Classes(classes), weights, licence, size, seed, input_options)
     prepared = _prepare_timm(request, model_args or {}) if is_timm(architecture) else _prepare_builtin(request, blocks)
@@ -129,7 +135,7 @@ def create_base(
         pretrained=prepared.pretrained_sha256,
         origin=prepared.origin,
         trained=prepared.trainable,
-        recipe=prepared.recipe,
+        recipe=prepared.recipe if min_steps is None else replace(prepared.recipe, min_steps=min_steps),
         timm=prepared.timm,
         fast_bfloat16=architecture in DINOV2_CONFIGS and prepared.recipe.mode.is_full_fine_tuning,
         tensors=export_tensors(prepared.network),
@@ -390,6 +396,15 @@ def _require_valid_size(architecture: str, size: int) -> None:
             f"cannot use an input of {size} pixels",
             remedy=f"choose a size from {MIN_INPUT_PIXELS} to {MAX_INPUT_PIXELS}",
         )
+
+
+def _require_valid_min_steps(architecture: str, blocks: int | None, min_steps: int) -> None:
+    if blocks is not None or not (is_timm(architecture) or architecture in DINOV2_CONFIGS):
+        raise UsageError(
+            "only timm's models and a fully fine-tuned DINOv2 have a minimum of steps", remedy="omit --min-steps"
+        )
+    if not 0 <= min_steps <= MIN_STEPS_LIMIT:
+        raise UsageError(f"--min-steps is {min_steps}", remedy=f"give a number from 0 to {MIN_STEPS_LIMIT:,}")
 
 
 def _instantiate(

@@ -52,6 +52,10 @@ SetOption = Annotated[
     list[str] | None,
     typer.Option("--set", metavar="NAME=VALUE", help="Any setting by its name, as in the TOML file; may be repeated."),
 ]
+MinStepsOption = Annotated[
+    int | None,
+    typer.Option(help="Optimiser steps that a small hospital reaches by repeating its images. Default: the recipe's."),
+]
 PredictionsOption = Annotated[
     bool, typer.Option(help="Write the CSV file of predictions, which holds patient IDs; or remove an earlier one.")
 ]

@@ -12,6 +12,7 @@ from datavector.commands.groups import (
     BlankOption,
     DeviceOption,
     ImagesPerCaseOption,
+    MinStepsOption,
     ModelArgOption,
     OutputOption,
     PercentilesOption,
@@ -90,6 +91,7 @@ def base_create(
             "readable by agents before 0.15.0. Default: full fine-tuning.",
         ),
     ] = None,
+    min_steps: MinStepsOption = None,
     task: TaskOption = "multiclass",
     images_per_case: ImagesPerCaseOption = 1,
     uncertain: UncertainOption = "",
@@ -133,6 +135,7 @@ def base_create(
         name=name,
         size=size,
         blocks=trainable_blocks,
+        min_steps=min_steps,
         model_args=parse_model_args(model_arg),
         manifest_options=ManifestOptions(
             classes=Classes(is_multilabel=task == "multilabel", max_images=images_per_case),

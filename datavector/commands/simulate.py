@@ -13,6 +13,7 @@ from datavector.commands.groups import (
     BlankOption,
     DeviceOption,
     ImagesPerCaseOption,
+    MinStepsOption,
     ModelArgOption,
     PercentilesOption,
     PredictionsOption,
@@ -92,7 +93,9 @@ def simulate(
     policy: Annotated[str, _option(FEDERATION, "Name of the policy and its versions. Default: simulation.")] = (
         "simulation"
     ),
-    epochs: Annotated[int | None, _option(FEDERATION, "Epochs at each hospital. Default: the recipe's.", min=1)] = None,
+    epochs: Annotated[
+        int | None, _option(FEDERATION, "Exactly this many epochs, without the minimum of steps.", min=1)
+    ] = None,
     seed: Annotated[
         int | None, _option(FEDERATION, "Seed of the partition and of training. Default: 0.", min=0)
     ] = None,
@@ -113,6 +116,7 @@ def simulate(
     trainable_blocks: Annotated[
         int | None, _option(BASE_MODEL, "Train only DINOv2's last blocks: faster.", min=1)
     ] = None,
+    min_steps: MinStepsOption = None,
     flip: Annotated[FlipChoice | None, _option(BASE_MODEL, "Flips that keep the label. Default: none.")] = None,
     resize_mode: Annotated[
         ResizeChoice | None, _option(BASE_MODEL, "How an image becomes square. Default: pad.")
@@ -133,6 +137,7 @@ def simulate(
         "weights": weights,
         "model_args": parse_model_args(model_arg) or None,
         "size": size,
+        "min_steps": min_steps,
         "window": window,
         "percentiles": percentiles,
     }

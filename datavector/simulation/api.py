@@ -132,6 +132,8 @@ def simulate(
     overrides = {**(settings or {}), **{name: value for name, value in shortcuts.items() if value is not None}}
     agent = load_agent_settings(_path(config), overrides)
     _check_base_options(base is not None, labels, max_images, reference_images is not None, network)
+    if agent.training.epochs and network.get("min_steps"):
+        raise UsageError("--epochs or training.epochs would turn --min-steps off", remedy="give only one of them")
     base_model = None if base is None else BaseModel.load(user_path(base))
     weights = network.get("weights")
     if weights is not None and str(weights).startswith("~"):

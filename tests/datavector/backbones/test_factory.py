@@ -1,4 +1,5 @@
 import argparse
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -7,6 +8,7 @@ from safetensors.torch import save_file
 from torch import nn
 from torchvision import models
 
+from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.factory import (
     batchnorm_modules,
     build_model,
@@ -17,6 +19,7 @@ from datavector.backbones.factory import (
     preprocess,
 )
 from datavector.errors import BaseModelError, UsageError, WrongLayout
+from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
 
 pytestmark = pytest.mark.slow
 
@@ -286,3 +289,19 @@ def test_load_weights_replaces_weights_and_rejects_mismatched_shapes(tmp_path):
     four_class_base = create_small_base(tmp_path / "3", classes=("a", "b", "c", "d"))
     with pytest.raises(WrongLayout, match=r"2 tensors do not match the network, first fc\.bias"):
         load_weights(network, four_class_base, four_class_base.path / "base.safetensors")
+
+
+def test_min_steps_changes_only_that_field_of_the_recipe(tmp_path, monkeypatch):
+    register_tiny_dinov2(monkeypatch)
+    options = {"architecture": ARCHITECTURE, "classes": ["a", "b"], "weights": "random", "size": 42}
+    default = create_base(tmp_path / "default", **options)
+    create_base(tmp_path / "long", min_steps=1234, **options)
+    assert BaseModel.load(tmp_path / "long").recipe == replace(default.recipe, min_steps=1234)
+
+
+@pytest.mark.parametrize(
+    "options", [{"blocks": 2}, {"architecture": "resnet18"}, {"min_steps": -1}, {"min_steps": 100_001}]
+)
+def test_min_steps_is_refused_out_of_range_or_for_a_recipe_without_it(options, tmp_path):
+    with pytest.raises(UsageError, match="--min-steps"):
+        create_base(tmp_path, classes=["a", "b"], **{"min_steps": 800} | options)

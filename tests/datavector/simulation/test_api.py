@@ -102,6 +102,11 @@ def test_last_block_is_merged_only_if_all_agents_upload_it_as_older_versions_do(
         assert [not np.array_equal(merged.read(name), pretrained.read(name)) for name in names] == [True, is_merged]
 
 
+def test_epochs_and_min_steps_exclude_each_other(simulate):
+    with pytest.raises(UsageError, match="would turn --min-steps off"):
+        simulate(epochs=10, min_steps=800)
+
+
 def test_only_predictions_and_work_name_patients(simulate, images, tmp_path, capsys):
     files = sorted((images / "test").rglob("*.png"))
     rows = [f"{file},{file.parent.name},MRN-7731{number}" for number, file in enumerate(files)]
