@@ -6,6 +6,7 @@ field names are keys of `base.json`. Do not rename them. A field that an older f
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
@@ -16,10 +17,22 @@ from datavector.errors import UsageError
 MAX_LEARNING_RATE = 1e-3  # above it, hospitals drift too far apart for their vectors to be merged
 # The upper bound of `min_steps`. The aggregator writes the recipe, and must not be able to occupy a GPU indefinitely.
 MIN_STEPS_LIMIT = 100_000
+MAX_DATA_PASSES = 50  # Caps the effect of `min_steps`: more passes over a tiny dataset would only memorize it.
 DEFAULT_BATCH_SIZE = 16
 MAX_CASE_SLOTS = 4  # a case counts as at most this many images towards the batch size
 INITIAL_HEAD_DIMENSIONS = 16  # of `Mode.LOW_RANK_HEAD`
 BASIC_FIELDS = ("epochs", "learning_rate", "method")  # the only fields of formats 6 and older
+
+
+def count_steps(samples: int, batch_size: int, epochs: int, min_steps: int) -> int:
+    """Count the optimiser steps of a training, for the trainer, the aggregator's screening and estimates of time.
+
+    An epoch is one pass over the samples, without an incomplete last batch. All epochs are lengthened equally to reach
+    `min_steps`, or `MAX_DATA_PASSES` passes if those are fewer steps.
+    """
+    steps_per_pass = max(1, samples // batch_size)
+    capped_minimum = min(min_steps, MAX_DATA_PASSES * steps_per_pass)
+    return epochs * max(steps_per_pass, math.ceil(capped_minimum / epochs))
 
 
 class UnknownRecipe(ValueError):
@@ -190,9 +203,10 @@ class Recipe:
         )
         return "; ".join(filter(None, clauses))
 
-    def expected_steps(self, samples: int, max_case_images: int = 1) -> float:
+    def expected_steps(self, samples: int, max_case_images: int = 1) -> int:
         """Estimate the optimiser steps of a hospital with this many training images or cases, and default settings."""
-        return max(self.min_steps, self.epochs * samples * min(max_case_images, MAX_CASE_SLOTS) / DEFAULT_BATCH_SIZE)
+        batch_size = DEFAULT_BATCH_SIZE // min(max_case_images, MAX_CASE_SLOTS)
+        return count_steps(samples, batch_size, self.epochs, self.min_steps)
 
     @property
     def is_basic(self) -> bool:

@@ -10,12 +10,12 @@ import torch
 from torch import nn
 
 from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.training_recipe import count_steps
 from datavector.backbones.factory import layer_depths
 from datavector.training.augment import derive_seed
 from datavector.training.settings import RoundSettings, TrainSettings
 
 WARMUP_FRACTION = 0.1
-MAX_DATA_PASSES = 50  # Caps the effect of `min_steps`: more passes over a tiny dataset would only memorize it.
 
 
 class Batch(NamedTuple):
@@ -61,14 +61,13 @@ class BatchSchedule:
 
     @property
     def steps_per_epoch(self) -> int:
-        if isinstance(self.settings, RoundSettings):
-            return self.settings.steps_per_round
-        min_steps = min(self.min_steps, MAX_DATA_PASSES * self.steps_per_pass)
-        return max(self.steps_per_pass, math.ceil(min_steps / self.settings.epochs))
+        return self.total_steps // self.settings.epochs
 
     @property
     def total_steps(self) -> int:
-        return self.settings.epochs * self.steps_per_epoch
+        if isinstance(self.settings, RoundSettings):
+            return self.settings.steps_per_round
+        return count_steps(self.num_samples, self.batch_size, self.settings.epochs, self.min_steps)
 
     def learning_rate(self, step: int) -> float:
         """Return the learning rate at a 0-based step of this run."""

@@ -1,7 +1,10 @@
 """Batch schedules, the learning rate schedule and layer-wise decay."""
 
+from dataclasses import replace
+
 import pytest
 
+from datavector.artifacts.training_recipe import full_fine_tuning_recipe
 from datavector.backbones.factory import build_model
 from datavector.training.lr_schedule import BatchSchedule, parameter_groups, warmup_cosine_lr
 from datavector.training.settings import TrainSettings
@@ -52,3 +55,10 @@ def test_layer_wise_lr_decays_towards_input_and_head_has_highest_rate(tmp_path, 
     assert [group.lr_scale for group in blocks] == pytest.approx([0.81, 0.9, 1])
     assert by_name["encoder.ln.weight"][1:] == (0, 1)
     assert by_name["heads.head.weight"][1:] == (0.01, 6)
+
+
+@pytest.mark.parametrize(("images", "steps"), [(10, 50), (48, 150), (600, 800), (2560, 800), (10_000, 3125)])
+def test_screening_expects_the_steps_that_the_trainer_takes(images, steps):
+    recipe = replace(full_fine_tuning_recipe(any_orientation=False), min_steps=800)
+    schedule = BatchSchedule(images, TrainSettings().with_recipe_defaults(recipe), recipe.min_steps)
+    assert recipe.expected_steps(images) == schedule.total_steps == steps
