@@ -1,15 +1,14 @@
-"""The centralized baseline: one training on all hospitals' images, for as many epochs as all generations have."""
+"""The centralized baseline: one training on all hospitals' images, for as many steps as they take together."""
 
 from __future__ import annotations
 
+import math
 import shutil
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray, write_tensors
-from datavector.artifacts.training_recipe import MIN_STEPS_LIMIT
 from datavector.case_pooling import pool_logits
 from datavector.head.linear import (
     LinearHead,
@@ -52,26 +51,30 @@ class PooledTraining:
         val_set = concatenate([hospital.val for hospital in hospitals])
         return Hospital.from_images(train_set, val_set, federation.base, federation.settings)
 
+    @property
+    def passes(self) -> int:
+        """The passes over all images that have the steps of all hospitals in all generations, as FedAvg has."""
+        federation = self.federation
+        steps = sum(federation.schedule(hospital).total_steps for hospital in federation.hospitals.values())
+        passes = (federation.last_generation + 1) * steps / federation.schedule(self.hospital).steps_per_pass
+        return max(federation.total_epochs, math.ceil(passes))
+
     def run(self, on_step: ProgressCallback = lambda _done, _total: None) -> None:
         """Train or resume training, refit the head, and write `weights`."""
-        base = self._base()
-        settings = self.federation.settings.training
-        if settings.epochs:
-            settings = settings.model_copy(update={"epochs": self.federation.total_epochs})
+        base = self.federation.baseline_base
+        settings = self.federation.settings.training.model_copy(update={"epochs": self.passes})
         checkpoints = self.folder / "training"
         result = train(base, self.hospital.train, self.hospital.val, settings, checkpoints, on_step=on_step)
-        points = [CurvePoint.from_report(report, RowKind.POOLED, "all", 0, report.epoch) for report in result.history]
+        epochs = self.federation.total_epochs  # all curves share this axis
+        points = [
+            CurvePoint.from_report(report, RowKind.POOLED, "all", 0, epochs * report.epoch / report.epochs)
+            for report in result.history
+        ]
         save_curve(self.curve, points)
         tensors = result.tensors(base) | self._refit_head(result.weights)
         layout = base.trainable_layout
         write_tensors(self.weights, layout, (tensors[spec.name] for spec in layout.tensors), mode=0o600)
         shutil.rmtree(checkpoints)
-
-    def _base(self) -> BaseModel:
-        """The model that is trained: the base model, with the epochs and minimum steps of all generations."""
-        base = self.federation.baseline_base
-        min_steps = min((self.federation.last_generation + 1) * base.recipe.min_steps, MIN_STEPS_LIMIT)
-        return replace(base, recipe=replace(base.recipe, epochs=self.federation.total_epochs, min_steps=min_steps))
 
     def _refit_head(self, weights: Path) -> dict[str, FloatArray]:
         """Fit a class-balanced ridge head, shrunk towards the trained one, and return its tensors.

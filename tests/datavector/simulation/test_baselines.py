@@ -143,6 +143,15 @@ def test_pooled_training_has_the_epochs_of_all_generations_and_a_refitted_head(f
     assert np.mean(logits.argmax(axis=1) == images.labels.numpy()) > 0.9
 
 
+@pytest.mark.parametrize(("min_steps", "steps"), [(10, 2 * (15 + 10)), (800, 2 * (150 + 50))])
+def test_pooled_training_has_the_steps_of_fedavg(federation, min_steps, steps):
+    base = replace(federation.base, recipe=replace(federation.base.recipe, min_steps=min_steps))
+    federation = replace(federation, base=base, settings=load_agent_settings(None, {}))
+    steps_per_pass = sum(SIZES.values()) // 16
+    assert sum(map(FedAvg(federation, FedAvgOptions(rounds=1)).steps_per_round, SIZES)) == steps
+    assert steps <= PooledTraining(federation).passes * steps_per_pass < steps + steps_per_pass
+
+
 def test_baselines_are_not_weakened_by_a_low_rank_head(federation, tmp_path):
     def train_baselines(mode):
         base = replace(federation.base, recipe=replace(federation.base.recipe, mode=mode))
