@@ -32,7 +32,7 @@ from datavector.simulation.report.results import (
 )
 from datavector.simulation.report.verdict import write_verdict
 from datavector.training.cpu_time import CACHED_COST_FACTOR, training_cost
-from datavector.utils.console import ProgressCallback, print_line, progress
+from datavector.utils.console import ProgressCallback, format_count, print_line, progress
 from datavector.utils.fs import atomic_write, write_json
 
 BASE = "Base model"
@@ -270,6 +270,7 @@ class Experiment:
                 federation.train(name, previous, show)
 
         label = f"Training: {self._title(name)}" + (f", generation {generation}" if generation else "")
+        label += f" ({format_count(federation.schedule(federation.hospitals[name]).total_steps, 'step')})"
         cost = _training_cost(federation, federation.hospitals[name])
         curve = federation.curve_path(name, generation)
         return Step(label, cost, federation.vector_path(name, generation), run, curves=[curve])
@@ -277,7 +278,8 @@ class Experiment:
     def _training_alone(self, name: str) -> Step:
         alone = self.federation.alone
         cost = _training_cost(alone, alone.hospitals[name])
-        label = f"Training: {alone_name(self._title(name))}"
+        steps = format_count(alone.schedule(alone.hospitals[name]).total_steps, "step")
+        label = f"Training: {alone_name(self._title(name))} ({steps})"
         return Step(label, cost, alone.vector_path(name), partial(alone.train, name, None))
 
     def _fedavg_steps(self) -> Iterator[Step]:

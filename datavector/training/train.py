@@ -136,6 +136,7 @@ def train(
     if previous_result is not None:
         return previous_result
 
+    logger.info("this training has %d steps, in batches of %d", run.schedule.total_steps, run.schedule.batch_size)
     warn_if_slow(
         "the whole training", training_cost(base, run.schedule, len(run.images)), base, device, settings.precision
     )
