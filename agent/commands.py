@@ -28,7 +28,7 @@ from datavector.commands.groups import (
     UnsignedOption,
     WindowOption,
     app,
-    parse_assignments,
+    parse_settings,
     release_app,
     resolve_signature_ca,
     with_legacy_flags,
@@ -100,7 +100,7 @@ def check_images(
     from agent.settings import PLACEHOLDER_CONNECTION
 
     given = {name: value for name, value in overrides.items() if value}
-    settings = _settings(config, PLACEHOLDER_CONNECTION | given | parse_assignments(assignments))
+    settings = _settings(config, PLACEHOLDER_CONNECTION | given | parse_settings(assignments))
     data_settings = settings.require_data()
     from datavector.data import require_manifest_size
 
@@ -189,7 +189,7 @@ def agent(
         raise UsageError("--once and --preflight exclude each other", remedy="give one of them")
     from agent.main import run, run_preflight
 
-    settings = _settings(config, parse_assignments(assignments))
+    settings = _settings(config, parse_settings(assignments))
     if preflight_only:
         run_preflight(settings)
     else:
@@ -220,7 +220,7 @@ def lineage(config: ConfigOption = None, assignments: SetOption = None) -> None:
     """List the data vectors and merged models to which this hospital's images have contributed."""
     from agent.withdrawal import print_uses
 
-    print_uses(_settings(config, parse_assignments(assignments)))
+    print_uses(_settings(config, parse_settings(assignments)))
 
 
 @app.command("withdraw", rich_help_panel=HOSPITAL_PANEL, cls=with_legacy_flags(TyperCommand, FLAGS))
@@ -241,7 +241,7 @@ def withdraw_vectors(
             return False
         return yes or not sys.stdin.isatty() or typer.confirm("Withdraw?")  # a script needs no --yes
 
-    withdraw(_settings(config, parse_assignments(assignments)), base_digest=base, reason=reason, confirm=confirm)
+    withdraw(_settings(config, parse_settings(assignments)), base_digest=base, reason=reason, confirm=confirm)
 
 
 @app.command(rich_help_panel=HOSPITAL_PANEL, cls=with_legacy_flags(TyperCommand, FLAGS))
@@ -253,7 +253,7 @@ def relay(
     """Deliver air-gapped hospitals' offline bundles to the aggregator, and store its replies beside them."""
     from agent.offline_relay import relay_bundles
 
-    relay_bundles(_settings(config, parse_assignments(assignments)), folder)
+    relay_bundles(_settings(config, parse_settings(assignments)), folder)
 
 
 @app.command("rejoin", rich_help_panel=HOSPITAL_PANEL)
@@ -299,7 +299,7 @@ def release_fetch(
     from agent.downloads.releases import fetch_release, verify_and_log, watch_releases
     from datavector.commands.inference import verify
 
-    settings = _settings(config, parse_assignments(assignments))
+    settings = _settings(config, parse_settings(assignments))
     if watch:
         verify_download = partial(verify_and_log, ca=resolve_signature_ca(settings.tls.ca, unsigned))
         watch_releases(settings, output, verify_download, newest=newest, triton=triton, triton_header=triton_header)

@@ -54,6 +54,8 @@ class Tls(Section):
 class Data(Section):
     """The hospital's images."""
 
+    FILTERS: ClassVar = ("filter",)
+
     path: Path = Field(description="Folder with one subfolder per class, or a manifest of images.")
     root: Path | None = Field(
         default=None, description="Folder that the manifest's paths are relative to; by default the manifest's folder."
@@ -72,7 +74,8 @@ class Data(Section):
     filter: TextMap = Field(
         default_factory=dict,
         description="Row filter: values that manifest columns must have, such as {Frontal/Lateral: Frontal}. With "
-        "study-level labels, SeriesDescription selects the series.",
+        "study-level labels, SeriesDescription selects the series. Entries from all sources and under its old name "
+        "are combined.",
     )
     uncertain: CellMeaning = Field(
         default="",

@@ -24,6 +24,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from datavector.errors import ConfigError
 from datavector.utils.fs import read_text
 from datavector.utils.log import LogFormatName, LogLevelName
+from datavector.utils.names import normalize_name
 
 _PATH_TYPES = (Path, Path | None)
 
@@ -34,12 +35,18 @@ class Section(BaseModel):
     Attributes:
         OLD_NAMES: of a top-level section, each renamed setting's old dotted name. One may stand for several settings.
         OLD_ENV_PREFIX: the prefix that its environment variables once had.
+        FILTERS: its tables that select data. No source overrides another's entries, as one may stand for consent.
     """
 
     OLD_NAMES: ClassVar[Mapping[str, str]] = {}
     OLD_ENV_PREFIX: ClassVar[str] = ""
+    FILTERS: ClassVar[tuple[str, ...]] = ()
 
     model_config = ConfigDict(extra="forbid", frozen=True)
+
+
+class Repeated(list[str]):
+    """All values that `--set` gives one setting, in order. Each is a source of its own."""
 
 
 MetricsPort = Annotated[
@@ -111,8 +118,9 @@ def _sources(
         yield str(file), _read_file(file), file.parent
     for name, suffix, value in variables:
         yield f"environment variable {name}", _nest(suffix.lower().split("__"), value), None
-    for name, value in flags.items():
-        yield f"--set {name}", _nest(name.split("."), value), None
+    for name, given in flags.items():
+        for value in given if isinstance(given, Repeated) else [given]:
+            yield f"--set {name}", _nest(name.split("."), value), None
 
 
 def _split_off_old_names(
@@ -137,8 +145,11 @@ def _split_off_old_names(
 def _overlay(content: Mapping[str, Any], override: Mapping[str, Any], schema: type[Section]) -> dict[str, Any]:
     combined = dict(content)
     for key, value in override.items():
-        section = _section_type(schema, key)
-        combined[key] = _overlay(content.get(key, {}), value, section) if section else value
+        if section := _section_type(schema, key):
+            value = _overlay(content.get(key, {}), value, section)
+        elif key in schema.FILTERS and key in content:
+            value = _combine_filters(content[key], value, source=f"{key!r} and its old name")
+        combined[key] = value
     return combined
 
 
@@ -241,6 +252,8 @@ def _describe_problem(
     """
     names = [str(name) for name in path]
     setting = _display_name(names, env_prefix)
+    if error_type != "missing" and (old_name := schema.OLD_NAMES.get(".".join(names))):
+        setting += f" (old name: {old_name})"
     field_name = names[-1]
     for name in names[:-1]:
         schema = _section_type(schema, name) or schema
@@ -279,13 +292,30 @@ def _nest(keys: list[str], value: Any) -> dict[str, Any]:
     return value  # type: ignore[no-any-return]
 
 
-def _table(value: object) -> dict[str, Any]:
-    """Return the entries that a setting has so far, to which `--set data.filter.COLUMN=VALUE` adds one."""
+def _table(value: object, source: str) -> dict[str, Any]:
+    """Return the entries of a table, which the environment and `--set` give as JSON."""
     try:
         entries = json.loads(value or "{}") if isinstance(value, str) else value
-    except ValueError as error:
-        raise ConfigError(f"{value!r} is not a table", remedy='write JSON, such as {"consent": "yes"}') from error
-    return dict(entries) if isinstance(entries, Mapping) else {}
+    except ValueError:
+        entries = None
+    if not isinstance(entries, Mapping):
+        raise ConfigError(f"{source}: {value!r} is not a table", remedy='write JSON, such as {"consent": "yes"}')
+    return dict(entries)
+
+
+def _combine_filters(earlier: object, later: object, *, source: str) -> dict[str, Any]:
+    """Return the entries of both filters. Raise ConfigError if they give one column different values."""
+    entries = _table(earlier, source)
+    earlier_values = {normalize_name(column): value for column, value in entries.items()}
+    for column, value in _table(later, source).items():
+        earlier_value = earlier_values.get(normalize_name(column), value)
+        if value != earlier_value:
+            raise ConfigError(
+                f"{source}: the filter on {column!r} is both {earlier_value!r} and {value!r}",
+                remedy="give it the same value in the file, the environment and --set, because all their filters apply",
+            )
+        entries[column] = value
+    return entries
 
 
 def _merge(target: dict[str, Any], override: Mapping[str, Any], *, source: str, schema: type[Section]) -> None:
@@ -296,8 +326,10 @@ def _merge(target: dict[str, Any], override: Mapping[str, Any], *, source: str, 
         if isinstance(notice := schema.model_fields[key].deprecated, str):
             print(f"{source}: {key!r} {notice}", file=sys.stderr)  # on stderr, since programs may read stdout
         section = _section_type(schema, key)
-        if section is None:
-            target[key] = _table(target.get(key)) | dict(value) if isinstance(value, Mapping) else value
+        if key in schema.FILTERS:
+            target[key] = _combine_filters(target.get(key, {}), value, source=source)
+        elif section is None:
+            target[key] = _table(target.get(key, {}), source) | dict(value) if isinstance(value, Mapping) else value
         elif isinstance(value, Mapping):
             _merge(target.setdefault(key, {}), value, source=source, schema=section)
         else:

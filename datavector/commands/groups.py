@@ -136,6 +136,17 @@ def parse_assignments(assignments: list[str] | None, flag: str = "--set") -> dic
     return values
 
 
+def parse_settings(assignments: list[str] | None) -> dict[str, Any]:
+    """Parse an agent's `--set` arguments, and keep all values of a repeated name, which may be a filter."""
+    from datavector.config import Repeated
+
+    settings: dict[str, Repeated] = {}
+    for assignment in assignments or ():
+        for name, value in parse_assignments([assignment]).items():
+            settings.setdefault(name, Repeated()).append(value)
+    return settings
+
+
 def parse_model_args(assignments: list[str] | None) -> dict[str, Any]:
     return {name: _parse_literal(text) for name, text in parse_assignments(assignments, "--model-arg").items()}
 

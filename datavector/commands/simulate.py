@@ -22,8 +22,8 @@ from datavector.commands.groups import (
     UncertainOption,
     WindowOption,
     app,
-    parse_assignments,
     parse_model_args,
+    parse_settings,
 )
 from datavector.utils.choices import (
     FlipChoice,
@@ -162,7 +162,7 @@ def simulate(
         epochs=epochs,
         seed=seed,
         config=config,
-        settings={name: value for name, value in shortcuts.items() if value} | parse_assignments(settings),
+        settings={name: value for name, value in shortcuts.items() if value} | parse_settings(settings),
         base=base,
         task=task,
         images_per_case=images_per_case,

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import json
+from itertools import permutations, product
+
 import pytest
 
 from agent.settings import PLACEHOLDER_CONNECTION, PREFIX, AgentSettings
+from datavector.commands.groups import parse_settings
 from datavector.config import load_settings
 from datavector.errors import ConfigError
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS
-from tests.charts.rendering import AGENT, HelmFailed, find, render
+from tests.charts.rendering import AGENT, HelmFailed, agent_settings, find, render
 
 ALIASES = [
     ("visits.guarantee", "privacy.dp_max_auroc", "0.7", "1"),
@@ -61,7 +65,7 @@ def test_misspelt_guard_under_an_old_table_is_refused():
         ({}, "true", str(MIN_CLASS_PATIENTS)),
         ({"visits": {"enabled": False, "smallestClass": 40}}, "false", "40"),
         (
-            {"evaluation": {"enabled": False}, "privacy": {"minClassSize": 50}, "visits": {"smallestClass": 40}},
+            {"evaluation": {"enabled": False}, "privacy": {"minClassSize": 50}, "visits": {"smallestClass": 5}},
             "false",
             "50",
         ),
@@ -104,4 +108,66 @@ def test_each_source_adds_its_entry_to_a_table(tmp_path):
     expected = {"consent": "yes", "view": "frontal", "age": "adult"}
     assert load(tmp_path / "agent.toml", flags).data.filter == expected
     assert load(None, flags, {f"{PREFIX}DATA__FILTER": '{"consent": "yes"}'}).data.filter == expected
-    assert load(tmp_path / "agent.toml", {"data.filter": "{}"}).data.filter == {}
+    assert load(tmp_path / "agent.toml", {"data.filter": "{}"}).data.filter == {"consent": "yes"}
+
+
+def test_json_replaces_a_table_that_is_no_filter(tmp_path):
+    (tmp_path / "agent.toml").write_text('data.labels = {MEL = "melanoma"}')
+    assert load(tmp_path / "agent.toml", {"data.labels": '{"NV": "nevus"}'}).data.labels == {"NV": "nevus"}
+
+
+def load_filters(folder, *entries):
+    """Load a filter whose entries are each (source, setting, column, value)."""
+    lines = []
+    environment = {}
+    assignments = []
+    for source, setting, column, value in entries:
+        table = json.dumps({column: value})
+        if source == "file":
+            lines.append(f'data.{setting}.{column} = "{value}"')
+        elif source == "environment":
+            environment[f"{PREFIX}DATA__{setting.upper()}"] = table
+        else:
+            assignments.append(f"data.{setting}={table}" if source == "table" else f"data.{setting}.{column}={value}")
+    (folder / "agent.toml").write_text("\n".join(lines))
+    return load(folder / "agent.toml", parse_settings(assignments), environment).data.filter
+
+
+def test_filters_of_any_two_sources_are_combined_and_must_agree(tmp_path):
+    flags = [*product(("table", "entry"), ("filter", "only"))]
+    places = [*product(("file", "environment"), ("filter", "only")), *flags]
+    for first, second in (*permutations(places, 2), *zip(flags, flags, strict=True)):
+        consent = (*first, "consent", "yes")
+        assert load_filters(tmp_path, consent, (*second, "view", "PA")) == {"consent": "yes", "view": "PA"}
+        assert load_filters(tmp_path, consent, (*second, "consent", "yes")) == {"consent": "yes"}
+        for column in ("consent", "Consent"):
+            with pytest.raises(ConfigError, match="is both") as raised:
+                load_filters(tmp_path, consent, (*second, column, "no"))
+            assert "remove" not in raised.value.remedy
+
+
+@pytest.mark.parametrize("text", ["consent=yes", '["consent"]', "null"])
+def test_filter_that_is_no_table_is_refused(text):
+    with pytest.raises(ConfigError, match="is not a table"):
+        load(flags={"data.filter": text, "data.filter.view": "PA"})
+
+
+def test_wrong_value_is_reported_under_both_names():
+    with pytest.raises(ConfigError, match=r"export_class_counts .*\(old name: export_frequencies\)"):
+        load(flags={"export_frequencies": "maybe"})
+
+
+@pytest.mark.parametrize(
+    ("data", "variables"),
+    [
+        ({"only": {"consent": "yes"}, "filter": {"view": "PA"}}, {}),
+        ({"only": {"consent": "yes", "view": "PA"}, "filter": {}}, {}),
+        ({"only": {"consent": "yes"}, "filter": {"consent": "yes", "view": "PA"}}, {}),
+        ({"only": {"consent": "yes"}}, {"DATA__FILTER": '{"view": "PA"}'}),
+        ({"filter": {"consent": "yes"}}, {"DATA__ONLY": '{"view": "PA"}'}),
+    ],
+)
+def test_chart_combines_filters(helm, data, variables):
+    extra = [{"name": PREFIX + name, "value": value} for name, value in variables.items()]
+    settings = agent_settings(render(helm, "agent", AGENT | {"data": AGENT["data"] | data, "extraEnv": extra}))
+    assert settings.data.filter == {"consent": "yes", "view": "PA"}

@@ -10,6 +10,9 @@ from typing import Any
 
 import yaml
 
+from agent.settings import PREFIX, AgentSettings
+from datavector.config import load_settings
+
 Json = dict[str, Any]
 
 CHARTS = Path(__file__).parents[2] / "charts"
@@ -247,3 +250,9 @@ def environment(pod: Json) -> dict[str, str]:
     """Return the literal environment variables of a Pod's first container."""
     variables = pod["spec"]["containers"][0]["env"]
     return {variable["name"]: variable["value"] for variable in variables if "value" in variable}
+
+
+def agent_settings(objects: list[Json]) -> AgentSettings:
+    """Return the settings that the agent reads from its rendered Deployment."""
+    variables = environment(pod_of(find(objects, "Deployment")))
+    return load_settings(AgentSettings, None, {}, prefix=PREFIX, environment=variables)

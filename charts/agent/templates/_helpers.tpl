@@ -55,36 +55,55 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end }}
 {{- end -}}
 
-{{/* A value that also has an older name, as text. Takes (dict "group" ... "values" ... "new" ... "old" ... "default" ...).
-     Helm cannot tell a default from the same value set explicitly, so the older name overrides the default. */}}
-{{- define "agent.aliasedValue" -}}
-{{- $new := include "agent.setting" (get .values .new) -}}
-{{- if and (hasKey .values .old) (not (kindIs "invalid" (index .values .old))) -}}
-{{- $old := include "agent.setting" (get .values .old) -}}
-{{- if and (ne $new .default) (ne $new $old) -}}
-{{- fail (printf "%s.%s is %s, but its older name %s.%s is %s: remove %s.%s" .group .new $new .group .old $old .group .old) -}}
+{{/* A renamed value, as text. Takes (dict "root" $ "name" ... "old" ... "default" ...). Values files are often copies of
+     a chart's defaults, so a name that has the default counts as not set. */}}
+{{- define "agent.renamedValue" -}}
+{{- $default := include "agent.setting" .default -}}
+{{- $chosen := $default -}}
+{{- range $name := list .old .name -}}
+  {{- $value := $.root.Values -}}
+  {{- range $key := splitList "." $name }}{{ $value = index ($value | default dict) $key }}{{ end -}}
+  {{- $text := kindIs "invalid" $value | ternary $default (include "agent.setting" $value) -}}
+  {{- if and (kindIs "float64" $.default) (float64 $text) }}{{ $text = float64 $text | toJson }}{{ end -}}
+  {{- if and (ne $text $default) (ne $text $chosen) -}}
+    {{- if ne $chosen $default -}}
+      {{- fail (printf "%s is %s, but its older name %s is %s: give both the value that you want" $.name $text $.old $chosen) -}}
+    {{- end -}}
+    {{- $chosen = $text -}}
+  {{- end -}}
 {{- end -}}
-{{- $old -}}
-{{- else -}}
-{{- $new -}}
+{{- $chosen -}}
 {{- end -}}
+
+{{/* The row filter, with the entries of both its names: either may exclude patients without consent. */}}
+{{- define "agent.filter" -}}
+{{- $filter := deepCopy (.Values.data.only | default dict) -}}
+{{- range $column, $value := .Values.data.filter -}}
+  {{- if and (hasKey $filter $column) (ne (get $filter $column) $value) -}}
+    {{- fail (printf "data.filter.%s is %q, but its older name data.only.%s is %q: give both the value that you want" $column $value $column (get $filter $column)) -}}
+  {{- end -}}
+  {{- $_ := set $filter $column $value -}}
+{{- end -}}
+{{- /* A variable of the same name in extraEnv would replace this one, whereas the agent combines the two names. */ -}}
+{{- $variables := list "DATAVECTOR_AGENT_DATA__ONLY" "DATAVECTOR_AGENT_DATA__FILTER" -}}
+{{- if $filter }}{{ range .Values.extraEnv }}{{ $variables = without $variables .name }}{{ end }}{{ end -}}
+- name: {{ first $variables | required "extraEnv has two row filters: move their entries to data.filter" }}
+  value: {{ toJson $filter | quote }}
 {{- end -}}
 
 {{/* Renamed settings go by their older names wherever those can express them, so that older images keep working. */}}
 {{- define "agent.renamedSettings" -}}
 {{- range $variable, $setting := .Files.Get "renamed-values.yaml" | fromYaml }}
-{{- $value := $setting.default }}
-{{- range $name := list $setting.old $setting.name }}  {{- /* the current name wins */}}
-{{- $path := splitList "." $name }}
-{{- $given := index (index $.Values (first $path) | default dict) (last $path) }}
-{{- if not (kindIs "invalid" $given) }}{{ $value = $given }}{{ end }}
-{{- end }}
+{{- if eq $setting.name "data.filter" }}
+{{ include "agent.filter" $ }}
+{{- else }}
 - name: {{ $variable }}
-  value: {{ include "agent.setting" $value | quote }}
+  value: {{ include "agent.renamedValue" (set $setting "root" $) | quote }}
 {{- end }}
-{{- $allowFewer := include "agent.aliasedValue" (dict "group" "data" "values" .Values.data "new" "allowFewerImages" "old" "fewer" "default" "false") -}}
-{{- $generation := include "agent.aliasedValue" (dict "group" "training" "values" .Values.training "new" "maxGeneration" "old" "mostAgain" "default" "3") -}}
-{{- $perDay := include "agent.aliasedValue" (dict "group" "training" "values" .Values.training "new" "maxRetrainsPerDay" "old" "mostAgain" "default" "3") -}}
+{{- end }}
+{{- $allowFewer := include "agent.renamedValue" (dict "root" . "name" "data.allowFewerImages" "old" "data.fewer" "default" false) -}}
+{{- $generation := include "agent.renamedValue" (dict "root" . "name" "training.maxGeneration" "old" "training.mostAgain" "default" 3) -}}
+{{- $perDay := include "agent.renamedValue" (dict "root" . "name" "training.maxRetrainsPerDay" "old" "training.mostAgain" "default" 3) -}}
 {{- if ne $allowFewer "false" }}
 - name: DATAVECTOR_AGENT_DATA__FEWER
   value: {{ $allowFewer | quote }}
@@ -134,7 +153,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 - name: DATAVECTOR_AGENT_DATA__ROOT
   value: {{ printf "/data/%s" . | quote }}
 {{- end }}
-{{- with kindIs "invalid" .datasheet | ternary .about .datasheet }}
+{{- with include "agent.renamedValue" (dict "root" $root "name" "datasheet" "old" "about" "default" "") }}
 - name: DATAVECTOR_AGENT_ABOUT
   value: {{ printf "/data/%s" . | quote }}
 {{- end }}
