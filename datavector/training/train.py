@@ -34,6 +34,7 @@ from datavector.training.disk_usage import ACTIVATION_CACHE_FILE, RESULT_FILE
 from datavector.training.distributed import fit_distributed
 from datavector.training.head_init import RIDGE_PENALTY, Probe, embed_probe, solve_initial_head
 from datavector.training.inference import recompute_batchnorm_statistics, run_inference
+from datavector.training.lr_schedule import BatchSchedule
 from datavector.training.precision import feature_dtype, training_dtype
 from datavector.training.settings import TrainSettings
 from datavector.training.trainer import (
@@ -93,6 +94,7 @@ def train(
     min_class_size: int = MIN_TRAINING_IMAGES,
     fit_head: bool = True,
     overwrite: bool = True,
+    on_start: Callable[[BatchSchedule], None] = lambda _schedule: None,
     on_epoch: Callable[[EpochReport], None] = lambda _: None,
     on_step: ProgressCallback = lambda _done, _total: None,
     stop: threading.Event | None = None,
@@ -105,6 +107,7 @@ def train(
         min_class_size: The labels of classes with fewer training samples are ignored.
         fit_head: False keeps the head of the start weights, even if the recipe begins by fitting one.
         overwrite: False raises OtherResult if `folder` holds the result of other images or settings.
+        on_start: Called before the first step, unless the folder has the finished training.
         on_epoch: Called after each epoch, and after its checkpoint if it has one.
         on_step: Called after each step with the completed and the total number of steps.
         stop: When set, training stops before the next step.
@@ -136,7 +139,7 @@ def train(
     if previous_result is not None:
         return previous_result
 
-    logger.info("this training has %d steps, in batches of %d", run.schedule.total_steps, run.schedule.batch_size)
+    on_start(run.schedule)
     warn_if_slow(
         "the whole training", training_cost(base, run.schedule, len(run.images)), base, device, settings.precision
     )

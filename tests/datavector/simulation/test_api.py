@@ -102,11 +102,9 @@ def test_last_block_is_merged_only_if_all_agents_upload_it_as_older_versions_do(
         assert [not np.array_equal(merged.read(name), pretrained.read(name)) for name in names] == [True, is_merged]
 
 
-def test_progress_names_the_steps_that_min_steps_gives(simulate, capsys, caplog):
-    caplog.set_level("INFO", "datavector")
+def test_progress_names_the_steps_that_min_steps_gives(simulate, capsys):
     simulate(rows="alone", epochs=None, min_steps=30)
     assert "Training: north (30 steps)" in capsys.readouterr().out
-    assert "this training has 30 steps, in batches of 16" in caplog.text
 
 
 def test_epochs_and_min_steps_exclude_each_other(simulate):
