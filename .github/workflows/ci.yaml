@@ -74,7 +74,7 @@ jobs:
       KIND_NODE_IMAGE: ${{ matrix.node }}
     steps:
       - uses: actions/checkout@v5
-        with: {persist-credentials: false}
+        with: {persist-credentials: false, fetch-depth: 0}  # the charts are rendered with old commits' values
       - uses: actions/setup-python@v6
         with: {python-version: "3.11"}
       - uses: azure/setup-helm@v4

@@ -244,7 +244,7 @@ podSecurityContext:
 resources:
   requests:
     cpu: "1"
-    memory: 3Gi
+    memory: 2Gi
 
 # Size of /dev/shm, which training processes share. What they use of it counts as memory.
 sharedMemory: 1Gi

@@ -55,9 +55,22 @@ datavector.dev/metrics: "true"
 {{ include "aggregator.image" (dict "Chart" .Chart "Values" (dict "global" .Values.global "image" $image)) }}
 {{- end -}}
 
-{{/* The resources of the inference server, which uses at most one GPU. */}}
+{{/* A quantity of memory, such as 1.5Gi, in bytes. */}}
+{{- define "aggregator.bytes" -}}
+{{- $unit := regexFind "[A-Za-z]*$" (toString .) -}}
+{{- $factors := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 -}}
+{{- mulf (toString . | trimSuffix $unit | float64) (get $factors $unit) | int64 -}}
+{{- end -}}
+
+{{/* The resources of the inference server, which uses at most one GPU. Older charts requested less memory, so a
+     user's limit may be below today's request, which Kubernetes would reject. */}}
 {{- define "aggregator.servingResources" -}}
 {{- $resources := deepCopy .resources -}}
+{{- $limit := get ($resources.limits | default dict) "memory" -}}
+{{- $request := get ($resources.requests | default dict) "memory" -}}
+{{- if and $limit (lt (include "aggregator.bytes" $limit | int64) (include "aggregator.bytes" $request | int64)) -}}
+{{- $_ := set $resources.requests "memory" $limit -}}
+{{- end -}}
 {{- if .gpu.enabled -}}
 {{- $_ := set $resources "limits" (merge (dict .gpu.resource 1) ($resources.limits | default dict)) -}}
 {{- end -}}

@@ -47,7 +47,7 @@ spec:
                 until [ -e "/store/$path" ]; do sleep 1; done
               done
           resources:
-            {{- toYaml .resources | nindent 12 }}
+            {{- include "aggregator.servingResources" (dict "resources" .resources "gpu" dict) | nindent 12 }}
           securityContext:
             {{- include "aggregator.containerSecurity" $ | nindent 12 }}
           volumeMounts:

@@ -1,0 +1,136 @@
+"""Today's charts with the values of each promised release, alone and with the current names added."""
+
+import json
+import subprocess
+from functools import cache, reduce
+from operator import attrgetter
+
+import pytest
+import yaml
+from kubernetes.utils import parse_quantity
+
+from agent.settings import AgentSettings
+from tests.charts.check_values import value_name
+from tests.charts.rendering import AGENT, AGGREGATOR, CHARTS, HelmFailed, agent_settings, find, pod_of, render
+from tests.released.conftest import PROMISED
+
+REQUIRED = {"agent": AGENT, "aggregator": AGGREGATOR | {"serving": {"enabled": True}}}
+# By renamed setting: its default, and other values.
+RENAMED = {
+    "data.allow_fewer_images": (False, True),
+    "data.assessed_findings": ([], ["nodule"], ["mass"]),
+    "data.filter": ({}, {"consent": "yes"}, {"consent": "no"}),
+    "datasheet": ("", "a.toml", "b.toml"),
+    "evaluation.enabled": (True, False),
+    "evaluation.max_per_day": (24, 2, 3),
+    "privacy.dp_max_auroc": (1, 0.7, 0.8),
+    "privacy.dp_max_queries": (4, 2, 3),
+    "privacy.max_update_norm_ratio": ("10.0", 2.5, 3),
+    "privacy.min_class_size": (5, 20, 30),
+    "privacy.min_images_per_dimension": (8, 16, 32),
+    "training.max_generation": (3, 1, 2),
+    "training.max_retrains_per_day": (3, 1, 2),
+    "training.retrain": (True, False),
+}
+OLD_NAMES = AgentSettings.OLD_NAMES
+
+for_each_release = pytest.mark.parametrize("commit", [commit[:7] for commit in PROMISED])
+
+
+@cache
+def released_file(commit, path):
+    shown = subprocess.run(["git", "-C", CHARTS, "show", f"{commit}:{path}"], capture_output=True, text=True)
+    assert not shown.returncode, f"this clone lacks {commit}: run `git fetch --unshallow`"
+    return shown.stdout
+
+
+def released_defaults(commit, chart):
+    return yaml.safe_load(released_file(commit, f"charts/{chart}/values.yaml"))
+
+
+def overlay(values, overrides):
+    """Merge values as Helm merges two files."""
+    if not (isinstance(values, dict) and isinstance(overrides, dict)):
+        return overrides
+    return values | {key: overlay(values.get(key), value) for key, value in overrides.items()}
+
+
+def with_settings(values, settings):
+    for setting, value in settings.items():
+        keys = value_name(setting).split(".")
+        values = overlay(values, reduce(lambda inner, key: {key: inner}, reversed(keys), value))
+    return values
+
+
+def tightest_limits(defaults):
+    """Return values that set only limits, each to the release's own request."""
+    if "requests" in defaults:
+        return {"limits": defaults["requests"]}
+    groups = {key: tightest_limits(value) for key, value in defaults.items() if isinstance(value, dict)}
+    return {key: limits for key, limits in groups.items() if limits}
+
+
+def assert_requests_are_within_limits(objects):
+    pods = [pod["spec"] for pod in map(pod_of, objects) if pod]
+    assert pods
+    for pod in pods:
+        for container in (*pod["containers"], *pod.get("initContainers", ())):
+            resources = container["resources"]
+            for name, limit in resources.get("limits", {}).items():
+                request = resources.get("requests", {}).get(name, limit)
+                assert parse_quantity(request) <= parse_quantity(limit), container["name"]
+
+
+@for_each_release
+@pytest.mark.parametrize("chart", REQUIRED)
+def test_released_defaults_and_tightest_limits_render_valid_pods(helm, chart, commit):
+    defaults = released_defaults(commit, chart)
+    for values in (defaults, tightest_limits(defaults)):
+        assert_requests_are_within_limits(render(helm, chart, overlay(values, REQUIRED[chart])))
+
+
+@pytest.mark.parametrize("chart", REQUIRED)
+def test_sample_values_of_every_release_render_valid_pods(helm, chart):
+    samples = set()
+    for commit in PROMISED:
+        module = {"__file__": __file__}
+        exec(released_file(commit, "tests/charts/rendering.py"), module)
+        samples.update(map(json.dumps, module[f"{chart.upper()}S"].values()))
+    for values in sorted(samples):
+        assert_requests_are_within_limits(render(helm, chart, json.loads(values)))
+
+
+@pytest.mark.parametrize(
+    ("limit", "expected"), [("0.5Gi", "0.5Gi"), ("800M", "800M"), (600_000_000, 600_000_000), ("1G", "768Mi")]
+)
+def test_inference_server_requests_at_most_its_limit(helm, limit, expected):
+    values = with_settings(REQUIRED["aggregator"], {"serving.resources.limits.memory": limit})
+    pod = pod_of(find(render(helm, "aggregator", values), "Deployment", "north-serving"))
+    assert pod["spec"]["containers"][0]["resources"]["requests"]["memory"] == expected
+
+
+@for_each_release
+def test_chosen_values_apply_under_either_name_beside_released_defaults(helm, commit):
+    released = overlay(released_defaults(commit, "agent"), AGENT)
+    defaults = {name: values[0] for name, values in RENAMED.items()}
+    chosen = {name: values[1] for name, values in RENAMED.items()}
+    under_old_names = {OLD_NAMES[name]: value for name, value in chosen.items()}
+
+    def applied(values):
+        return json.dumps(attrgetter(*RENAMED)(agent_settings(render(helm, "agent", values))), default=str)
+
+    expected = json.dumps([*(chosen | {"datasheet": "/data/a.toml"}).values()])
+    for settings in (under_old_names, chosen, under_old_names | defaults, under_old_names | chosen):
+        assert applied(with_settings(released, settings)) == expected
+
+
+@pytest.mark.parametrize("name", [name for name, values in RENAMED.items() if len(values) > 2])
+def test_two_values_are_refused_if_neither_is_the_default(helm, name):
+    _, old_value, value = RENAMED[name]
+    with pytest.raises(HelmFailed, match=f"{value_name(name)}.* older name {value_name(OLD_NAMES[name])}.* give both"):
+        render(helm, "agent", with_settings(AGENT, {OLD_NAMES[name]: old_value, name: value}))
+
+
+def test_every_renamed_value_is_tried():
+    without_chart_value = {"export_class_counts", "offline_dir"}
+    assert RENAMED.keys() == OLD_NAMES.keys() - without_chart_value
