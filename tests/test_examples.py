@@ -1,11 +1,14 @@
 """The files in examples/, and the examples in the docstrings of the public functions."""
 
 import doctest
+import re
 import runpy
 import shutil
 from functools import partial
 
+import onnxruntime
 import pytest
+import torch
 
 import datavector
 from aggregator.embedded.policy_file import load_policies
@@ -29,6 +32,20 @@ def run_doctest(function):
 def test_docstring_example(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     run_doctest(getattr(datavector, name))
+
+
+def test_plain_pytorch_example_exports_the_sum_and_beats_each_hospital(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    example = runpy.run_path(str(EXAMPLES / "data_vectors.py"))
+    for name, start in example["pretrained"].state_dict().items():
+        expected = start + sum(model.state_dict()[name] - start for model in example["fine_tuned"].values())
+        torch.testing.assert_close(example["merged"].state_dict()[name], expected)
+    image = example["test_images"][:1]
+    session = onnxruntime.InferenceSession("merged.onnx", providers=["CPUExecutionProvider"])
+    (logits,) = session.run(None, {"input": image.numpy()})
+    torch.testing.assert_close(torch.from_numpy(logits), example["merged"](image))
+    pretrained, *hospitals, merged = map(int, re.findall(r"(\d+)% accurate", capsys.readouterr().out))
+    assert pretrained < min(hospitals) <= max(hospitals) < merged
 
 
 @pytest.mark.slow
