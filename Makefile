@@ -9,6 +9,9 @@ OUT    ?= demo-out
 CORES  := $(shell getconf _NPROCESSORS_ONLN)
 TESTS   = pytest --numprocesses=$(shell expr $(CORES) + 1) --dist=worksteal --basetemp=.tests-$@ $(if $(CI),--durations=25)
 QUICK  := -m "not slow and not kubernetes"
+CORE   := tests/agent/training/test_finetune.py tests/datavector/training/test_full_fine_tuning.py \
+          tests/agent/transport/test_upload.py tests/aggregator/receiver/test_uploads.py tests/aggregator/test_job.py \
+          tests/aggregator/embedded/test_reconciler.py tests/aggregator/control/planning/test_anonymity_cohorts.py
 
 export UV_CACHE_DIR ?= $(CURDIR)/.cache
 export UV_SYSTEM_CERTS := 1
@@ -21,9 +24,9 @@ TORCH_BACKEND ?= auto
 endif
 
 # A worker for each core, and one for the time that others wait.
-test test-all test-oldest test-released record e2e-api: export OMP_NUM_THREADS := 1
+test test-core test-all test-oldest test-recorded test-released record e2e-api: export OMP_NUM_THREADS := 1
 
-.PHONY: install demo test test-all test-oldest test-released record e2e e2e-api e2e-node check docs reference bench bench-gpu stubs crds values lock format clean
+.PHONY: install demo test test-core test-all test-oldest test-recorded test-released record e2e e2e-api e2e-node e2e-smoke check docs reference bench bench-gpu stubs crds values lock format clean
 
 demo: $(USABLE)         ## from images to one merged ONNX model, in minutes
 	@$(BIN)/datavector demo --output $(OUT)
@@ -35,6 +38,10 @@ test: $(READY)          ## what everybody can run, in minutes: real TLS, real pr
 	@rm -rf .tests-$@
 	@echo "Left to make test-all: many examples of each property, kills, outages, every page. Left to make e2e: Kubernetes."
 
+test-core: $(READY)     ## the slow tests of fine-tuning, upload, merge job, reconciler and cohorts
+	$(BIN)/$(TESTS) -m "slow and not kubernetes" $(CORE)
+	@rm -rf .tests-$@
+
 test-all: $(READY)      ## what make test runs and what it leaves: each property with many examples, kills, outages
 	$(BIN)/$(TESTS) -m "not kubernetes" --hypothesis-profile=many
 	@rm -rf .tests-$@
@@ -45,6 +52,10 @@ test-oldest: $(READY)   ## make test with the oldest versions that pyproject.tom
 	.venv-oldest/bin/$(TESTS) $(QUICK)
 	@rm -rf .tests-$@
 	$(BIN)/python tests/check_oldest.py --write
+
+test-recorded: $(READY) ## the part of test-released that runs no old code: every recording and interface snapshot
+	$(BIN)/$(TESTS) --dist=loadgroup $(addprefix tests/released/,test_stored_data.py test_interfaces.py test_api.py)
+	@rm -rf .tests-$@
 
 test-released: $(READY) ## whether released versions, and all that people have of them, go on working with this one
 	$(BIN)/$(TESTS) --dist=loadgroup tests/released
@@ -61,6 +72,9 @@ e2e-api: $(READY)
 
 e2e-node: $(READY)
 	$(BIN)/pytest tests/e2e
+
+e2e-smoke: $(READY)     ## the beginning of e2e-node: install, upload, Job and serve
+	$(BIN)/pytest tests/e2e -m smoke
 
 check: docs             ## style, types, architecture, generated files, charts, the manual
 	$(BIN)/ruff format --check .

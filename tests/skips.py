@@ -1,4 +1,4 @@
-"""With FORBID_SKIPS=1, as in .ci/run, a skipped test of a promise to users fails."""
+"""With FORBID_SKIPS=1, as in both tiers of CI, a skipped test of a promise to users fails."""
 
 import os
 

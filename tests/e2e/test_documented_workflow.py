@@ -47,6 +47,7 @@ QUICK_TRAINING = (
 )
 
 
+@pytest.mark.smoke
 def test_documented_aggregator_install_passes_helm_test(platform: Terminal, aggregator: Space):
     doc = page(
         "docs/kubernetes.md",
@@ -65,6 +66,7 @@ def test_documented_aggregator_install_passes_helm_test(platform: Terminal, aggr
     assert not_printed(section(doc, "Status"), listed) == []
 
 
+@pytest.mark.smoke
 def test_installed_agent_trains_and_uploads_vector(
     platform: Terminal, hospital: Terminal, aggregator: Space, north: Space
 ):
@@ -89,6 +91,7 @@ def test_installed_agent_trains_and_uploads_vector(
         assert not_printed(part, "\n".join(hospital.follow(part).values())) == []
 
 
+@pytest.mark.smoke
 def test_merge_job_builds_release_that_hospital_fetches(hospital: Terminal, aggregator: Space):
     version = aggregator.get("mergepolicies/brain-mri")["status"]["latestVersion"]
     aggregator.wait(f"modelversions/{version}", "condition=Ready")
@@ -102,6 +105,7 @@ def test_merge_job_builds_release_that_hospital_fetches(hospital: Terminal, aggr
     assert json.loads((hospital.folder / "model.frequencies.json").read_bytes())["of"] == "north"
 
 
+@pytest.mark.smoke
 def test_inference_server_matches_hospitals_local_prediction(
     platform: Terminal, hospital: Terminal, aggregator: Space, serving_section: str
 ):
