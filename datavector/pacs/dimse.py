@@ -93,7 +93,7 @@ def listen(settings: ArchiveSettings, studies: StudySpool) -> ThreadedAssociatio
         address = requestor.address
         called = requestor.primitive.called_ae_title.strip()  # type: ignore[union-attr]
         if not _resolves_to(address, settings.senders.get(title)):
-            logger.warning("refused: %r at %s is not among `senders`", title, address)
+            logger.warning("refused: %r at %s is not among archive.senders; add it to `senders`", title, address)
             event.assoc.acse.send_reject(*UNKNOWN_CALLER)
             event.assoc.kill()
         elif called != settings.ae_title:

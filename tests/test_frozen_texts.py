@@ -1,0 +1,94 @@
+"""Texts that a released manual tells users to match in logs and output. Their scripts and alerts rely on each one.
+
+A message may gain words around them. Never remove a text from this file.
+"""
+
+import ast
+import re
+
+import pytest
+
+from tests.documented_commands import CODE_BLOCK
+from tests.integration.processes import ROOT
+
+# By the package that writes them. As in the manual, ... stands for any words.
+FROZEN_TEXTS = {
+    "agent": (
+        "FAIL",
+        "MAY STILL ANSWER",
+        "MAY STILL SERVE",
+        "STOP USING",
+        "delivered",
+        "idle after withdrawal",
+        "not reachable",
+        "reachable again",
+        "shows a certificate that is not to be trusted",
+        "waits for the GPU",
+        "withdrawn:",
+    ),
+    "aggregator": (
+        "another operator, ..., manages the namespace",
+        "listening on",
+        "not served",
+        "the store is full",
+        "waiting for a cohort",
+    ),
+    "datavector/data": ("passed with warnings",),
+    "datavector/pacs": (
+        "TLS with ... failed",
+        "did not store the",
+        "does not speak plain DICOM",
+        "is not among archive.senders",
+        "only in transfer syntaxes that cannot be decoded",
+        "rejects the association",
+    ),
+    "datavector/training": ("computing on the CPU, as ...", "training diverged"),
+}
+# These are put together at run time, so a test that provokes each message checks them.
+COMPOSED_TEXTS = (
+    "has no Ready version",
+    "waiting for /store/view.json",
+    "FAIL  certificate",
+    "runs on CUDAExecutionProvider",
+)
+OTHER_PROGRAMS_TEXTS = (
+    "Insufficient nvidia.com/gpu",
+    "Permission denied",
+    "didn't match pod affinity rules",
+    "helm test",
+    "hostPath type check failed",
+    'no matches for kind "MergePolicy"',
+    'secret "aggregator-tls" not found',
+    'secret "north-tls" not found',
+    "unbound immediate PersistentVolumeClaims",
+    "volume node affinity conflict",
+)
+
+
+def messages_of(package):
+    """Return a package's string literals and f-strings, one per line, without its docstrings."""
+    messages = []
+    for path in (ROOT / package).rglob("*.py"):
+        nodes = [*ast.walk(ast.parse(path.read_bytes()))]
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        messages += [
+            ast.unparse(node) for node in {*nodes} - docstrings if isinstance(node, ast.Constant | ast.JoinedStr)
+        ]
+    return "\n".join(messages)
+
+
+@pytest.mark.parametrize("package", FROZEN_TEXTS)
+def test_messages_keep_the_texts_that_users_match(package):
+    messages = messages_of(package)
+    patterns = {text: ".+".join(map(re.escape, text.split("..."))) for text in FROZEN_TEXTS[package]}
+    assert [text for text, pattern in patterns.items() if not re.search(pattern, messages)] == []
+
+
+def test_every_text_that_the_manual_quotes_is_frozen():
+    manual = " ".join(CODE_BLOCK.sub("", page.read_text()) for page in ROOT.glob("docs/*.md"))
+    sentences = re.findall(r"(?:log\ssays|logs|prints|Look\sfor)\s(`[^`]+`(?:\s(?:and|or)\s`[^`]+`)*)", manual)
+    symptoms = re.findall(r"(?m)^\| (.+?) \|", (ROOT / "docs/troubleshooting.md").read_text())
+    quoted = {*re.findall(r"`(.+?)`", " ".join(sentences))}
+    quoted |= {text for text in re.findall(r"`(.+?)`", " ".join(symptoms)) if " " in text}  # single words are names
+    assert {"MAY STILL SERVE", "training diverged"} <= quoted
+    assert quoted.difference(*FROZEN_TEXTS.values(), COMPOSED_TEXTS, OTHER_PROGRAMS_TEXTS) == set()
