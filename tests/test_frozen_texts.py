@@ -42,9 +42,10 @@ FROZEN_TEXTS = {
         "only in transfer syntaxes that cannot be decoded",
         "rejects the association",
     ),
+    "datavector/release/graph": ("runs on ...", "CUDAExecutionProvider"),
     "datavector/training": ("computing on the CPU, as ...", "training diverged"),
 }
-# These are put together at run time, so a test that provokes each message checks them.
+# These are put together at run time, so their parts are above, or a test that provokes the message checks it.
 COMPOSED_TEXTS = (
     "has no Ready version",
     "waiting for /store/view.json",
