@@ -131,6 +131,13 @@ def test_two_values_are_refused_if_neither_is_the_default(helm, name):
         render(helm, "agent", with_settings(AGENT, {OLD_NAMES[name]: old_value, name: value}))
 
 
+def test_old_name_does_not_loosen_a_privacy_limit_that_is_set_to_its_default(helm):
+    loose = AGENT | {"visits": {"smallestClass": 2, "largestDistance": 50}}
+    for limits, expected in (({}, (2, 50)), ({"minClassSize": 5, "maxUpdateNormRatio": 10}, (5, 10))):
+        privacy = agent_settings(render(helm, "agent", loose | {"privacy": limits})).privacy
+        assert (privacy.min_class_size, privacy.max_update_norm_ratio) == expected
+
+
 def test_every_renamed_value_is_tried():
     without_chart_value = {"export_class_counts", "offline_dir"}
     assert RENAMED.keys() == OLD_NAMES.keys() - without_chart_value

@@ -56,7 +56,8 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end -}}
 
 {{/* A renamed value, as text. Takes (dict "root" $ "name" ... "old" ... "default" ...). Values files are often copies of
-     a chart's defaults, so a name that has the default counts as not set. */}}
+     a chart's defaults, so a name that has the default counts as not set. The exception is a limit under `privacy`,
+     which an older name must not loosen. */}}
 {{- define "agent.renamedValue" -}}
 {{- $default := include "agent.setting" .default -}}
 {{- $chosen := $default -}}
@@ -70,6 +71,8 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
       {{- fail (printf "%s is %s, but its older name %s is %s: give both the value that you want" $.name $text $.old $chosen) -}}
     {{- end -}}
     {{- $chosen = $text -}}
+  {{- else if and (hasPrefix "privacy." $name) (not (kindIs "invalid" $value)) -}}
+    {{- $chosen = hasPrefix "privacy.min" $name | ternary (maxf $text $chosen) (minf $text $chosen) | toJson -}}
   {{- end -}}
 {{- end -}}
 {{- $chosen -}}

@@ -58,7 +58,7 @@ datavector.dev/metrics: "true"
 {{/* A quantity of memory, such as 1.5Gi, in bytes. */}}
 {{- define "aggregator.bytes" -}}
 {{- $unit := regexFind "[A-Za-z]*$" (toString .) -}}
-{{- $factors := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 -}}
+{{- $factors := dict "m" 1e-3 "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 -}}
 {{- mulf (toString . | trimSuffix $unit | float64) (get $factors $unit) | int64 -}}
 {{- end -}}
 
