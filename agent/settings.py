@@ -54,7 +54,7 @@ class Tls(Section):
 class Data(Section):
     """The hospital's images."""
 
-    FILTERS: ClassVar = ("filter",)
+    FILTERS: ClassVar = {"filter": "only"}
 
     path: Path = Field(description="Folder with one subfolder per class, or a manifest of images.")
     root: Path | None = Field(
@@ -74,8 +74,8 @@ class Data(Section):
     filter: TextMap = Field(
         default_factory=dict,
         description="Row filter: values that manifest columns must have, such as {Frontal/Lateral: Frontal}. With "
-        "study-level labels, SeriesDescription selects the series. Entries from all sources and under its old name "
-        "are combined.",
+        "study-level labels, SeriesDescription selects the series. It is combined with the filters of other sources, "
+        "and with one under its old name.",
     )
     uncertain: CellMeaning = Field(
         default="",

@@ -35,12 +35,13 @@ class Section(BaseModel):
     Attributes:
         OLD_NAMES: of a top-level section, each renamed setting's old dotted name. One may stand for several settings.
         OLD_ENV_PREFIX: the prefix that its environment variables once had.
-        FILTERS: its tables that select data. No source overrides another's entries, as one may stand for consent.
+        FILTERS: its tables that select data, each with its old name. No source overrides another's entries, as one may
+            stand for consent.
     """
 
     OLD_NAMES: ClassVar[Mapping[str, str]] = {}
     OLD_ENV_PREFIX: ClassVar[str] = ""
-    FILTERS: ClassVar[tuple[str, ...]] = ()
+    FILTERS: ClassVar[Mapping[str, str]] = {}
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -148,7 +149,7 @@ def _overlay(content: Mapping[str, Any], override: Mapping[str, Any], schema: ty
         if section := _section_type(schema, key):
             value = _overlay(content.get(key, {}), value, section)
         elif key in schema.FILTERS and key in content:
-            value = _combine_filters(content[key], value, source=f"{key!r} and its old name")
+            value = _combine_filters(content[key], value, source=f"{key!r} and its old name, {schema.FILTERS[key]!r}")
         combined[key] = value
     return combined
 
@@ -312,7 +313,8 @@ def _combine_filters(earlier: object, later: object, *, source: str) -> dict[str
         if value != earlier_value:
             raise ConfigError(
                 f"{source}: the filter on {column!r} is both {earlier_value!r} and {value!r}",
-                remedy="give it the same value in the file, the environment and --set, because all their filters apply",
+                remedy="the filters of the file, the environment and --set all apply: correct the wrong value where it "
+                "is set, and keep any that excludes patients without consent",
             )
         entries[column] = value
     return entries

@@ -44,6 +44,7 @@ merged_vector = datavector.merge_vectors(vectors, method="sum")
 merged = deepcopy(pretrained).eval()
 merged.load_state_dict(datavector.apply_vector(pretrained.state_dict(), merged_vector))
 torch.onnx.export(merged, (torch.zeros(1, 1, SIZE, SIZE),), "merged.onnx", external_data=False, verbose=False)
+print("wrote merged.onnx")
 
 test_images, test_labels = draw_images(2000)
 for name, model in {"pretrained": pretrained, **fine_tuned, "merged": merged}.items():

@@ -11,14 +11,12 @@ import pytest
 from tests.documented_commands import CODE_BLOCK
 from tests.integration.processes import ROOT
 
-# By the package that writes them. As in the manual, ... stands for any words.
+# By the package or module that writes them. As in the manual, ... stands for any words.
 FROZEN_TEXTS = {
     "agent": (
-        "FAIL",
         "MAY STILL ANSWER",
         "MAY STILL SERVE",
         "STOP USING",
-        "delivered",
         "idle after withdrawal",
         "not reachable",
         "reachable again",
@@ -26,6 +24,8 @@ FROZEN_TEXTS = {
         "waits for the GPU",
         "withdrawn:",
     ),
+    "agent/training/preflight.py": ("FAIL",),
+    "agent/transport/upload.py": ("delivered",),
     "aggregator": (
         "another operator, ..., manages the namespace",
         "listening on",
@@ -69,7 +69,7 @@ OTHER_PROGRAMS_TEXTS = (
 def messages_of(package):
     """Return a package's string literals and f-strings, one per line, without its docstrings."""
     messages = []
-    for path in (ROOT / package).rglob("*.py"):
+    for path in ROOT.glob(package if package.endswith(".py") else f"{package}/**/*.py"):
         nodes = [*ast.walk(ast.parse(path.read_bytes()))]
         docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
         messages += [

@@ -46,7 +46,8 @@ data:
   # ignored.
   labels: {}
   # Row filter: values that manifest columns must have, such as {Frontal/Lateral: Frontal}. With study-level labels,
-  # SeriesDescription selects the series. Entries from all sources and under its old name are combined. Default: {}.
+  # SeriesDescription selects the series. It is combined with the filters of other sources, and with one under its old
+  # name. Default: {}.
   filter: null
   # Meaning of -1 in a finding's column: unknown, yes or no. Required if the manifest contains -1.
   uncertain: ""

@@ -54,7 +54,7 @@ SetOption = Annotated[
 ]
 MinStepsOption = Annotated[
     int | None,
-    typer.Option(help="Optimiser steps that a small hospital reaches by repeating its images. Default: the recipe's."),
+    typer.Option(help="Steps for which a small hospital repeats its images, up to 50 times. Default: the recipe's."),
 ]
 PredictionsOption = Annotated[
     bool, typer.Option(help="Write the CSV file of predictions, which holds patient IDs; or remove an earlier one.")
