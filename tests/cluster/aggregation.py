@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 import time
@@ -25,11 +26,16 @@ SECONDS = 1000  # timeout of every wait: catches a hang, not a slow machine; bel
 
 
 class Namespace:
-    """One namespace of a cluster. The methods are those of `Cluster`, scoped to this namespace."""
+    """One namespace of a cluster. The methods are those of `Cluster`, scoped to this namespace.
+
+    Attributes:
+        operator_log: If it shows that the operator's Role lacks a right, `until` fails at once.
+    """
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.cluster = cluster
         self.name = name
+        self.operator_log: Path | None = None
 
     def kubectl(self, *args: str, **options: Any) -> str:
         return self.cluster.kubectl(f"--namespace={self.name}", *args, **options)
@@ -83,6 +89,8 @@ class Namespace:
                     return result
             except ServerUnavailable:
                 pass
+            if self.operator_log:
+                assert_role_suffices(self.operator_log)
             assert time.monotonic() < deadline, why() or "this took too long"
             time.sleep(pause)
             pause = min(1.1 * pause, 10 * POLL_SECONDS)  # a condition may start kubectl each time
@@ -90,6 +98,15 @@ class Namespace:
     def until_condition(self, what: str, kind: str, *, why: Callable[[], str] = lambda: "") -> None:
         """Wait until a condition of an object (kind/name) is True."""
         self.until(lambda: condition(self.get(what), kind).get("status") == "True", why=why)
+
+
+def assert_role_suffices(log: Path) -> None:
+    """Fail if the operator was denied a right that the chart's Role lacks. A starting API server denies others too."""
+    denials = re.findall(r'ApiForbidden .* cannot (\w+) resource "([\w/]+)"', log.read_text(errors="replace"))
+    for verb, resource in set(denials):
+        rules = yaml.safe_load((ROLES / "operator.yaml").read_text())["rules"]
+        is_granted = any(verb in rule["verbs"] and resource in rule["resources"] for rule in rules)
+        assert is_granted, f"the operator's Role does not let it {verb} {resource}"
 
 
 class RunningOperator:
@@ -115,6 +132,7 @@ class RunningOperator:
         }
         self._process: Process | None = None
         self.start()
+        namespace.operator_log = log
 
     def start(self) -> None:
         command = [
