@@ -66,7 +66,7 @@ def evaluate(
         settings: provide the data, and the state folder with the hospital's vector and base model, if any.
         by: manifest columns that define subgroups; empty for sex, age and device.
         use_all: evaluate on all images instead of the held-out ones.
-        page: the HTML report to write.
+        page: the HTML report to write. Its disk holds the decoded images meanwhile, since /tmp may be in memory.
         ca: the CA that must have issued the release's signing certificate; None skips that check.
         predictions: write each image's probabilities beside the page; otherwise remove those of an earlier run.
     """
@@ -87,7 +87,7 @@ def evaluate(
     for caveat in caveats:
         print_line(caveat)
     with progress("reading images") as on_progress:
-        images = selected.decode(model.input, max_corrupt=data.max_corrupt, progress=on_progress)
+        images = selected.decode(model.input, scratch=page.parent, max_corrupt=data.max_corrupt, progress=on_progress)
     if not len(images):
         raise DataError(f"{data.path} has no image to evaluate on", remedy="give labelled images")
     logits, is_ood, key_images = _run_release(model, images)
@@ -106,7 +106,7 @@ def evaluate(
         explain=partial(compute_heatmap, model),
     )
     if base:
-        comparison = _add_baselines(comparison, base, state, device)
+        comparison = _add_baselines(comparison, base, state, device, page.parent)
     _print_comparison(comparison)
     comparison.write(page)
     write_tables(comparison, page)
@@ -127,7 +127,9 @@ def _write_predictions(comparison: Comparison, hospital: str, path: Path) -> Non
     print(f"{path}: names files and patients, and is for this hospital alone")
 
 
-def _add_baselines(comparison: Comparison, base: BaseModel, state: StateFolder, device: torch.device) -> Comparison:
+def _add_baselines(
+    comparison: Comparison, base: BaseModel, state: StateFolder, device: torch.device, scratch: Path
+) -> Comparison:
     """Add the logits of the base model and, if the hospital has fine-tuned it, of the local model."""
     vector = None
     training_counts = []
@@ -138,7 +140,7 @@ def _add_baselines(comparison: Comparison, base: BaseModel, state: StateFolder, 
         training_counts = list(announcement.class_counts)
     images = comparison.images
     with tempfile.TemporaryDirectory() as folder:
-        inputs = compute_shared_activations(base, images.images, Path(folder), device)
+        inputs = compute_shared_activations(base, images.images, scratch, device)
         baselines = run_baselines(base, vector, inputs, images.case_sizes, Path(folder), device)
     return replace(comparison, logits={**comparison.logits, **baselines}, training_counts=training_counts)
 
@@ -178,25 +180,26 @@ def _run_release(
         The logits by model name; the out-of-distribution flags, if the release has a detector; and for
         case-level models the index of the most influential image, shape (cases, classes).
     """
-    outputs = []
+    keys = {RELEASE: "probabilities", LOCAL_HEAD: LOCAL_PROBABILITIES}
+    shape = (len(images), len(model.labels))
+    probabilities = {name: np.empty(shape, np.float32) for name, key in keys.items() if key in model.outputs}
+    is_ood = np.empty(len(images), np.bool_) if OOD_SCORE in model.outputs else None
     case_key_images: list[NDArray[np.int64]] = []
     first_image = 0
     with progress("running the release") as on_progress:
-        for number, record in enumerate(images.records, start=1):
+        for index, record in enumerate(images.records):
             if model.classes.is_case_level:
                 output = model.run(ImageDataset([record]).load_case(model.input).images)
                 case_key_images.append(first_image + output[IMAGE_WEIGHTS].argmax(axis=0))
                 first_image += len(record.image_refs)
             else:
                 output = model.run(decode(record.path, model.input, record.frame)[None])
-            outputs.append(output)
-            on_progress(number, len(images))
-    logits = {
-        name: _to_logits(np.array([output[key][0] for output in outputs]), is_multilabel=model.is_multilabel)
-        for name, key in ((RELEASE, "probabilities"), (LOCAL_HEAD, LOCAL_PROBABILITIES))
-        if key in model.outputs
-    }
-    is_ood = np.array([model.is_ood(output) for output in outputs]) if OOD_SCORE in model.outputs else None
+            for name, rows in probabilities.items():
+                rows[index] = output[keys[name]][0]
+            if is_ood is not None:
+                is_ood[index] = model.is_ood(output)
+            on_progress(index + 1, len(images))
+    logits = {name: _to_logits(rows, is_multilabel=model.is_multilabel) for name, rows in probabilities.items()}
     # For a multi-label model, the absent and the present class of a finding have the same key image.
     key_images = np.repeat(case_key_images, 2 if model.is_multilabel else 1, axis=1) if case_key_images else None
     return logits, is_ood, key_images

@@ -190,6 +190,7 @@ class ImageDataset:
         input: Input,
         *,
         cache: Path | None = None,
+        scratch: Path | None = None,
         max_corrupt: float = 0.05,
         progress: ProgressCallback | None = None,
     ) -> DecodedImages:
@@ -197,7 +198,8 @@ class ImageDataset:
 
         Args:
             input: the base model's input specification.
-            cache: a folder for a memory-mapped file of the decoded pixels; None keeps them in memory.
+            cache: a folder for a memory-mapped file of the decoded pixels, which later calls use again.
+            scratch: a folder for such a file that is not kept. With neither folder, the pixels are in memory.
             max_corrupt: the fraction of images that may fail to decode.
             progress: called with the number of finished images and the total.
 
@@ -210,7 +212,7 @@ class ImageDataset:
 
         self.require_known_labels()
         image_refs = self.image_refs
-        images, failed = decode_all(image_refs, input, cache, progress)
+        images, failed = decode_all(image_refs, input, cache, progress, scratch)
         corrupt = tuple(failure for _, failure in failed)
         self.require_few_failures(corrupt, max_corrupt)
         records = tuple(_drop_images(self.records, {index for index, _ in failed}))

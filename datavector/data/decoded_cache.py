@@ -28,6 +28,7 @@ from datavector.data.decode import MAX_IMAGE_PIXELS, read_images
 from datavector.data.input_errors import DecodeFailure
 from datavector.data.io.formats import RASTER_EXTENSIONS, VIDEO_EXTENSIONS, VOLUME_EXTENSIONS, extension
 from datavector.data.io.resize import to_network_input
+from datavector.data.mapped_tensor import map_tensor, stack_on_disk
 from datavector.data.records import ImageRef
 from datavector.errors import DataErrorCode, UnreadableData
 from datavector.utils.console import ProgressCallback
@@ -48,7 +49,11 @@ StoredFailures = list[tuple[int, DecodeFailure, bool]]
 
 
 def decode_all(
-    image_refs: Sequence[ImageRef], input: Input, cache: Path | None, progress: ProgressCallback | None
+    image_refs: Sequence[ImageRef],
+    input: Input,
+    cache: Path | None,
+    progress: ProgressCallback | None,
+    scratch: Path | None = None,
 ) -> tuple[torch.Tensor, Failures]:
     """Decode images in order, on all CPU cores, skipping those that fail.
 
@@ -60,12 +65,13 @@ def decode_all(
             path, size or modification time has changed, or if a previously inaccessible file has become readable. The
             file is readable only by its owner, and may be deleted at any time (see `unused_caches`).
         progress: called with the number of finished images and the total.
+        scratch: without a cache, a folder on whose disk the pixels stay while they are in use; None for memory.
     Returns:
         The images, and the failures. Images are uint8, shape (images, 3, size, size), RGB; writing to the tensor never
         changes the cache file.
     """
     if cache is None:
-        return _decode_in_memory(image_refs, input, progress)
+        return _decode_without_cache(image_refs, input, scratch, progress)
     return _decode_with_cache(image_refs, input, cache, progress)
 
 
@@ -89,16 +95,24 @@ def unused_caches(used: Iterable[Sequence[ImageRef]], input: Input, cache: Path)
     return [file for file in sorted(cache.glob("*")) if _CACHE_FILE_NAME.fullmatch(file.name) and file not in needed]
 
 
-def _decode_in_memory(
-    image_refs: Sequence[ImageRef], input: Input, progress: ProgressCallback | None
+def _decode_without_cache(
+    image_refs: Sequence[ImageRef], input: Input, scratch: Path | None, progress: ProgressCallback | None
 ) -> tuple[torch.Tensor, Failures]:
-    images = torch.empty((len(image_refs), 3, input.size, input.size), dtype=torch.uint8)
+    shape = (3, input.size, input.size)
     failures: Failures = []
-    for index, image in _iter_decoded(image_refs, input, 0, progress):
-        if isinstance(image, UnreadableData):
-            failures.append((index, DecodeFailure.from_error(image_refs[index][0], image)))
-        else:
-            images[index - len(failures)] = torch.from_numpy(image)
+
+    def readable_images() -> Iterator[NDArray[np.uint8]]:
+        for index, image in _iter_decoded(image_refs, input, 0, progress):
+            if isinstance(image, UnreadableData):
+                failures.append((index, DecodeFailure.from_error(image_refs[index][0], image)))
+            else:
+                yield image
+
+    if scratch:
+        return stack_on_disk(readable_images(), shape, scratch), failures
+    images = torch.empty((len(image_refs), *shape), dtype=torch.uint8)
+    for position, image in enumerate(readable_images()):
+        images[position] = torch.from_numpy(image)
     return images[: len(image_refs) - len(failures)], failures
 
 
@@ -114,11 +128,8 @@ def _decode_with_cache(
     elif progress:
         progress(len(image_refs), len(image_refs))
     shape = (len(image_refs) - len(failures), 3, input.size, input.size)
-    if not shape[0]:
-        return torch.empty(shape, dtype=torch.uint8), failures
-    # shared=False maps copy-on-write: pages come from the file and are dropped under memory pressure.
-    flat = torch.from_file(str(pixels_path), shared=False, size=int(np.prod(shape)), dtype=torch.uint8)
-    return flat.reshape(shape), failures
+    with pixels_path.open("rb") as file:
+        return map_tensor(file, shape, torch.uint8), failures
 
 
 def _write_pixels(

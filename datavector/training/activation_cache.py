@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import tempfile
 import threading
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import torch
 from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.dinov2 import Dinov2
 from datavector.backbones.factory import build_model, preprocess
+from datavector.data.mapped_tensor import map_tensor
 from datavector.errors import Interrupted
 from datavector.training.determinism import deterministic_kernels
 from datavector.training.device import translate_device_errors
@@ -42,7 +44,7 @@ def with_cached_activations(
     for path in run.folder.glob(ACTIVATION_CACHE_FILE.format("*")):
         if path != cache_path:
             path.unlink()
-    images = torch.cat([run.images, run.val_images])
+    images = [run.images, run.val_images]
     activations = cache_activations(run.base, images, cache_path, device, on_step=on_step, stop=stop)
     num_train_images = len(run.images)
     return replace(run, images=activations[:num_train_images], val_images=activations[num_train_images:])
@@ -52,7 +54,7 @@ def with_cached_activations(
 @torch.inference_mode()
 def cache_activations(
     base: BaseModel,
-    images: torch.Tensor,
+    images: torch.Tensor | Sequence[torch.Tensor],
     cache_path: Path,
     device: torch.device,
     *,
@@ -62,7 +64,7 @@ def cache_activations(
     """Run the frozen blocks on the images, in float32 as releases do, and write their activations to a file.
 
     Args:
-        images: uint8 `(num_images, 3, size, size)`.
+        images: uint8 `(num_images, 3, size, size)`, or several such tensors, which are taken in turn.
         cache_path: Output file. If an interrupted call left a part of it, only the rest is computed.
         on_step: Called with the completed and the total number of batches.
 
@@ -74,7 +76,8 @@ def cache_activations(
     model.to(device)
     shape = model.encoder.pos_embedding.shape[1:]
     batch_size = inference_batch_size(device)
-    num_images = len(images)
+    parts = [images] if isinstance(images, torch.Tensor) else images
+    num_images = sum(map(len, parts))
 
     def embed(batch: torch.Tensor) -> torch.Tensor:
         return model.embed(preprocess(batch.to(device), base.input)).to("cpu", torch.float16)
@@ -87,7 +90,7 @@ def cache_activations(
         for start in range(num_cached, num_images, batch_size):
             if stop and stop.is_set():
                 raise Interrupted("training stopped before its first epoch", remedy=RESUME_REMEDY)
-            for tokens in forward_in_batches(embed, images[start : start + batch_size], batch_size):
+            for tokens in forward_in_batches(embed, _slice_across(parts, start, start + batch_size), batch_size):
                 output.write(tokens.contiguous().numpy().data)
             on_step(start // batch_size + 1, count_batches(num_images, device))
     return _memory_map(cache_path, num_images, shape)
@@ -109,9 +112,19 @@ def compute_shared_activations(
     """
     if not base.caches_activations or not len(images):
         return images
-    with tempfile.TemporaryDirectory(dir=folder) as temporary_folder:
+    with tempfile.TemporaryDirectory(dir=folder, ignore_cleanup_errors=True) as temporary_folder:
         # The memory map stays valid after the file is unlinked.
         return cache_activations(base, images, Path(temporary_folder) / "frozen.bin", device)
+
+
+def _slice_across(parts: Sequence[torch.Tensor], start: int, stop: int) -> torch.Tensor:
+    """Return `torch.cat(parts)[start:stop]`, without copying the other images into memory."""
+    pieces = []
+    offset = 0
+    for part in parts:
+        pieces.append(part[max(start - offset, 0) : max(stop - offset, 0)])
+        offset += len(part)
+    return torch.cat(pieces)
 
 
 def _count_intact_images(cache_path: Path, shape: torch.Size) -> int:
@@ -124,5 +137,5 @@ def _count_intact_images(cache_path: Path, shape: torch.Size) -> int:
 
 
 def _memory_map(cache_path: Path, num_images: int, shape: torch.Size) -> torch.Tensor:
-    flat = torch.from_file(str(cache_path), size=num_images * math.prod(shape), dtype=torch.float16)
-    return flat.view(num_images, *shape)
+    with cache_path.open("rb") as file:
+        return map_tensor(file, (num_images, *shape), torch.float16)

@@ -9,6 +9,7 @@ parent is killed.
 from __future__ import annotations
 
 import json
+import mmap
 import os
 import signal
 import subprocess
@@ -191,6 +192,7 @@ def main() -> None:
         _join_process_group(context, _rendezvous_path(Path(config["data"])))
         rendezvous_done.set()
         signal.signal(signal.SIGTERM, lambda *_: stop.set())
+        torch.serialization.set_default_mmap_options(mmap.MAP_SHARED)  # a private mapping must fit into memory
         data = torch.load(config["data"], mmap=True, weights_only=True)
         base = BaseModel.load(Path(config["base"]))
         if config["start"]:

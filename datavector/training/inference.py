@@ -101,15 +101,21 @@ def run_inference(
     device = torch.device(device)
     move_model(model.eval(), device)
     batch_size = batch_size or inference_batch_size(device)
-    logit_batches = [torch.empty((0, len(base.classes)))]
-    feature_batches = [torch.empty((0, base.features))]
-    block_batches: list[torch.Tensor] = []
+    # Allocated at once: small results that are kept between large temporary tensors would fragment the heap.
+    image_logits = torch.empty((len(images), len(base.classes)))
+    features = torch.empty((len(images) if base.head else 0, base.features))
+    block_features: torch.Tensor | None = None
+    done = 0
 
     def record_features(_head: nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
-        feature_batches[len(logit_batches) :] = [inputs[0].float().cpu()]  # replaces those of a failed batch
+        features[done : done + len(inputs[0])] = inputs[0].float().cpu()
 
     def record_block(_layer: nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
-        block_batches[len(logit_batches) - 1 :] = [inputs[0][:, 1:].mean(dim=1).float().cpu()]
+        nonlocal block_features
+        means = inputs[0][:, 1:].mean(dim=1).float().cpu()
+        if block_features is None:
+            block_features = torch.empty((len(images), means.shape[1]))
+        block_features[done : done + len(means)] = means
 
     def forward(batch: torch.Tensor) -> torch.Tensor:
         logits: torch.Tensor = model(preprocess(batch.to(device), base.input))
@@ -123,11 +129,10 @@ def run_inference(
             hook = model.get_submodule(LAYER_AFTER_BLOCK.format(block)).register_forward_pre_hook(record_block)
             stack.callback(hook.remove)
         for logits in forward_in_batches(forward, images, batch_size):
-            logit_batches.append(logits)
-    image_logits = torch.cat(logit_batches)
+            image_logits[done : done + len(logits)] = logits
+            done += len(logits)
     pooled_logits = pool_logits(image_logits.numpy(), case_sizes, is_multilabel=base.classes.is_multilabel)
-    block_features = torch.cat(block_batches) if block_batches else None
-    return ModelOutputs(torch.from_numpy(pooled_logits), torch.cat(feature_batches), image_logits, block_features)
+    return ModelOutputs(torch.from_numpy(pooled_logits), features, image_logits, block_features)
 
 
 def build_on_device(base: BaseModel, device: torch.device) -> nn.Module:

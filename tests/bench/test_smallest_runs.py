@@ -23,6 +23,7 @@ RUNS = "{data} knee-0 --output {data}/results --size 42 --epochs 1"
 TINY = {"architecture": "dinov2_small", "size": 42}
 # By benchmark: its arguments, the constants to reduce, and a part of its table.
 SMALLEST = {
+    "archive": ("--images 40 --tasks evaluate", {}, "Peak anonymous memory"),
     "averaging": ("{data}/knee --updates 1", {"EPOCHS": 1}, "Best combination"),
     "case_training": ("cost 2", {}, "MiB"),
     "cpu": ("", {"STEPS": 4}, "Ratio"),

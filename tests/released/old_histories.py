@@ -5,10 +5,11 @@ import random
 import sys
 from dataclasses import replace
 
+from tests.aggregator.control.test_anonymity_cohorts import apply_and_settle
+
 from datavector.artifacts.training_recipe import full_fine_tuning_recipe
 from tests.aggregator.control import simulation
 from tests.aggregator.control.simulation import Aggregator
-from tests.aggregator.control.test_anonymity_cohorts import apply_and_settle
 from tests.aggregator.samples import policy
 
 # The recipe determines the merge method, so it must be that of today's sample base model.

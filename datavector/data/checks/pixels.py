@@ -14,7 +14,7 @@ from PIL import Image
 
 from datavector.artifacts.base_model import Input
 from datavector.data.checks.remark_type import Remark, severity_for
-from datavector.data.checks.similarity import MIN_SIMILAR_CORRELATION, Indices, SimilarityIndex
+from datavector.data.checks.similarity import BATCH_SIZE, MIN_SIMILAR_CORRELATION, Indices, SimilarityIndex
 from datavector.data.input_errors import DecodeFailure
 from datavector.data.records import ImageRecord
 from datavector.errors import DataErrorCode
@@ -57,7 +57,9 @@ class ImageSignatures:
         # Bin 0 is skipped, because it holds the black margins.
         has_dark_pixels = self.histograms[:, 1 : MIN_GLASS_LEVEL * HISTOGRAM_BINS // 256].any(axis=1)
         is_glass = (lowest >= MIN_GLASS_LEVEL) & (spread <= MAX_GLASS_RANGE) & ~has_dark_pixels
-        return np.asarray((spread == 0) | is_glass | _is_blank_field(self.cropped))
+        batches = np.array_split(self.cropped, 1 + len(self.cropped) // BATCH_SIZE)
+        is_blank = np.concatenate([*map(_is_blank_field, batches)])
+        return np.asarray((spread == 0) | is_glass | is_blank)
 
     def nearest(self, queries: Indices, candidates: Indices) -> tuple[Indices, NDArray[np.float32]]:
         """The best of `SimilarityIndex.nearest` with and without margins: a copy may have others, or blurred ones."""

@@ -15,6 +15,7 @@ from agent.settings import AgentSettings
 from agent.training.finetune import disclosable_counts
 from datavector.artifacts.base_model import BaseModel
 from datavector.data import DecodedImages, ImageDataset, ImageRecord, check_decoded_images, report_decode_failures
+from datavector.data.mapped_tensor import stack_on_disk
 from datavector.simulation.inputs.partition import prefix_data_errors
 from datavector.utils.console import print_line, progress
 
@@ -85,10 +86,11 @@ def decode(owner: str, images: ImageDataset, base: BaseModel, cache: Path, max_c
     return decoded
 
 
-def concatenate(parts: Sequence[DecodedImages]) -> DecodedImages:
-    """Join sets of decoded images, in their order."""
+def concatenate(parts: Sequence[DecodedImages], scratch: Path | None = None) -> DecodedImages:
+    """Join sets of decoded images, in their order. The pixels are in a temporary file in the folder `scratch`."""
+    images = (image for part in parts for image in part.images.numpy())
     return DecodedImages(
-        images=torch.cat([part.images for part in parts]),
+        images=stack_on_disk(images, parts[0].images.shape[1:], scratch),
         labels=torch.cat([part.labels for part in parts]),
         records=tuple(record for part in parts for record in part.records),
         corrupt=(),
