@@ -93,7 +93,7 @@ def _file_name(model: str) -> str:
 
 
 def _read(path: Path) -> list[dict[str, str]]:
-    return [*csv.DictReader(path.read_text(encoding="utf-8").splitlines())]
+    return [*csv.DictReader(path.read_text(encoding="utf-8-sig").splitlines())]
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from agent.evaluation.model_comparison import Comparison
 from agent.evaluation.prevalence_adjusted import BASE, LOCAL, LOCAL_HEAD, RELEASE, interval
 from datavector.evaluation.roc import wilson_estimate
-from datavector.utils.csv_text import write_private_csv
+from datavector.utils.csv_text import write_table
 from datavector.utils.fs import write_json
 
 FORMAT = "datavector-evaluation/1"
@@ -58,9 +58,7 @@ def write_tables(comparison: Comparison, page: Path) -> None:
         "figures": [figure._asdict() for figure in figures],
     }
     write_json(json_path, content, mode=0o600)
-    write_private_csv(
-        csv_path, [Figure._fields, *(map(_format_cell, figure) for figure in figures)], encoding="utf-8-sig"
-    )
+    write_table(csv_path, [Figure._fields, *(map(_format_cell, figure) for figure in figures)], bom="always")
 
 
 def _overall(comparison: Comparison) -> Iterator[Figure]:

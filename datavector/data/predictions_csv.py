@@ -12,7 +12,7 @@ from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data.records import ImageRecord
 from datavector.evaluation.patient_counts import softmax
 from datavector.labels import Classes
-from datavector.utils.csv_text import write_private_csv
+from datavector.utils.csv_text import write_table
 
 PREDICTIONS_FILE = "predictions.csv"
 
@@ -46,4 +46,4 @@ def write_predictions(
         probabilities = softmax(model_logits, classes.softmax_size)[:, classes.output_slice]
         for label, values in zip(classes.output_names, probabilities.T.tolist(), strict=True):
             columns[f"{model}: {label}"] = values
-    write_private_csv(path, [columns.keys(), *zip(*columns.values(), strict=True)])
+    write_table(path, [columns.keys(), *zip(*columns.values(), strict=True)], bom="if_needed")

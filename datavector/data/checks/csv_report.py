@@ -8,8 +8,6 @@ The column `found` holds the remarks.
 
 from __future__ import annotations
 
-import csv
-import io
 import os
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Set
@@ -27,8 +25,7 @@ from datavector.data.io.formats import RASTER_EXTENSIONS, extension
 from datavector.data.records import AMBIGUOUS_PATIENT_SUFFIX, MANIFEST_EXTENSIONS, MANIFEST_FILE, ImageRecord, ImageRef
 from datavector.errors import UsageError
 from datavector.labels import UNNAMED_CLASSES, Classes
-from datavector.utils.csv_text import as_text
-from datavector.utils.fs import atomic_write
+from datavector.utils.csv_text import write_table
 from datavector.utils.names import short_id
 
 REPORT_COLUMNS = (
@@ -63,17 +60,13 @@ def write_csv_report(path: Path, result: CheckResult, source: Path, classes: Cla
             its DICOM files with a hash of their patient, or of their study if the header has no patient.
         classes: the base model's classes.
     """
-    text = io.StringIO()
-    writer = csv.DictWriter(
-        text, (*REPORT_COLUMNS[:3], "study", *REPORT_COLUMNS[3:]) if classes.is_case_level else REPORT_COLUMNS
-    )
-    writer.writeheader()
+    columns = [*REPORT_COLUMNS]
     if classes.is_case_level:
-        writer.writerows(_case_rows(result, source, classes))
+        columns.insert(3, "study")
+        rows = _case_rows(result, source, classes)
     else:
-        writer.writerows(_labelled_rows(result) if result.records else _unlabelled_rows(source))
-    with atomic_write(path, mode=0o600) as file:  # spreadsheets recognise UTF-8 by the BOM that "utf-8-sig" writes
-        file.write(text.getvalue().encode("utf-8-sig", errors="backslashreplace"))
+        rows = _labelled_rows(result) if result.records else _unlabelled_rows(source)
+    write_table(path, [columns, *(map(row.get, columns) for row in rows)], bom="always")
 
 
 def _case_rows(result: CheckResult, source: Path, classes: Classes) -> Iterator[dict[str, object]]:
@@ -197,7 +190,7 @@ def _file_cells(path: Path, headers: Mapping[Path, DicomInfo]) -> dict[str, obje
     if header := headers.get(path):
         cells |= {
             "header_patient": header.patient,
-            "series": as_text(header.description),
+            "series": header.description,
             "slice": header.instance_number,
         }
     return cells

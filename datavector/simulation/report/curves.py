@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import json
 import math
 from collections.abc import Iterable
@@ -11,7 +9,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from datavector.simulation.options import RowKind
-from datavector.utils.fs import atomic_write, write_json
+from datavector.utils.csv_text import write_table
+from datavector.utils.fs import write_json
 
 if TYPE_CHECKING:
     from datavector.training.trainer import EpochReport
@@ -53,12 +52,7 @@ def load_curve(path: Path) -> list[CurvePoint]:
 
 def write_csv(points: Iterable[CurvePoint], path: Path) -> None:
     """Write the points as CSV, with empty cells for NaN."""
-    text = io.StringIO()
-    writer = csv.writer(text)
-    writer.writerow(CurvePoint._fields)
-    writer.writerows(map(_format_cell, point) for point in points)
-    with atomic_write(path) as file:
-        file.write(text.getvalue().encode())
+    write_table(path, [CurvePoint._fields, *(map(_format_cell, point) for point in points)], bom="never", mode=0o644)
 
 
 def _format_cell(value: object) -> str:

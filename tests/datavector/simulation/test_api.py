@@ -274,7 +274,7 @@ def test_per_hospital_results_use_local_test_patients_and_escape_names_in_html(s
     gain = result.to_dict()["hospitals"][0]["gain"]["accuracy"]["value"]
     assert gain == pytest.approx(accuracy - north.alone.accuracy.value, abs=1e-5)
 
-    with (tmp_path / "out/predictions.csv").open(encoding="utf-8") as file:
+    with (tmp_path / "out/predictions.csv").open(encoding="utf-8-sig") as file:
         rows = [row for row in csv.DictReader(file) if row["hospital"] == titles["north"]]
     assert [(row["file"], row["label"]) for row in rows] == [(str(file), file.parent.name) for file in north_test_files]
     truth = np.array([row["label"] for row in rows])
