@@ -12,8 +12,9 @@ import posixpath
 import re
 import zipfile
 from collections import Counter
-from collections.abc import Iterator, Sequence, Set
-from itertools import islice
+from collections.abc import Iterable, Iterator, Sequence, Set
+from functools import cache
+from itertools import groupby, islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,6 +25,9 @@ from datavector.utils.fs import read_text_and_guess
 MAX_MANIFEST_BYTES = 128_000_000
 MAX_ROWS = 1_000_000
 MAX_UNPACKED_BYTES = 8 * MAX_MANIFEST_BYTES  # of a spreadsheet, which is a ZIP file
+# calamine takes 32 bytes for each cell up to the last row and column, and aborts the process if that fails.
+MAX_SPARSE_CELLS = 10_000_000
+MIN_FILLED_SHARE = 0.01  # of the cells of a larger sheet
 SNIFF_ROWS = 10  # the top rows, in which the delimiter and the header are detected
 ZIP_MAGIC = b"PK\x03\x04"  # .xlsx and .ods
 OLE_MAGIC = b"\xd0\xcf\x11\xe0"  # .xls
@@ -33,7 +37,9 @@ XLSX_SHEET, XLSX_RELATIONSHIP = (re.compile(rb"<(?:\w+:)?%b\s[^>]*>" % name) for
 XLSX_HIDDEN_ROW, XLSX_HIDDEN_COLUMN = (
     re.compile(rb"""<(?:\w+:)?%b\s[^>]*?\bhidden\s*=\s*["'](?:1|true)["'][^>]*>""" % name) for name in (b"row", b"col")
 )
+XLSX_FILLED_CELL = re.compile(rb"""<(?:\w+:)?c\s[^>]*?\br\s*=\s*["']([A-Z]{1,3})(\d+)["'][^>]*(?<!/)>(?!\s*</)""")
 MAX_EXCEL_COLUMNS = 1 << 14
+MAX_EXCEL_ROWS = 1 << 20
 ODF_TABLE_TAG = re.compile(rb"<table:(table|table-row|table-cell|covered-table-cell)(?=[\s/>])[^>]*>")
 # Records of an .xls file ([MS-XLS]): the start of a sheet, and a row with its zero-based index and its flags.
 XLS_SHEET = re.compile(rb"\x09\x08.\x00\x00[\x05\x06]\x10\x00", re.DOTALL)
@@ -126,6 +132,11 @@ def _read_workbook(path: Path) -> Iterator[Sheet]:
         with zipfile.ZipFile(path) as file:
             if sum(part.file_size for part in file.infolist()) > MAX_UNPACKED_BYTES:
                 raise ValueError("it is larger than a manifest of a million rows")
+            if "content.xml" in file.namelist():  # calamine loads all sheets of such a file at once
+                for _, tags in groupby(_odf_tags(file.read("content.xml")), key=lambda tag: tag.sheet):
+                    _reject_stray_cells(
+                        path, ((tag.rows.stop, tag.column + 1) for tag in tags if "value-type" in tag.attributes)
+                    )
     try:
         book = load_workbook(path)
         visible = [
@@ -136,11 +147,9 @@ def _read_workbook(path: Path) -> Iterator[Sheet]:
         if not visible:
             raise ValueError("it has no visible sheet")
         for sheet_index, name in visible:
-            sheet = book.get_sheet_by_index(sheet_index)
             hidden_rows, merged, hidden_columns = _read_sheet_layout(path, sheet_index)
-            rows = [[_format_cell(value) for value in values] for values in islice(sheet.iter_rows(), MAX_ROWS + 1)]
-            if len(rows) > MAX_ROWS:
-                raise ValueError(f"it has more than {MAX_ROWS:,} rows")
+            sheet = book.get_sheet_by_index(sheet_index)
+            rows = [*map(_format_row, sheet.iter_rows())]
             first_column = (sheet.start or (0, 0))[1]
             _fill_merged(rows, sheet.merged_cell_ranges or merged, first_column)
             # If there are many sheets, they may be named after patients, so messages use their numbers.
@@ -157,6 +166,39 @@ def _read_workbook(path: Path) -> Iterator[Sheet]:
         raise ValueError("its sheets are not where Excel puts them") from error
 
 
+def _reject_stray_cells(path: Path, cells: Iterable[tuple[int, int]]) -> None:
+    """Raise UnreadableData if a sheet is huge and nearly empty. `cells` are its filled (row, column), from 1."""
+    count = last_row = last_column = 0
+    for row, column in cells:
+        count += 1
+        if row > last_row:
+            last_row, lowest = row, (row, column)
+        if column > last_column:
+            last_column, rightmost = column, (row, column)
+    if last_row * last_column > max(MAX_SPARSE_CELLS, count / MIN_FILLED_SHARE):
+        names = dict.fromkeys(f"{_column_name(column)}{row}" for row, column in (lowest, rightmost))
+        raise UnreadableData(
+            f"{path} has a stray cell, perhaps a space: a nearly empty sheet reaches to {' and '.join(names)}",
+            remedy="delete the rows and columns outside the table",
+        )
+
+
+def _column_name(number: int) -> str:
+    """Return A for 1, and AA for 27."""
+    leading, last = divmod(number - 1, 26)
+    return (_column_name(leading) if leading else "") + chr(ord("A") + last)
+
+
+@cache
+def _column_number(name: bytes) -> int:
+    return sum((letter - ord("A") + 1) * 26**place for place, letter in enumerate(reversed(name)))
+
+
+def _format_row(values: Sequence[object]) -> list[str]:
+    """Format a row's cells. An empty row gets none, because a stray cell can add a million such rows."""
+    return [] if values.count("") == len(values) else [*map(_format_cell, values)]
+
+
 def _format_cell(value: object) -> str:
     """Format a cell's value as text: 1 rather than 1.0."""
     return str(int(value) if isinstance(value, float) and value.is_integer() else value).strip()
@@ -171,6 +213,7 @@ def _fill_merged(rows: Sequence[list[str]], merged: MergedCells, first_column: i
     for (top, column), (bottom, _) in merged:
         if top < len(rows) and 0 <= column - first_column < len(rows[top]):
             for row in rows[top + 1 : bottom + 1]:
+                row.extend([""] * (len(rows[top]) - len(row)))
                 row[column - first_column] = rows[top][column - first_column]
 
 
@@ -179,6 +222,8 @@ def _read_sheet_layout(path: Path, sheet_index: int) -> tuple[Set[int], MergedCe
 
     Args:
         sheet_index: zero-based, among all sheets of the file.
+    Raises:
+        UnreadableData: an .xlsx sheet has a stray cell, and must not be loaded.
     """
     if not zipfile.is_zipfile(path):
         sheets = XLS_SHEET.split(path.read_bytes())[1:]  # ignores chart sheets, which are rare
@@ -192,6 +237,9 @@ def _read_sheet_layout(path: Path, sheet_index: int) -> tuple[Set[int], MergedCe
         links = map(_xml_attributes, XLSX_RELATIONSHIP.findall(file.read(parts["xl/_rels/workbook.xml.rels"])))
         targets = {link["Id"]: link["Target"] for link in links}
         content = file.read(parts[posixpath.join("/xl", targets[sheet["id"]])[1:].lower()])
+        _reject_stray_cells(
+            path, ((int(cell[2]), _column_number(cell[1])) for cell in XLSX_FILLED_CELL.finditer(content))
+        )
         columns = [_xml_attributes(column) for column in XLSX_HIDDEN_COLUMN.findall(content)]
         hidden_columns = {
             index
@@ -201,29 +249,43 @@ def _read_sheet_layout(path: Path, sheet_index: int) -> tuple[Set[int], MergedCe
         return {int(_xml_attributes(row).get("r", 0)) for row in XLSX_HIDDEN_ROW.findall(content)}, (), hidden_columns
 
 
+class _OdfTag(NamedTuple):
+    """A row or a cell of an .ods file. Positions are zero-based, and one tag can stand for several equal `rows`."""
+
+    sheet: int
+    rows: range
+    column: int
+    attributes: dict[str, str]
+
+
+def _odf_tags(content: bytes) -> Iterator[_OdfTag]:
+    sheet = -1
+    rows = range(0)
+    column = 0
+    for tag in ODF_TABLE_TAG.finditer(content):
+        attributes = _xml_attributes(tag[0])
+        if tag[1] == b"table":
+            sheet += 1
+            rows = range(0)
+        elif tag[1] == b"table-row":
+            rows = range(rows.stop, rows.stop + int(attributes.get("number-rows-repeated", 1)))
+            column = 0
+            yield _OdfTag(sheet, rows, column, attributes)
+        else:
+            yield _OdfTag(sheet, rows, column, attributes)
+            column += int(attributes.get("number-columns-repeated", 1))
+
+
 def _read_odf_layout(content: bytes, sheet_index: int) -> tuple[Set[int], MergedCells]:
     hidden_rows = set[int]()
     merged = list[tuple[tuple[int, int], tuple[int, int]]]()
-    current_sheet = -1
-    row = next_row = column = 0
-    for tag in ODF_TABLE_TAG.finditer(content):
-        kind = tag[1]
-        attributes = _xml_attributes(tag[0])
-        if kind == b"table":
-            current_sheet += 1
-            next_row = 0
-        elif current_sheet != sheet_index:
+    for sheet, rows, column, attributes in _odf_tags(content):
+        if sheet != sheet_index:
             continue
-        elif kind == b"table-row":
-            row = next_row
-            column = 0
-            next_row += int(attributes.get("number-rows-repeated", 1))
-            if attributes.get("visibility", "visible") != "visible":
-                hidden_rows.update(range(row + 1, min(next_row, MAX_ROWS) + 1))
-        else:
-            if (row_span := int(attributes.get("number-rows-spanned", 1))) > 1:
-                merged.append(((row, column), (row + row_span - 1, column)))
-            column += int(attributes.get("number-columns-repeated", 1))
+        if attributes.get("visibility", "visible") != "visible":
+            hidden_rows.update(range(rows.start + 1, min(rows.stop, MAX_EXCEL_ROWS) + 1))
+        if (row_span := int(attributes.get("number-rows-spanned", 1))) > 1:
+            merged.append(((rows.start, column), (rows.start + row_span - 1, column)))
     return hidden_rows, merged
 
 

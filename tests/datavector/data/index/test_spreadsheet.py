@@ -226,3 +226,33 @@ def test_row_limit_is_enforced_even_after_blank_row(tmp_path, monkeypatch, suffi
         write_xlsx(path, rows)
     with pytest.raises(UnreadableData, match="more than 3 rows"):
         read_records(path)
+
+
+def write_with_stray_space(path: Path, column: str, row: int) -> Path:
+    stray = f'<row r="{row}"><c r="{column}{row}" t="inlineStr"><is><t xml:space="preserve"> </t></is></c></row>'
+    with zipfile.ZipFile(write_xlsx(path.with_name("clean.xlsx"), ROWS)) as clean, zipfile.ZipFile(path, "w") as file:
+        for name in clean.namelist():
+            file.writestr(name, clean.read(name).decode().replace("</sheetData>", f"{stray}</sheetData>"))
+    return path
+
+
+@pytest.mark.parametrize("cell", [("A", 1048576), ("XFD", 9)])
+def test_empty_rows_and_columns_before_a_stray_space_do_not_count(path: Path, cell) -> None:
+    assert len(read_records(write_with_stray_space(path, *cell), ManifestOptions())) == 3
+
+
+@pytest.mark.parametrize(("column", "row"), [("XFD", 3000), ("Z", 1048576), ("XFD", 1048576)])
+def test_stray_cell_that_would_fill_the_memory_is_named(path: Path, column, row) -> None:
+    with pytest.raises(UnreadableData, match=f"reaches to {column}{row};"):
+        read_records(write_with_stray_space(path, column, row), ManifestOptions())
+
+
+def test_stray_cell_of_an_ods_file_is_named(path: Path) -> None:
+    with zipfile.ZipFile(path.with_suffix(".ods"), "w") as file:
+        file.writestr(
+            "content.xml",
+            '<table:table><table:table-row table:number-rows-repeated="2999"/><table:table-row>'
+            '<table:table-cell table:number-columns-repeated="16383"/><table:table-cell office:value-type="string"/>',
+        )
+    with pytest.raises(UnreadableData, match="reaches to XFD3000;"):
+        read_records(path.with_suffix(".ods"), ManifestOptions())
