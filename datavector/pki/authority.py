@@ -7,6 +7,7 @@ the trust domain. The roles are hospital, reader, aggregator, and releases (the 
 from __future__ import annotations
 
 import ipaddress
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -40,6 +41,7 @@ from datavector.utils.fs import atomic_write
 
 CA_VALIDITY_DAYS = 3650
 CERTIFICATE_VALIDITY_DAYS = 365
+_DNS_NAME = re.compile(r"(\*\.)?([\w-]{1,63}\.)*(?!\d+\.?$)[\w-]{1,63}\.?", re.ASCII)  # the last label is no number
 _BACKDATE = timedelta(minutes=5)  # tolerates a peer whose clock is slow
 # Extended key usage by role. All other roles get client authentication.
 _EXTENDED_KEY_USAGE = {AGGREGATOR: ExtendedKeyUsageOID.SERVER_AUTH, RELEASES: ExtendedKeyUsageOID.CODE_SIGNING}
@@ -124,7 +126,8 @@ def server_names(certificate: Path) -> list[str]:
     """Return the DNS names and IP addresses in the aggregator's certificate, so that a renewal can keep them."""
     names = load_certificates(certificate)[0].extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     addresses = names.get_values_for_type(x509.IPAddress)
-    return [*names.get_values_for_type(x509.DNSName), *(str(address) for address in addresses)]
+    hosts = filter(_DNS_NAME.fullmatch, names.get_values_for_type(x509.DNSName))  # up to 0.17.0, any text was accepted
+    return [*hosts, *(str(address) for address in addresses)]
 
 
 def validate_server_names(names: Sequence[str]) -> None:
@@ -240,10 +243,10 @@ def _certificate_builder(
 def _parse_server_name(name: str) -> x509.GeneralName:
     with suppress(ValueError):
         return x509.IPAddress(ipaddress.ip_address(name))
-    try:
-        return x509.DNSName(name)
-    except ValueError as error:
+    if not _DNS_NAME.fullmatch(name):
         raise UsageError(
             f"{name!r} is neither a DNS name nor an IP address",
-            remedy="use a name such as --server-name host.example; write non-ASCII names in Punycode (xn--...)",
-        ) from error
+            remedy="use a name such as --server-name host.example, without https:// or a port, and repeat the option "
+            "for each name; write non-ASCII names in Punycode (xn--...)",
+        )
+    return x509.DNSName(name)
