@@ -12,6 +12,11 @@ from datavector.release.inference.result_types import Classified, OutOfDistribut
 
 PREDICT_PATH = "/api/v1/predict"
 OPENAPI_PATH = "/api/v1/openapi.json"
+SUCCESS = (
+    "Check `status` first: an out-of-distribution input has no `classes`. Later versions may add keys, but no values "
+    "to the enums. With DICOM input and `Accept: application/dicom`, the response is multipart/related instead: a "
+    "structured report and a result page."
+)
 ERRORS = {
     "400": "The request is invalid, or the image cannot be decoded.",
     "401": "The token is missing or wrong.",
@@ -31,7 +36,8 @@ FILE_SCHEMA = {"type": "string", "format": "binary"}
 REQUEST_BODY = {
     "required": True,
     "description": "A JPEG, PNG, TIFF or DICOM file. For a case-level model, the files of one study, a zip of them, or "
-    "one multi-frame file. Other models take only the first of several files.",
+    "one multi-frame file. Other models take only the first of several files. If your generated client sends "
+    "only one file, zip the study. In a form, each part needs a file name.",
     "content": {
         "application/octet-stream": {"schema": FILE_SCHEMA},
         "multipart/form-data": {
@@ -66,6 +72,9 @@ def describe_api() -> dict[str, Any]:
     adapter = TypeAdapter[object](response, config=ConfigDict(use_attribute_docstrings=True))
     result = adapter.json_schema(ref_template="#/components/schemas/{model}")
     schemas = result.pop("$defs") | {"Result": result, "Error": ERROR_SCHEMA}
+    for name, schema in schemas.items():
+        if "properties" in schema:  # otherwise generated Go and Java clients reject a key that is added later
+            schemas[name] = schema | {"additionalProperties": True}
     return {
         "openapi": "3.1.0",
         "info": {"title": "DataVector predictions", "version": "1", "description": DISCLAIMER},
@@ -79,17 +88,17 @@ def describe_api() -> dict[str, Any]:
 
 
 def _operation(identifier: str, summary: str, *parameters: object) -> dict[str, Any]:
-    success = "Check `status` first: an out-of-distribution input has no `classes`. Later versions may add keys."
+    success = _response(SUCCESS, "Result")
+    success["content"]["multipart/related"] = {}  # no schema, so that `Result` stays the only return type
     errors = {status: _response(description, "Error") for status, description in ERRORS.items()}
-    return {
-        "post": {
-            "operationId": identifier,
-            "summary": summary,
-            "parameters": [*parameters, FRAME, SERIES],
-            "requestBody": REQUEST_BODY,
-            "responses": {"200": _response(success, "Result"), **errors},
-        }
+    operation = {
+        "operationId": identifier,
+        "summary": summary,
+        "parameters": [*parameters, FRAME, SERIES],
+        "requestBody": REQUEST_BODY,
+        "responses": {"200": success, **errors},
     }
+    return {"post": operation, "put": operation | {"operationId": f"{identifier}ByPut"}}
 
 
 def _response(description: str, schema: str) -> dict[str, Any]:

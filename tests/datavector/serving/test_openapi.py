@@ -63,3 +63,9 @@ def test_cases_and_findings_are_described(serve, case_release, image, tmp_path):
     assert case["classes"][0]["key_image"] == {"index": 0, "weight": 1}
     findings = request_and_validate(serve(release_multilabel(tmp_path, {})), image.read_bytes())
     assert findings["model"]["task"] == "multilabel"
+
+
+def test_every_object_is_open_to_new_keys(server):
+    schemas = server.request("/api/v1/openapi.json").content["components"]["schemas"]
+    assert [name for name, schema in schemas.items() if schema.get("additionalProperties") is not True] == ["Result"]
+    assert "properties" not in schemas["Result"]
