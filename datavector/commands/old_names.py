@@ -9,6 +9,8 @@ from typing import Any
 import typer
 from typer.core import TyperGroup
 
+from datavector.commands.help_types import simplify_types
+
 OLD_COMMANDS = {"admit": "unblock", "carry": "relay", "release-quarantine": "accept", "uses": "lineage"}
 # By current name, because an old one may stand for different flags in different commands.
 OLD_FLAGS = {
@@ -51,6 +53,7 @@ class GroupWithOldNames(TyperGroup):
         while words and words[0] in getattr(command, "commands", {}):
             command = command.commands[words[0]]
             path.append(words.pop(0))
+        simplify_types(command, context)
         return super().parse_args(context, [*path, *_translate_flags(command, words)])
 
 

@@ -341,6 +341,10 @@ def _translate_errors(path: Path) -> Iterator[None]:
         yield
     except (MemoryError, DataVectorError):
         raise
+    except IsADirectoryError as error:
+        raise file_error(
+            path, DataErrorCode.READ_FAILED, "is a folder", remedy="name its images, as in FOLDER/*"
+        ) from error
     except Image.DecompressionBombError as error:
         raise file_error(
             path,
@@ -356,6 +360,9 @@ def _translate_errors(path: Path) -> Iterator[None]:
             reason = error.strerror or type(error).__name__
             remedy = "check that its drive is mounted and readable by this user"
             code = DataErrorCode.READ_FAILED
+        elif "MAX_TEXT" in reason:  # Pillow has no error type for this limit
+            reason = f"its colour profile or text has more than {PngImagePlugin.MAX_TEXT_CHUNK >> 20} MiB"
+            remedy = "save it without the profile and other metadata"
         elif isinstance(error, UnidentifiedImageError):
             raise_file_problems(path, _heif_problem(path), _tiff_compression_problem(path))
             if path.stat().st_size:

@@ -272,7 +272,7 @@ async def read_files(request: Request, max_request_mib: int) -> list[UploadedFil
         return [UploadedFile("", await read_body(request, max_request_mib))]
     files = await read_form_files(await read_form(request, max_request_mib))
     if not files:
-        raise HTTPException(400, f"the form has no file; {SEND_IMAGE_HINT}")
+        raise HTTPException(400, f"the form has no file; give its part a file name, or {SEND_IMAGE_HINT}")
     return files
 
 

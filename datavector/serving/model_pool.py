@@ -50,6 +50,7 @@ logger = logging.getLogger(__name__)
 MAX_IMAGES_PER_STUDY = 16  # an image-level model classifies at most this many images of a study from the PACS
 IMAGE_FORMATS_HINT = "send a PNG, JPEG, TIFF or DICOM file; if it has several frames, choose one, as in `?frame=1`"
 CASE_FORMATS_HINT = "send the DICOM files of one study, or a zip with them; a volume (NIfTI), a clip, or images"
+RAW_BYTES_HINT = "send the file's own bytes, not JSON or Base64, as `curl --data-binary @FILE` does"
 RETRY_LATER = "retry later: the next version is loaded automatically"
 
 # Errors of `datavector.data` carry advice (a remedy) for people who prepare a training set. Clients of the server get
@@ -65,13 +66,13 @@ _UNUSABLE_FILE_CODES = (
     DataErrorCode.EMPTY_CASE,
 )
 IMAGE_REMEDIES = {
-    **dict.fromkeys(_UNUSABLE_FILE_CODES, IMAGE_FORMATS_HINT),
+    **dict.fromkeys(_UNUSABLE_FILE_CODES, f"send a PNG, JPEG, TIFF or DICOM file; {RAW_BYTES_HINT}"),
     DataErrorCode.NO_SUCH_FRAME: IMAGE_FORMATS_HINT,
     DataErrorCode.FRAME_REQUIRED: IMAGE_FORMATS_HINT,
     DataErrorCode.TOO_MANY_BITS: "export it with 8 bits, through the window that people look through",
     DataErrorCode.DICOM_NO_WINDOW: "export it with a window",
 }
-CASE_REMEDIES = IMAGE_REMEDIES | dict.fromkeys(_UNUSABLE_FILE_CODES, CASE_FORMATS_HINT)
+CASE_REMEDIES = IMAGE_REMEDIES | dict.fromkeys(_UNUSABLE_FILE_CODES, f"{CASE_FORMATS_HINT}; {RAW_BYTES_HINT}")
 
 Outputs = Mapping[str, FloatArray]
 """A model's output arrays by name, with one row per image or case."""

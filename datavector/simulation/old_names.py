@@ -49,4 +49,5 @@ def network_options(options: Mapping[str, Any], **renamed: object) -> Any:
 
 def current_flag(keyword: str) -> str:
     name = next((new for new, old in OLD_KEYWORDS.items() if old == keyword), keyword)
-    return f"--{name.replace('_', '-')}"
+    flag = f"--{name.replace('_', '-')}"
+    return f"{flag} (old name: {OLD_KEYWORDS[name]})" if name in OLD_KEYWORDS else flag

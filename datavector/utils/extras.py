@@ -14,7 +14,9 @@ def install_remedy(extras: str) -> str:
     It installs from the source folder, because the name `datavector` on a package index is not this project's.
     """
     requirement = f"'.[{extras}]'" if extras else "."
-    return f"run `pip install {requirement}` in the DataVector source folder"
+    return (
+        f"run `pip install {requirement}` in the DataVector source folder; for a wheel or Git, see docs/installation.md"
+    )
 
 
 @contextmanager

@@ -51,8 +51,9 @@ def check_patients(records: Sequence[ImageRecord], classes: Classes) -> list[Rem
     remarks = []
     if not patients and unidentified:
         text = (
-            f"Patients are not identified. If some have several {unit}s, these leak across training and validation, "
-            "and results look better than they are: make a subfolder for each patient, or a column patient."
+            f"Patients are not identified. One patient's {unit}s can then be in both training and test data, "
+            "so that results look better than they are. Give each patient a subfolder, or add the column `patient` "
+            "to the manifest."
         )
         remarks.append(Remark("warning", "patients", text))
     elif len(unidentified) > MAX_UNIDENTIFIED_FRACTION * len(records):

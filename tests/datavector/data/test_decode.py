@@ -204,5 +204,5 @@ def test_png_may_have_a_colour_profile_of_up_to_32_mib(tmp_path):
     for mebibytes in (13, 33):
         Image.new("RGB", (8, 8)).save(tmp_path / f"{mebibytes}.png", icc_profile=bytes(mebibytes << 20))
     assert decode(tmp_path / "13.png", rgb).shape == (8, 8, 3)
-    with pytest.raises(UnreadableData, match="too large"):
+    with pytest.raises(UnreadableData, match="colour profile or text has more than 32 MiB"):
         decode(tmp_path / "33.png", rgb)
