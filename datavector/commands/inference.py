@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal
@@ -49,12 +50,12 @@ def predict(
         Path | None, typer.Option(help="Also write each prediction to this folder, as a DICOM SR and a result page.")
     ] = None,
     format: Annotated[
-        Literal["table", "api", "legacy"],
+        Literal["table", "api", "legacy"] | None,
         typer.Option(
             help="table is for people. api prints a line of JSON for each input, as /api/v1/predict does, "
-            "and legacy as the older route does."
+            "and legacy as the older route does. Default: table on a terminal, and otherwise legacy."
         ),
-    ] = "legacy",
+    ] = None,
     heatmaps: Annotated[
         Path | None,
         typer.Option(help="Also write each image to this folder, with a heat map of its most probable class."),
@@ -65,11 +66,13 @@ def predict(
     from datavector.release.inference.predict import open_with_prevalence, predict_with_model
     from datavector.release.inference.result_text import DISCLAIMER, format_result
     from datavector.release.inference.results import file_result
+    from datavector.utils.log import printable
     from datavector.utils.names import show_file_paths
 
     if dicom:
         from datavector.pacs.file_export import export_predictions  # fail before inference if the extra is missing
     show_file_paths()  # errors may name files, since the output does too
+    format = format or ("table" if sys.stdout.isatty() else "legacy")
     failures = 0
     predictions = []
     trusted_ca = resolve_signature_ca(ca, unsigned)
@@ -79,9 +82,11 @@ def predict(
         result = file_result(prediction, model)
         failures += result["status"] == "failed"
         if format == "table":
-            typer.echo(f"{format_result(result)}\n")
+            typer.echo(f"{format_result(result, model.intended_use)}\n")
         else:
             typer.echo(json.dumps(result if format == "api" else prediction, ensure_ascii=False))
+        if result["status"] == "out_of_distribution":
+            log(printable(f"warning: {result['file']} is refused as out of distribution: use no prediction for it"))
         if heatmaps and result["status"] == "classified":
             log(f"{save_heatmap(model, result, heatmaps)}: heat map for {result['classes'][0]['label']}")
         if dicom:
@@ -89,7 +94,7 @@ def predict(
     if format == "table":
         typer.echo(DISCLAIMER)
     if dicom:
-        written = export_predictions(dicom, predictions, model.input)
+        written = export_predictions(dicom, predictions, model)
         typer.echo(f"{dicom}: {len(written)} DICOM files", err=True)
     if failures:
         raise DataError(f"{failures} of {len(images)} images could not be read", remedy="see the lines above")

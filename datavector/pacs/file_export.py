@@ -7,18 +7,16 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from pathlib import Path
 
-from datavector.artifacts.base_model import Input
 from datavector.pacs.predictions import SamplePrediction
 from datavector.pacs.result_objects import build_result, read_study_uid
 from datavector.pacs.study_spool import ResultLog, ResultRecord, digest, object_uids
+from datavector.release.inference.predict import Model
 from datavector.release.inference.prediction_types import FailedPrediction, Prediction
 
 
-def export_predictions(folder: Path, predictions: Iterable[Prediction | FailedPrediction], input: Input) -> list[Path]:
+def export_predictions(folder: Path, predictions: Iterable[Prediction | FailedPrediction], model: Model) -> list[Path]:
     """Write a report and a page for each study, and record them in `results.jsonl`. Failed predictions are skipped.
 
-    Args:
-        input: the model's input specification.
     Raises:
         DataError: a prediction is for files that are not DICOM.
     """
@@ -29,11 +27,11 @@ def export_predictions(folder: Path, predictions: Iterable[Prediction | FailedPr
         if "error" not in prediction:
             # `pictures` lists the images of a prediction that was made for several images together.
             images = [(Path(image["image"]), image["frame"]) for image in prediction.get("pictures", [])]
-            sample = SamplePrediction(prediction, images or [(Path(prediction["image"]), 0)])
+            sample = SamplePrediction(prediction, images or [(Path(prediction["image"]), 0)], model.intended_use)
             studies[read_study_uid(sample.images[0][0])].append(sample)
     for study, samples in studies.items():
         now = datetime.now(UTC)
-        result = build_result(samples, input, now)
+        result = build_result(samples, model.input, now)
         version = samples[0].prediction["version"]
         for name, dataset in result._asdict().items():
             written.append(folder / f"{study}-{name}.dcm")

@@ -27,10 +27,12 @@ class SamplePrediction(NamedTuple):
     Attributes:
         prediction: the prediction, or the reason why there is none.
         images: for a case, in the order of `prediction["pictures"]`; else the only image.
+        intended_use: of the model; "" if it is not stated.
     """
 
     prediction: Prediction | NoPrediction
     images: Sequence[ImageRef]
+    intended_use: str = ""
 
     def decisive_image(self, label: str) -> ImageRef:
         """Return the image that contributes most to a class's probability."""

@@ -268,7 +268,8 @@ def _build_page(
             )
         blocks.append(Block(sample.prediction, thumbnail, _describe_position(headers[path], frame)))
     model = samples[0].prediction["version"]
-    page = make_page(next(iter(headers.values())), draw_page(model, now, blocks, notes, partial_reason), model)
+    pixels = draw_page(model, now, blocks, notes, partial_reason, samples[0].intended_use)
+    page = make_page(next(iter(headers.values())), pixels, model)
     if any(header.get("BurnedInAnnotation") != "NO" for header in headers.values()):
         page.BurnedInAnnotation = "YES"  # the source images may show the patient's name
     return page

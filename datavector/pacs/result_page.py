@@ -21,6 +21,7 @@ from PIL import Image, ImageDraw, ImageFont
 from datavector.pacs.predictions import NoPrediction
 from datavector.release.formatting import without_aliases
 from datavector.release.inference.prediction_types import Prediction
+from datavector.release.inference.result_text import describe_intended_use
 
 DISCLAIMER = "For research only. This is no medical device, and must not decide about a patient."
 FONT = Path(get_data_path(), "fonts", "ttf", "DejaVuSans.ttf")  # Pillow's own font has no accents
@@ -58,7 +59,12 @@ class Text(NamedTuple):
 
 
 def draw_page(
-    version: str, now: datetime, blocks: Sequence[Block], notes: Sequence[str], partial_reason: str = ""
+    version: str,
+    now: datetime,
+    blocks: Sequence[Block],
+    notes: Sequence[str],
+    partial_reason: str = "",
+    intended_use: str = "",
 ) -> NDArray[np.uint8]:
     """Render the page: uint8, shape (height, width, 3).
 
@@ -67,6 +73,8 @@ def draw_page(
         partial_reason: why the scores may be based on only part of the study; shown above them.
     """
     lines = [*_heading(version), (Text(MARGIN, f"Computed on {now:%Y-%m-%d at %H:%M} UTC.", GREY, 15),), ()]
+    if intended_use:
+        lines += [(Text(MARGIN, describe_intended_use(intended_use)),), ()]
     if partial_reason:
         lines += [(Text(MARGIN, f"PARTIAL STUDY: {partial_reason}", YELLOW),), ()]
     thumbnails = dict[int, NDArray[np.uint8]]()

@@ -96,6 +96,7 @@ def _metadata(model: Model, description: ReleaseInfo) -> dict[str, str]:
     return {
         "version": model.version,
         "task": "multilabel" if model.is_multilabel else "multiclass",
+        "intended_use": model.intended_use,
         "notice": NOTICE,
         **{key: json.dumps(value, ensure_ascii=False) for key, value in structured.items()},
     }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import zlib
 from asyncio import to_thread
@@ -21,7 +22,6 @@ from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 from starlette.types import ASGIApp
 
-from datavector.artifacts.base_model import Input
 from datavector.data import Note
 from datavector.errors import DataVectorError, NotFound, NotReady
 from datavector.pacs.predictions import SamplePrediction
@@ -117,7 +117,7 @@ class ApiHandlers:
         if not served.model.classes.is_case_level:
             prediction = await self._models.classify(files[0].content, served.name, frame)
             if wants_dicom(request):
-                return await in_thread(write_dicom, files[:1], prediction, served.model.input, frame)
+                return await in_thread(write_dicom, files[:1], prediction, served.model, frame)
             if len(files) > 1:
                 note = f"{format_count(len(files) - 1, 'file')} left out: this model takes one image."
                 prediction["left_out"] = [Note(note)]
@@ -128,7 +128,7 @@ class ApiHandlers:
         prediction = (await self._models.classify_case(served, files, self._max_request_mib, series)).prediction
         if wants_dicom(request):
             return await in_thread(
-                write_dicom, await in_thread(unpack, files, self._max_request_mib), prediction, served.model.input
+                write_dicom, await in_thread(unpack, files, self._max_request_mib), prediction, served.model
             )
         return JsonLineResponse(to_json(prediction, served.model))
 
@@ -143,7 +143,8 @@ class ApiHandlers:
 
     async def model(self, request: Request) -> Response:
         served = self._models.find(**request.path_params)
-        return JsonLineResponse({**model_metadata(served.name, served.model), "parameters": parameters(served.model)})
+        details = parameters(served.model) | {"intended_use": json.dumps(served.model.intended_use, ensure_ascii=False)}
+        return JsonLineResponse({**model_metadata(served.name, served.model), "parameters": details})
 
     async def model_ready(self, request: Request) -> Response:
         return JsonLineResponse({"name": self._models.find(**request.path_params).name, "ready": True})
@@ -178,7 +179,7 @@ def wants_dicom(request: Request) -> bool:
     return "application/dicom" in request.headers.get("accept", "")
 
 
-def write_dicom(files: Sequence[UploadedFile], prediction: Prediction, input: Input, frame: int = 0) -> Response:
+def write_dicom(files: Sequence[UploadedFile], prediction: Prediction, model: Model, frame: int = 0) -> Response:
     """Return a prediction as DICOM objects (a structured report and a rendered page), multipart as in DICOMweb.
 
     Raises:
@@ -195,7 +196,9 @@ def write_dicom(files: Sequence[UploadedFile], prediction: Prediction, input: In
         images = [(paths[entry["image"]], entry["frame"]) for entry in prediction.get("pictures", [])]
         with client_errors(names):
             result = build_result(
-                [SamplePrediction(prediction, images or [(next(iter(names)), frame)])], input, datetime.now(UTC)
+                [SamplePrediction(prediction, images or [(next(iter(names)), frame)], model.intended_use)],
+                model.input,
+                datetime.now(UTC),
             )
     body = BytesIO()
     boundary = uuid4().hex

@@ -12,12 +12,17 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, Response
 
-from datavector.errors import DataVectorError, ReleaseError, UnreadableData
+from datavector.errors import DataVectorError, UnreadableData
 from datavector.release import REPORT_FILE
 from datavector.release.inference.heatmap import heatmap_from_outputs, occluded_batches
-from datavector.release.inference.result_text import DISCLAIMER, class_table, summarize
+from datavector.release.inference.result_text import (
+    DISCLAIMER,
+    NO_INTENDED_USE,
+    class_table,
+    describe_intended_use,
+    summarize,
+)
 from datavector.release.inference.results import to_result
-from datavector.release.lineage import read_description
 from datavector.serving.http import HTTP_STATUSES, read_form, read_form_files, read_number
 from datavector.serving.model_pool import ModelPool, ServedModel
 from datavector.serving.request_files import UploadedFile
@@ -95,6 +100,7 @@ class PredictionPage:
             "subject": files[0].name if len(files) == 1 else f"{len(files):,} files",
             "result": result,
             "summary": summarize(result),
+            "intended_use": describe_intended_use(model.intended_use),
             "weights": weights,
             "images": [
                 ShownImage(await to_thread(png_data_url, image.original), *sources[position], position)
@@ -122,17 +128,10 @@ def _render(served: Mapping[str, ServedModel], values: Mapping[str, object]) -> 
     return render(
         Path(__file__).with_name("prediction.html"),
         models={name: served[name].model for name in sorted(served)},
-        intended_uses={name: _intended_use(entry.folder) for name, entry in served.items()},
+        no_intended_use=NO_INTENDED_USE,
         with_report={name for name, entry in served.items() if (entry.folder / REPORT_FILE).is_file()},
         class_table=class_table,
         disclaimer=DISCLAIMER,
         script=SCRIPT,
         **values,
     )
-
-
-def _intended_use(release: Path) -> str:
-    try:
-        return read_description(release).get("about", {}).get("purpose", "")
-    except (OSError, ReleaseError):  # a bare ONNX file, or a release that was just erased
-        return ""

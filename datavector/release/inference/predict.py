@@ -48,7 +48,7 @@ from datavector.release.inference.prediction_types import (
     Prediction,
 )
 from datavector.release.inference.prevalence import Prevalence
-from datavector.release.lineage import calibrations, read_description, thresholds
+from datavector.release.lineage import calibrations, critical_class, read_description, thresholds
 from datavector.release.signature import read_signature
 
 # A placeholder for datavector-release/2, whose ONNX metadata have no `input` and are recognised by `calibrated_sha256`.
@@ -70,6 +70,8 @@ class Model:
         max_images: the maximum number of images per case; 1 for an image-level model.
         calibrations: the intercept and slope of the Platt scaling, by class; uncalibrated classes are omitted.
         untrained: the labels that the model never predicts, for lack of training data.
+        intended_use: as the policy states it; "" if it does not.
+        critical: the label that must not be overlooked; "" if there is none.
     """
 
     runtime: Runtime
@@ -81,6 +83,8 @@ class Model:
     max_images: int = 1
     calibrations: Mapping[str, tuple[float, float]] = field(default_factory=dict)
     untrained: Sequence[str] = ()
+    intended_use: str = ""
+    critical: str = ""
 
     @classmethod
     def open(cls, release: Path, ca: Path | None, *, use_gpu: bool = True, local_head: Path | None = None) -> Model:
@@ -125,7 +129,13 @@ class Model:
         if loaded.input is _FORMAT_2_INPUT:
             loaded = replace(loaded, input=Input.parse(read_description(release)["input"]))
         # The ONNX file has the thresholds at export time. Those in `release.json` include later evaluations.
-        return replace(loaded, thresholds=release_metadata.thresholds, calibrations=release_metadata.calibrations)
+        return replace(
+            loaded,
+            thresholds=release_metadata.thresholds,
+            calibrations=release_metadata.calibrations,
+            intended_use=release_metadata.intended_use,
+            critical=release_metadata.critical,
+        )
 
     @property
     def session(self) -> onnxruntime.InferenceSession:
@@ -290,6 +300,8 @@ class _InferenceMetadata(NamedTuple):
     thresholds: Thresholds
     calibrations: Mapping[str, tuple[float, float]]
     has_ood_score: bool
+    intended_use: str
+    critical: str
 
 
 def _read_metadata(release: Path, signed_digests: Mapping[str, str] | None) -> _InferenceMetadata | None:
@@ -301,7 +313,11 @@ def _read_metadata(release: Path, signed_digests: Mapping[str, str] | None) -> _
     try:
         description = read_description(release)
         return _InferenceMetadata(
-            thresholds(description), calibrations(description), description.get("unfamiliar", False)
+            thresholds(description),
+            calibrations(description),
+            description.get("unfamiliar", False),
+            description.get("about", {}).get("purpose", ""),
+            critical_class(description),
         )
     except (KeyError, ValueError, TypeError, AttributeError) as error:
         raise ReleaseError(

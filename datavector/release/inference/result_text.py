@@ -9,6 +9,7 @@ from datavector.utils.console import format_list
 from datavector.utils.log import printable
 
 DISCLAIMER = "This is not a medical device. No authority has approved it, and it must not decide about a patient."
+NO_INTENDED_USE = "Not stated. Ask the model's coordinator which images it is for."
 NO_DETECTOR = "This model has no out-of-distribution check: it scores any image, even a photograph of a house."
 NO_DECISION_REASONS = {
     "untrained_class": "too few training examples",
@@ -26,6 +27,11 @@ PROBABILITY_TITLES = {
 class Summary(NamedTuple):
     title: str
     text: str
+
+
+def describe_intended_use(intended_use: str) -> str:
+    """Return the line that stands beside each result for people."""
+    return f"Intended use: {' '.join(intended_use.split()) or NO_INTENDED_USE}"
 
 
 def summarize(result: ClassificationResult) -> Summary:
@@ -80,7 +86,7 @@ def _describe_decision(entry: ClassResult) -> str:
     return f"none: {NO_DECISION_REASONS[reason]}" if reason else entry["decision"]
 
 
-def format_result(result: ClassificationResult) -> str:
+def format_result(result: ClassificationResult, intended_use: str = "") -> str:
     """Format the result for a file, for a terminal."""
     title, text = summarize(result)
     lines = [text] if text else []
@@ -90,4 +96,5 @@ def format_result(result: ClassificationResult) -> str:
         lines += ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
     if result["status"] != "failed":
         lines += result.get("skipped", ())
+        lines.append(describe_intended_use(intended_use))
     return "\n  ".join(map(printable, [f"{result['file']}: {title}", *lines]))

@@ -132,3 +132,9 @@ def test_page_names_prediction_of_local_head(sample: SamplePrediction, label: st
     local = {name: float(name == label) for name in CLASSES}
     assert f"Adapted to this hospital's patients, the model predicts: {label}." in page_text(local_probabilities=local)
     assert "Adapted" not in page_text()
+
+
+def test_page_shows_the_intended_use(sample):
+    uses = ("For adults.", "For adults.", "For children.")
+    first, same, other = (build_result([sample._replace(intended_use=use)], INPUT, NOW).page.PixelData for use in uses)
+    assert first == same != other

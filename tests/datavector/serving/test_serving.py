@@ -114,7 +114,7 @@ def test_triton_http_client_matches_local_predict(server: Server, image: Path, e
     assert response.as_numpy("probabilities")[0].tolist() == pytest.approx(list(expected["probabilities"].values()))
     header = response.get_response()
     assert (header["id"], header["model_version"]) == ("7", "brain-1")
-    assert header["parameters"] == client.get_model_metadata("brain")["parameters"]
+    assert header["parameters"] | {"intended_use": '""'} == client.get_model_metadata("brain")["parameters"]
     parameters = {name: json.loads(text) for name, text in header["parameters"].items()}
     assert parameters == {"labels": list(CLASSES), "thresholds": None, "calibrations": None}
     requested = [tritonclient.http.InferRequestedOutput("probabilities", binary_data=binary, class_count=2)]
