@@ -9,7 +9,7 @@ from pathlib import Path
 from PIL.Image import Image
 
 from datavector.errors import DataError, UsageError
-from datavector.release.inference.heatmap import draw_heatmap
+from datavector.release.inference.heatmap import draw_heatmap, require_label
 from datavector.release.inference.predict import Model, predict_with_model
 from datavector.release.inference.prediction_types import FailedPrediction, Prediction
 from datavector.release.inference.prevalence import Prevalence
@@ -52,17 +52,18 @@ class Release:
         """Return an image, or a case's key image, with the regions that support a class in colour.
 
         Args:
-            label: the class; by default the most probable one.
+            label: the class; by default a positive one, or else the most probable. `info["Title"]` names it.
 
         Raises:
             DataVectorError: the class is unknown, or the image is unreadable or out of distribution.
         """
-        if label and label not in self.labels:
-            raise UsageError(f"the model has no class {label!r}", remedy=f"give one of {', '.join(self.labels)}")
+        require_label(self._model, label)
         (result,) = self.classify(image, series=series)
         if result["status"] != "classified":
             raise DataError(f"{image} has no heat map", remedy=summarize(result).text)
-        return draw_heatmap(self._model, result, label)
+        overlay, title = draw_heatmap(self._model, result, label)
+        overlay.info["Title"] = title
+        return overlay
 
     def predict(
         self, images: str | Path | Iterable[str | Path], *, series: str = ""

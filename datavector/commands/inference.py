@@ -58,17 +58,23 @@ def predict(
     ] = None,
     heatmaps: Annotated[
         Path | None,
-        typer.Option(help="Also write each image to this folder, with a heat map of its most probable class."),
+        typer.Option(help="Also write each image to this folder, with a heat map."),
     ] = None,
+    heatmap_class: Annotated[
+        str, typer.Option(help="The class of the heat maps. Default: a positive one, or else the most probable.")
+    ] = "",
 ) -> None:
     """Classify images or studies with a release."""
-    from datavector.release.inference.heatmap import save_heatmap
+    from datavector.release.inference.heatmap import draw_heatmap, require_label
+    from datavector.release.inference.heatmap_file import free_heatmap_path, save_heatmap
     from datavector.release.inference.predict import open_with_prevalence, predict_with_model
     from datavector.release.inference.result_text import DISCLAIMER, format_result
     from datavector.release.inference.results import file_result
     from datavector.utils.log import printable
     from datavector.utils.names import show_file_paths
 
+    if heatmap_class and not heatmaps:
+        raise UsageError("--heatmap-class needs a folder for the maps", remedy="add --heatmaps FOLDER")
     if dicom:
         from datavector.pacs.file_export import export_predictions  # fail before inference if the extra is missing
     show_file_paths()  # errors may name files, since the output does too
@@ -78,6 +84,7 @@ def predict(
     trusted_ca = resolve_signature_ca(ca, unsigned)
     log = partial(typer.echo, err=True)
     model, class_counts = open_with_prevalence(release, trusted_ca, prevalence, on_provider=log)
+    require_label(model, heatmap_class)
     for prediction in predict_with_model(model, images, class_counts, series):
         result = file_result(prediction, model)
         failures += result["status"] == "failed"
@@ -88,7 +95,10 @@ def predict(
         if result["status"] == "out_of_distribution":
             log(printable(f"warning: {result['file']} is refused as out of distribution: use no prediction for it"))
         if heatmaps and result["status"] == "classified":
-            log(f"{save_heatmap(model, result, heatmaps)}: heat map for {result['classes'][0]['label']}")
+            explanation = draw_heatmap(model, result, heatmap_class)
+            path = free_heatmap_path(heatmaps, result["file"], heatmap_class)
+            save_heatmap(explanation, path)
+            log(printable(f"{path}: {explanation.title}"))
         if dicom:
             predictions.append(prediction)
     if format == "table":

@@ -14,7 +14,7 @@ from starlette.responses import HTMLResponse, Response
 
 from datavector.errors import DataVectorError, UnreadableData
 from datavector.release import REPORT_FILE
-from datavector.release.inference.heatmap import heatmap_from_outputs, occluded_batches
+from datavector.release.inference.heatmap import explained_label, heatmap_from_outputs, occluded_batches, require_label
 from datavector.release.inference.result_text import (
     DISCLAIMER,
     NO_INTENDED_USE,
@@ -31,6 +31,7 @@ from datavector.templates import Script, png_data_url, render
 SCRIPT = Script.read(Path(__file__).with_name("folder.js"))
 HEADERS = {"Cache-Control": "no-store", "Content-Security-Policy": "frame-ancestors 'none'"}
 MAX_SHOWN_IMAGES = 4
+MAX_SHOWN_SIDE = 640  # pixels: twice the width on the page, for dense screens
 MIN_RELATIVE_WEIGHT = 0.1  # an image of a case is shown only if its weight is at least this fraction of the largest
 
 
@@ -65,7 +66,9 @@ class PredictionPage:
             if not name and len(self._models.served) > 1:
                 raise HTTPException(400, "Choose a model.")
             served = self._models.find(name)
-            outcome = await self._classify(served, files, frame, with_heatmap=bool(form.get("where")))
+            label = str(form.get("label", ""))
+            require_label(served.model, label)
+            outcome = await self._classify(served, files, frame, label, with_heatmap=bool(form.get("where")))
         except HTTPException as error:
             return await self._respond(error.status_code, error_message=error.detail)
         except UnreadableData as error:  # omit the error's advice, which is written for API clients
@@ -75,9 +78,9 @@ class PredictionPage:
         return await self._respond(**outcome)
 
     async def _classify(
-        self, served: ServedModel, files: Sequence[UploadedFile], frame: int, *, with_heatmap: bool
+        self, served: ServedModel, files: Sequence[UploadedFile], frame: int, label: str, *, with_heatmap: bool
     ) -> dict[str, Any]:
-        """Return the template's values for a result."""
+        """Return the template's values for a result. `label` is the class to explain; "" for that of the result."""
         model = served.model
         if model.classes.is_case_level:
             if frame:
@@ -91,12 +94,20 @@ class PredictionPage:
             image_weights = np.ones((1, len(model.labels)), dtype=np.float32)
             sources = [(files[0].name, frame)]
         result = to_result(prediction, model)
-        top_class = int(np.argmax([*prediction["probabilities"].values()]))
-        weights = image_weights[:, top_class].tolist()
+        if result["status"] == "classified":
+            label = label or explained_label(model, result)
+            class_index = model.labels.index(label)
+        else:  # the page names no class, but still shows images
+            label = ""
+            class_index = int(np.argmax([*prediction["probabilities"].values()]))
+        weights = image_weights[:, class_index].tolist()
         positions = _key_positions(weights)
         shown = [sources[position] for position in positions]
         images = await self._models.load_for_display(served, files, shown, self._max_request_mib)
+        for image in images:
+            await to_thread(image.original.thumbnail, (MAX_SHOWN_SIDE, MAX_SHOWN_SIDE))
         values = {
+            "label": label,
             "subject": files[0].name if len(files) == 1 else f"{len(files):,} files",
             "result": result,
             "summary": summarize(result),
@@ -109,7 +120,7 @@ class PredictionPage:
         }
         if with_heatmap and result["status"] == "classified":
             outputs = [await self._models.infer(served, batch) for batch in occluded_batches(model, images[0].square)]
-            heatmap = heatmap_from_outputs(model, outputs, top_class)
+            heatmap = heatmap_from_outputs(model, outputs, class_index)
             overlay = await to_thread(heatmap.overlay, images[0].original, model.input.fit)
             values["heatmap_url"] = await to_thread(png_data_url, overlay) if heatmap.cells.any() else ""
         return values

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import chain, count, product
+from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -14,10 +14,10 @@ from PIL import Image
 from datavector.artifacts.base_model import ResizeMode
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DisplayImage, to_graph_input
+from datavector.errors import UsageError
 from datavector.release import IMAGE_PROBABILITIES
 from datavector.release.inference.predict import Model
 from datavector.release.inference.result_types import Classified
-from datavector.utils.fs import atomic_write
 
 GRID_SIZE = 6  # cells per side
 WINDOW_SIZE = 2  # cells per side that are covered together: a single one would be too small to hide a lesion
@@ -107,23 +107,36 @@ def compute_heatmap(model: Model, square: NDArray[np.uint8], index: int) -> Heat
     return heatmap_from_outputs(model, [*map(model.run, occluded_batches(model, square))], index)
 
 
-def draw_heatmap(model: Model, result: Classified, label: str = "") -> Image.Image:
-    """Draw a class's map, by default the most probable one's, on a local file's image or a case's key image."""
-    entry = next(entry for entry in result["classes"] if label in ("", entry["label"]))
+def require_label(model: Model, label: str) -> None:
+    """Raise UsageError if a class is chosen that the model lacks."""
+    if label and label not in model.labels:
+        raise UsageError(f"the model has no class {label!r}", remedy=f"give one of {', '.join(model.labels)}")
+
+
+def explained_label(model: Model, result: Classified) -> str:
+    """Return the class that a result is about: a positive one, the critical one first, or else the most probable."""
+    positives = [entry["label"] for entry in result["classes"] if entry["decision"] == "positive"]
+    if model.critical in positives:
+        return model.critical
+    return positives[0] if positives else result["classes"][0]["label"]
+
+
+class Explanation(NamedTuple):
+    """An image under a heat map, with a title that names the class and the image."""
+
+    image: Image.Image
+    title: str
+
+
+def draw_heatmap(model: Model, result: Classified, label: str = "") -> Explanation:
+    """Draw a class's map, by default that of `explained_label`, on a local file's image or a case's key image."""
+    label = label or explained_label(model, result)
+    entry = next(entry for entry in result["classes"] if entry["label"] == label)
     file, frame = result["file"], 0
     if "key_image" in entry:
         source = result["images"][entry["key_image"]["index"]]
         file, frame = source["file"], source.get("frame", 0)
     image = DisplayImage.read(Path(file), frame, model.input)
-    heatmap = compute_heatmap(model, image.square, model.labels.index(entry["label"]))
-    return heatmap.overlay(image.original, model.input.fit)
-
-
-def save_heatmap(model: Model, result: Classified, folder: Path) -> Path:
-    """Write a result's heat map under its input's name. A number is added rather than a file overwritten."""
-    stem = Path(result["file"]).resolve().stem
-    names = chain([stem], (f"{stem}-{number}" for number in count(2)))
-    path = next(path for name in names if not (path := folder / f"{name}.heatmap.png").exists())
-    with atomic_write(path, mode=0o600) as file:
-        draw_heatmap(model, result).save(file, "PNG")
-    return path
+    heatmap = compute_heatmap(model, image.square, model.labels.index(label))
+    title = f"heat map for {label} in {file}" + (f", frame {frame}" if frame else "")
+    return Explanation(heatmap.overlay(image.original, model.input.fit), title)

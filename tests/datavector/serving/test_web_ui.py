@@ -252,11 +252,22 @@ def test_prediction_page_shows_image_at_its_size_and_optional_heat_map(web_serve
     assert ("Heat map for" in page) != ("comes from no single region" in page)
 
 
+def test_page_explains_the_chosen_class_on_a_reduced_photograph(web_server: Server, tmp_path: Path):
+    Image.linear_gradient("L").resize((3000, 1500)).save(tmp_path / "large.jpg")
+    content = (tmp_path / "large.jpg").read_bytes()
+    for label in CLASSES[:2]:
+        page = get(f"{web_server.url}/classify", form(image=content, where="yes", label=label))[1]
+        assert f"The score for {label} comes" in page
+    assert {Image.open(BytesIO(b64decode(data))).size for data in re.findall('base64,(.*?)"', page)} == {(640, 320)}
+    assert "Intended use: Sorts &lt;scans&gt;." in page.partition('id="result"')[2]
+    assert get(f"{web_server.url}/classify", form(image=content, label="cat"))[0] == 400
+
+
 def test_foreign_image_gets_no_class_on_page(make_release: Callable[[str], Path], tmp_path: Path):
     Image.new("RGB", (8, 8), "white").save(tmp_path / "white.png")
     with serving(notice_bright(make_release("brain-1"), tmp_path / "release"), "--web") as server:
         text = text_of(get(server.url, form(image=(tmp_path / "white.png").read_bytes()))[1])
-    result = text.partition("Result for patient.png")[2]
+    result = text.partition("Result for patient.png")[2].partition("Choose an image")[0]
     assert "No prediction: out of distribution" in result
     assert not any(label in result for label in CLASSES)
 
@@ -454,7 +465,7 @@ def test_form_can_be_submitted_by_keyboard_alone(chromium: Browser, web_server: 
         press(chromium, "Tab", 9)
         focused.append(chromium.evaluate("document.activeElement.name || document.activeElement.tagName"))
         assert chromium.evaluate("getComputedStyle(document.activeElement).outlineStyle") == "solid"
-    assert focused == ["A", "image", "frame", "where", "BUTTON"]
+    assert focused == ["A", "image", "frame", "where", "label", "BUTTON"]
     chromium.choose_file("[name=image]", image)
     chromium.events.clear()
     press(chromium, "Enter", 13, "\r")

@@ -1,5 +1,7 @@
 """Heat maps: where they peak, and how they lie on the image."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 from PIL import Image
@@ -9,8 +11,10 @@ import datavector
 from datavector.artifacts.base_model import Input
 from datavector.commands.main import command_line
 from datavector.data import DisplayImage
-from datavector.release.inference.heatmap import Heatmap, occlude
+from datavector.release.inference.heatmap import Heatmap, explained_label, occlude
+from datavector.release.inference.heatmap_file import free_heatmap_path
 from tests.datavector.release.inference.test_predict import notice_bright
+from tests.datavector.release.inference.test_results import MODEL, result_for
 
 
 def brightness_heatmap(square, *, is_multilabel=False):
@@ -47,9 +51,37 @@ def test_command_writes_pythons_map_for_each_classified_image(tiny_release, tmp_
     arguments = ["predict", release, *paths, "--heatmaps", tmp_path / "maps"]
     assert CliRunner().invoke(command_line(), [*map(str, arguments)]).exit_code == 0
     loaded = datavector.load_release(release)
-    assert {path.name: Image.open(path).tobytes() for path in (tmp_path / "maps").iterdir()} == {
+    assert {path.name: Image.open(path).crop((0, 0, 70, 50)).tobytes() for path in (tmp_path / "maps").iterdir()} == {
         "a.heatmap.png": loaded.heatmap(paths[0]).tobytes(),
         "a-2.heatmap.png": loaded.heatmap(paths[1]).tobytes(),
     }
     with pytest.raises(datavector.DataVectorError, match="unlike"):
         loaded.heatmap(paths[2])
+
+
+@pytest.mark.parametrize(
+    ("threshold", "critical", "expected"), [(0.1, "", "b"), (0.1, "c", "c"), (0.25, "c", "b"), (0.9, "c", "a")]
+)
+def test_map_explains_a_positive_class_before_the_most_probable(threshold, critical, expected):
+    result = result_for(0.5, 0.3, 0.2, thresholds={label: {"specificity90": threshold} for label in "bc"})
+    assert explained_label(replace(MODEL, critical=critical), result) == expected
+
+
+@pytest.mark.parametrize(
+    ("source", "label", "stem"),
+    [("1.2.840.11", "", "1.2.840.11"), ("1.2.dcm", "", "1.2"), ("ä" * 125, "", "ä" * 100), ("a.png", "../x", "a.___x")],
+)
+def test_file_is_named_after_its_input(tmp_path, source, label, stem):
+    assert free_heatmap_path(tmp_path, source, label) == tmp_path / f"{stem}.heatmap.png"
+
+
+def test_file_caption_and_log_name_the_chosen_class_and_the_link(tiny_release, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Image.linear_gradient("L").save("Surname.png")
+    (tmp_path / "case.png").symlink_to("Surname.png")
+    arguments = ["predict", str(tiny_release), "case.png", "--heatmaps=.", "--heatmap-class=no tumour"]
+    printed = CliRunner().invoke(command_line(), arguments).stderr
+    assert "case.no_tumour.heatmap.png: heat map for no tumour in case.png" in printed
+    with Image.open("case.no_tumour.heatmap.png") as saved:
+        assert saved.info["Title"] == "heat map for no tumour in case.png"
+        assert np.ptp(np.asarray(saved)[256:]) > 200, "dark text on white, below the image"

@@ -1,0 +1,67 @@
+"""The files of `predict --heatmaps`: their names and captions."""
+
+from __future__ import annotations
+
+import os
+import re
+from importlib.util import find_spec
+from itertools import chain, count
+from pathlib import Path
+
+from PIL import Image, ImageDraw, ImageFont
+from PIL.PngImagePlugin import PngInfo
+
+from datavector.release.inference.heatmap import Explanation
+from datavector.utils.fs import atomic_write
+from datavector.utils.log import printable
+
+MAX_NAME_BYTES = 200  # of 255; the rest is for a number, the extension and the temporary name
+MAX_LABEL_BYTES = 60
+MIN_WIDTH = 224  # pixels; a narrower image has no room for a caption
+MIN_FONT_SIZE = 12
+
+
+def free_heatmap_path(folder: Path, source: str, chosen_label: str) -> Path:
+    """Name a heat map after its input, and after a chosen class. A number is added rather than a file overwritten."""
+    given = Path(os.path.abspath(source))  # noqa: PTH100  a link keeps its own name, which may hide a patient's
+    stem = given.name if given.suffix[1:2].isdigit() else given.stem  # the end of a DICOM UID is no extension
+    tag = "." + _shorten(re.sub(r"[^\w+-]", "_", chosen_label), MAX_LABEL_BYTES) if chosen_label else ""
+    stem = _shorten(stem, MAX_NAME_BYTES - len(os.fsencode(tag)))
+    names = chain([stem], (f"{stem}-{number}" for number in count(2)))
+    return next(path for name in names if not (path := folder / f"{name}{tag}.heatmap.png").exists())
+
+
+def save_heatmap(explanation: Explanation, path: Path) -> None:
+    """Write a PNG file for its owner alone, with the title below the image and in the metadata."""
+    title = printable(explanation.title).encode(errors="backslashreplace").decode()
+    metadata = PngInfo()
+    metadata.add_text("Title", title)
+    with atomic_write(path, mode=0o600) as file:
+        _add_caption(explanation.image, title).save(file, "PNG", pnginfo=metadata)
+
+
+def _shorten(name: str, max_bytes: int) -> str:
+    while len(os.fsencode(name)) > max_bytes:
+        name = name[:-1]
+    return name
+
+
+def _add_caption(image: Image.Image, text: str) -> Image.Image:
+    width = max(image.width, MIN_WIDTH)
+    size = max(MIN_FONT_SIZE, width // 40)
+    font = ImageFont.load_default(size)
+    if (matplotlib := find_spec("matplotlib")) and matplotlib.origin:  # optional; Pillow's own font has no accents
+        font = ImageFont.truetype(Path(matplotlib.origin).parent / "mpl-data/fonts/ttf/DejaVuSans.ttf", size)
+    else:
+        text = text.encode("ascii", errors="backslashreplace").decode()
+    lines = [""]
+    for word in re.findall(r"\S{1,16}\s*", text):  # a long path is broken too
+        if font.getlength(lines[-1] + word) > width - size:
+            lines.append("")
+        lines[-1] += word
+    line_height = size * 4 // 3
+    page = Image.new("RGB", (width, image.height + len(lines) * line_height + size), "white")
+    page.paste(image)
+    for number, line in enumerate(lines):
+        ImageDraw.Draw(page).text((size // 2, image.height + size // 2 + number * line_height), line, "black", font)
+    return page
