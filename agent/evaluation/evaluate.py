@@ -15,13 +15,14 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from rich.table import Table
+from rich.text import Text
 
 from agent.data.splits import assign_splits
 from agent.data.training_history import TrainingHistory
 from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import MODEL_KEYS, table_paths, write_tables
 from agent.evaluation.model_comparison import Comparison
-from agent.evaluation.prevalence_adjusted import LOCAL_HEAD, RELEASE
+from agent.evaluation.prevalence_adjusted import LOCAL_HEAD, RELEASE, format_points
 from agent.evaluation.threshold_check import OperatingPoints
 from agent.identity import Identity
 from agent.settings import AgentSettings
@@ -33,6 +34,7 @@ from datavector.data.decode import decode
 from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.errors import BaseModelError, DataError, UsageError
 from datavector.evaluation.classification import format_with_margin
+from datavector.evaluation.decisions import DecisionCounts
 from datavector.evaluation.roc import format_percent_interval
 from datavector.release import (
     DESCRIPTION_FILE,
@@ -104,9 +106,11 @@ def evaluate(
         is_ood=is_ood,
         key_images=key_images,
         explain=partial(compute_heatmap, model),
+        critical=model.critical,
     )
     if base:
         comparison = _add_baselines(comparison, base, state, device, page.parent)
+    _print_decisions(comparison)
     _print_comparison(comparison)
     comparison.write(page)
     write_tables(comparison, page)
@@ -219,7 +223,8 @@ def _operating_points(release: Path, model: Model) -> Mapping[str, OperatingPoin
             label: {name: {"threshold": threshold} for name, threshold in thresholds.items()}
             for label, thresholds in model.thresholds.items()
         }
-    return {label: metrics["points"] for label, metrics in results_by_class(read_description(release)).items()}
+    by_class = results_by_class(read_description(release))
+    return {label: metrics["points"] for label, metrics in by_class.items() if label not in model.untrained}
 
 
 def _find_base_model(state: StateFolder, model: Model) -> BaseModel | None:
@@ -231,18 +236,35 @@ def _find_base_model(state: StateFolder, model: Model) -> BaseModel | None:
         return None
 
 
+def _print_decisions(comparison: Comparison) -> None:
+    console = wide_console()
+    _, title, text = comparison.decision_summary()
+    console.print(f"{title}.\n{text}", markup=False, highlight=False)
+    if comparison.decisions:
+        table = Table(f"{comparison.total_noun}s", *DecisionCounts._fields)
+        for label, with_class, without_class in comparison.decisions:
+            table.add_row(Text(f"with {label}"), *map(str, with_class))
+            table.add_row("  without it", *map(str, without_class))
+        console.print(table)
+
+
 def _print_comparison(comparison: Comparison) -> None:
     console = wide_console()
     _, plural = comparison.class_nouns
     overall = " ".join([*comparison.overall_sentences(), comparison.patient_id_warning]).strip()
-    for sentence in (*comparison.class_sentences(), overall):
+    rule = (
+        "At a threshold of 0.5"
+        if comparison.classes.is_multilabel
+        else "With the most probable class as the prediction"
+    )
+    for sentence in (f"\n{rule}:", *comparison.class_sentences(), overall):
         console.print(sentence, markup=False, highlight=False)
     if results := comparison.threshold_results():
         table = Table("threshold", "sensitivity", "false positives", "PPV")
         for result in results:
             sensitivity = format_percent_interval(result.true_positives.rate)
             false_positive_rate = format_percent_interval(result.false_positives.rate)
-            table.add_row(f"{result.label}, {result.name}", sensitivity, false_positive_rate, result.format_ppv())
+            table.add_row(Text(f"{result.label}, {result.name}"), sensitivity, false_positive_rate, result.format_ppv())
         console.print(table)
     for sentence in comparison.threshold_shortfalls():
         console.print(sentence, markup=False, highlight=False)
@@ -257,14 +279,16 @@ def _print_comparison(comparison: Comparison) -> None:
     if subgroups := comparison.subgroups():
         table = Table("subgroup", f"{comparison.total_noun}s", "mean AUROC of the release", f"{plural} included")
         for name, patients, estimate, class_count in subgroups:
-            table.add_row(name, str(patients), _format_auroc(estimate), comparison.format_coverage(class_count))
+            table.add_row(Text(name), str(patients), _format_auroc(estimate), comparison.format_coverage(class_count))
         console.print(table)
     table = Table("model", f"correct, of {comparison.adjusted.is_compared.sum()}", "prevalence-adjusted")
     for row in comparison.adjusted.rows():
         table.add_row(*map(str, row))
     console.print(table)
+    for (model, baseline), gain in comparison.adjusted.gains().items():
+        console.print(f"{model} minus {baseline}: {format_points(gain, 'adjusted accuracy')}", highlight=False)
     verdict = comparison.verdict()
-    for sentence in (*comparison.adjusted.sentences(), f"\n{verdict.title}", verdict.text):
+    for sentence in (f"\n{verdict.title}", verdict.text):
         console.print(sentence, markup=False, highlight=False)
 
 

@@ -8,6 +8,7 @@ The local model is the hospital's own fine-tuned copy of the base model.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -35,6 +36,7 @@ from agent.evaluation.threshold_check import OperatingPoints, ThresholdResult, e
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages
 from datavector.evaluation.classification import format_with_margin
+from datavector.evaluation.decisions import ClassDecisions, DecisionCounts
 from datavector.evaluation.patient_counts import (
     EvaluationResults,
     PatientIndex,
@@ -131,6 +133,7 @@ class Comparison:
         key_images: index of the image that influences the release most, shape (cases, classes); None unless the
             labels are case-level.
         explain: computes the release's heat map for a network input and the index of an output; None omits the maps.
+        critical: the class that must not be overlooked; "" if there is none, or it is unknown.
     """
 
     version: str
@@ -144,6 +147,7 @@ class Comparison:
     is_ood: NDArray[np.bool_] | None = None
     key_images: NDArray[np.int64] | None = None
     explain: Callable[[NDArray[np.uint8], int], Heatmap] | None = None
+    critical: str = ""
 
     @property
     def patients(self) -> list[str]:
@@ -204,6 +208,43 @@ class Comparison:
             self._labels, self.patients, self.classes, logits, self.prevalence, self._is_trained()
         )
 
+    @cached_property
+    def decisions(self) -> list[ClassDecisions]:
+        """The decisions that `predict` and `serve` make: on the critical class, then by ascending sensitivity."""
+        refused = self._count(RELEASE, min_patients=0).ood_patients
+        if refused is None:
+            return []
+        refused_by_group = refused.reshape(-1, self.classes.softmax_size).sum(axis=1)
+        decisions = []
+        for label, is_positive, scores in self._patient_scores():
+            if thresholds := {name: point["threshold"] for name, point in self.points.get(label, {}).items()}:
+                index = self.classes.index(label)
+                refused_others = refused_by_group[index // self.classes.softmax_size] - refused[index]
+                with_class, without_class = (
+                    DecisionCounts.from_scores(Counter(scores[mask].tolist()).items(), thresholds, int(count))
+                    for mask, count in ((is_positive, refused[index]), (~is_positive, refused_others))
+                )
+                decisions.append(ClassDecisions(label, with_class, without_class))
+        return sorted(
+            decisions, key=lambda row: (row.label != self.critical, not row.with_class.total, row.sensitivity)
+        )
+
+    def decision_summary(self) -> Verdict:
+        """State the decisions on the leading class, or why there are none."""
+        if self.is_ood is None:
+            return Verdict("warn", "The release makes no decisions", "It has no out-of-distribution detector.")
+        if not self.decisions:
+            text = (
+                "They need thresholds, which come from the hospitals' evaluations. Once the release has some, fetch it "
+                "and run datavector evaluate."
+            )
+            return Verdict("plain", "The release's decisions are not known yet", text)
+        first = self.decisions[0]
+        text = f"Of {first.describe_others(self.total_noun)}."
+        if self.critical not in ("", first.label):
+            text += f" The release makes no decision on {self.critical}, which must not be overlooked."
+        return Verdict("plain", f"Of {first.describe_patients(self.noun)}", text)
+
     def class_sentences(self) -> list[str]:
         """Describe the release's sensitivity for each class, the lowest first."""
         present = [result for result in self.by_class() if result.patients]
@@ -240,6 +281,8 @@ class Comparison:
             sentences.append(
                 f"The release flags {int(self.is_ood.sum()) or 'none'} of {images} as out of distribution."
             )
+            if self.is_ood.any():
+                sentences.append(f"The models are compared on the other {(~self.is_ood).sum():,}.")
         return sentences
 
     def by_class(self) -> list[ClassResult]:
@@ -314,9 +357,7 @@ class Comparison:
     def subgroups(self) -> list[tuple[str, int, Estimate | None, int]]:
         """Return per subgroup its name, its patients, the release's mean AUROC, and the classes in that mean."""
         attributes = [record.subgroups for record in self.images.records]
-        by_subgroup = evaluate_subgroups(
-            self.images.labels, self.logits[RELEASE], self.patients, attributes, min_patients=1
-        )
+        by_subgroup = evaluate_subgroups(self._labels, self.logits[RELEASE], self.patients, attributes, min_patients=1)
         rows = []
         for (attribute, value), all_histograms in by_subgroup.items():
             histograms = all_histograms[self.classes.output_slice]
@@ -349,13 +390,14 @@ class Comparison:
         return paired_difference(differences[included], patients.labels[included], softmax_size)
 
     def verdict(self) -> Verdict:
-        """Answer whether the release beats the local model in balanced accuracy, and name its weakest class."""
-        weakest = next(iter(self.class_sentences()), "")
+        """Answer whether the release beats the local model in balanced accuracy.
+
+        Without `decisions`, which tell more, it also names the class with the lowest sensitivity.
+        """
+        weakest = "" if self.decisions else f"Lowest sensitivity: {next(iter(self.class_sentences()), '')}"
         gain = self.gain()
         if gain is None:
-            return Verdict(
-                "plain", "There is no own model to compare the release with", f"Lowest sensitivity: {weakest}"
-            )
+            return Verdict("plain", "There is no own model to compare the release with", weakest)
         title = describe_winner(gain)
         text = f"The release has {format_points(gain, 'balanced accuracy')}."
         if untrained := self.untrained_classes():
@@ -370,7 +412,7 @@ class Comparison:
         if box_style(self.adjusted.gain()) == "bad":
             text += " With both adjusted to your prevalence, your own model is correct more often."
         style = box_style(gain).replace("good", "plain")  # a model that beats another may still miss many patients
-        return Verdict(style, title, f"{text} Lowest sensitivity: {weakest}")
+        return Verdict(style, title, f"{text} {weakest}".strip())
 
     @property
     def _restricted_release(self) -> str:
@@ -432,7 +474,7 @@ class Comparison:
 
     def _errors(self) -> tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.int64], NDArray[np.float64]]:
         """Return the sample index, label, prediction and confidence of each of the release's errors."""
-        samples, labels = known_labels(self.images.labels)
+        samples, labels = known_labels(self._labels)
         probabilities = softmax(self.logits[RELEASE], self.classes.softmax_size)
         predictions, confidences = most_probable(labels, probabilities[samples], self.classes.softmax_size)
         is_wrong = predictions != labels

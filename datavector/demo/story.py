@@ -38,6 +38,7 @@ from datavector.demo.steps import Step, Steps, print_detail, print_text, spinner
 from datavector.errors import NotReady
 from datavector.labels import Classes
 from datavector.release.inference.predict import Model
+from datavector.release.inference.result_text import summarize
 from datavector.training.device import choose_device, list_gpus
 from datavector.utils.child_python import python_module
 from datavector.utils.console import format_count, format_list
@@ -279,18 +280,15 @@ def _print_division(images: DemoImages) -> None:
 
 def _print_predictions(release: Release, test: Sequence[ImageRecord]) -> None:
     """Classify a few test images, evenly spaced in the test set."""
-    records = [test[index * len(test) // SHOWN_PREDICTIONS] for index in range(SHOWN_PREDICTIONS)]
+    records = [test[(2 * index + 1) * len(test) // (2 * SHOWN_PREDICTIONS)] for index in range(SHOWN_PREDICTIONS)]
     name_width = max(len(record.path.name) for record in records)
     for record in records:
-        (prediction,) = release.predict([record.path])
-        if "error" in prediction:
-            print_detail(prediction["error"])
-            continue
-        outcome = "correct" if prediction["label"] == record.label else f"wrong, it is {record.label}"
-        if prediction["unfamiliar"]:
-            outcome += "; flagged as out-of-distribution"
-        score = prediction["probability"]
-        print_detail(f"{record.path.name:<{name_width}}  predicted {prediction['label']} ({score:.2f}): {outcome}")
+        (result,) = release.classify(record.path)
+        title, text = summarize(result)
+        if result["status"] == "classified":
+            top = result["classes"][0]
+            text = f"Most probable: {top['label']} ({top['probability']:.2f})"
+        print_detail(f"{record.path.name:<{name_width}}  is {record.label}. {title}. {text}")
 
 
 def _find_correctly_classified(release: Release, test: Sequence[ImageRecord]) -> ImageRecord | None:

@@ -282,6 +282,11 @@ def _pooled_results(results: Sequence[EvaluationResults], pooled_scores: ScoreHi
         )
         details["scores"] = by_class.sum(axis=1).tolist()
         details["byClass"] = [_class_results(*result) for result in rows]
+        if summed_with_scores.ood_patients is not None:
+            by_group = summed_with_scores.ood_patients.reshape(-1, summed.softmax_size)
+            negatives = (by_group.sum(axis=1, keepdims=True) - by_group).ravel()[output_slice]
+            for class_results, count in zip(details["byClass"], negatives.tolist(), strict=True):
+                class_results["refusedOthers"] = count
     return details
 
 

@@ -36,6 +36,7 @@ class ClassResults(TypedDict):
     recognised: int  # true positives of the top-1 prediction
     refused: int | None  # out-of-distribution positives; None if OOD detection was not run
     others: int  # negatives
+    refusedOthers: NotRequired[int]  # out-of-distribution negatives, without those of suppressed classes
     auroc: Interval | None  # pooled, which also rewards recognising the hospital
     aurocWithin: NotRequired[Interval | None]  # ranks only pairs of one hospital's patients
     elsewhere: list[float] | None  # the prediction interval of the AUROC at a new hospital: [low, high]

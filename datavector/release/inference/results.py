@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
+from datavector.evaluation.decisions import decide
 from datavector.evaluation.roc import OLD_THRESHOLD_NAMES
 from datavector.release.inference.predict import Model
 from datavector.release.inference.prediction_types import FailedPrediction, ImagePrediction, Prediction
@@ -11,7 +10,6 @@ from datavector.release.inference.result_types import (
     ClassificationResult,
     Classified,
     ClassResult,
-    Decision,
     ImageResult,
     ModelInfo,
     NoDecisionReason,
@@ -80,7 +78,7 @@ def _class_result(prediction: Prediction, model: Model, label: str) -> ClassResu
     if reason := _no_decision_reason(prediction, model, label):
         result["no_decision_reason"] = reason
     else:
-        result["decision"] = _decide(thresholds)
+        result["decision"] = decide(probability, model.thresholds[label])
     if (calibrated := (prediction["calibrated"] or {}).get(label)) is not None:
         result["calibrated_probability"] = calibrated
     if "local_probabilities" in prediction:
@@ -109,13 +107,6 @@ def _no_decision_reason(prediction: Prediction, model: Model, label: str) -> NoD
     if not model.thresholds.get(label):
         return "no_thresholds"
     return "no_ood_detector" if prediction["unfamiliar"] is None else None
-
-
-def _decide(thresholds: Mapping[str, ThresholdResult]) -> Decision:
-    reached = {name for name, threshold in thresholds.items() if threshold["reached"]}
-    if "specificity90" in reached:
-        return "positive"
-    return "indeterminate" if reached else "negative"
 
 
 def _image_result(image: ImagePrediction) -> ImageResult:

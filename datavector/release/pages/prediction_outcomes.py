@@ -11,7 +11,10 @@ from typing import NamedTuple
 import numpy as np
 
 from datavector.evaluation.classification import Confusion
+from datavector.evaluation.decisions import ClassDecisions, DecisionCounts
+from datavector.evaluation.roc import BIN_CENTRES
 from datavector.release.formatting import without_aliases
+from datavector.release.lineage import results_by_class, thresholds
 from datavector.release.schema import Evaluation, ReleaseInfo
 
 SENSITIVE_THRESHOLD_NAMES = ("sensitivity95", "screening")  # the current and the older name
@@ -79,6 +82,28 @@ def _count_negatives(evaluation: Evaluation, confusion: Confusion) -> list[tuple
 def sensitivity(outcome: Outcome) -> float:
     """Return the sensitivity, counting out-of-distribution patients as missed. The class must have patients."""
     return outcome.true_positives / outcome.patients
+
+
+def served_decisions(release: ReleaseInfo) -> dict[str, ClassDecisions]:
+    """Count the decisions that `predict` and `serve` make, for each evaluated class on which they decide.
+
+    Thresholds are edges of the histograms' bins, so all patients of a bin get the decision of its centre.
+    """
+    if not release.get("unfamiliar"):
+        return {}
+    by_label = thresholds(release)
+    histograms = release["evaluation"].get("scores", ())
+    decisions = {}
+    for (label, results), (negatives, positives) in zip(results_by_class(release).items(), histograms, strict=False):
+        if label not in by_label or label in release.get("untrained", ()):
+            continue
+        with_class, without_class = (
+            DecisionCounts.from_scores(zip(BIN_CENTRES.tolist(), histogram, strict=True), by_label[label], refused)
+            for histogram, refused in ((positives, results.get("refused")), (negatives, results.get("refusedOthers")))
+        )
+        if with_class.total:
+            decisions[label] = ClassDecisions(label, with_class, without_class)
+    return decisions
 
 
 class ThresholdOutcome(NamedTuple):

@@ -23,6 +23,7 @@ from datavector.evaluation.patient_counts import RELIABILITY_GROUP_PATIENTS, UNC
 from datavector.evaluation.roc import MAX_CALIBRATION_ERROR, MIN_PATIENTS, format_percent_interval, format_rate
 from datavector.release.formatting import dataset_metrics, runtime_restriction, unit, without_aliases
 from datavector.release.lineage import (
+    critical_class,
     finding_coverage,
     format_head_weights,
     pretrained_origin,
@@ -37,7 +38,7 @@ from datavector.release.pages.hospital_results import (
 )
 from datavector.release.pages.leading_auroc import AurocKind, leading_auroc
 from datavector.release.pages.population import counted_noun, double_counting_warning, person_noun, separation_warning
-from datavector.release.pages.prediction_outcomes import outcomes, sensitivity
+from datavector.release.pages.prediction_outcomes import outcomes, sensitivity, served_decisions
 from datavector.release.pages.report_summary import headline
 from datavector.release.pages.roc_plots import plots
 from datavector.release.schema import (
@@ -50,7 +51,6 @@ from datavector.release.schema import (
 )
 from datavector.templates import Script, confusion_cells, render
 from datavector.utils.console import format_list
-from datavector.utils.names import normalize_label
 
 MAX_MATRIX_SIZE = 25  # hospitals or classes; a larger matrix is replaced by a list of its most notable entries
 MAX_HOSPITALS = 40  # per table
@@ -86,12 +86,14 @@ def report_page(release: ReleaseInfo) -> str:
     mean_cosines = (cosines.sum(axis=1) - np.diag(cosines)) / max(len(cosines) - 1, 1)
     vector_names = _vector_names(similarity["hospitals"])
     listed_outcomes = all_outcomes if len(classes) <= MAX_MATRIX_SIZE else sorted(present, key=sensitivity)[:MAX_LISTED]
-    critical = normalize_label(release.get("about", {}).get("critical", ""))
-    listed_outcomes = sorted(listed_outcomes, key=lambda outcome: normalize_label(outcome.label) != critical)
+    critical = critical_class(release)
+    listed_outcomes = sorted(listed_outcomes, key=lambda outcome: outcome.label != critical)
+    decisions = served_decisions(release)
     return render(
         Path(__file__).with_name("report.html"),
         release=release,
         headline=headline(release),
+        decisions=[decisions[outcome.label] for outcome in listed_outcomes if outcome.label in decisions],
         unit=unit(release),
         noun=counted_noun(release),
         dataset_noun=partial(counted_noun, release),

@@ -10,12 +10,19 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from datavector.evaluation.classification import format_with_margin
+from datavector.evaluation.decisions import ClassDecisions
+from datavector.release.lineage import critical_class, results_by_class, thresholds
 from datavector.release.pages.leading_auroc import describe_mean_auroc, pooling_warning
 from datavector.release.pages.population import counted_noun, describe_evaluated, person_noun, separation_warning
-from datavector.release.pages.prediction_outcomes import Outcome, at_sensitive_threshold, outcomes, sensitivity
+from datavector.release.pages.prediction_outcomes import (
+    Outcome,
+    at_sensitive_threshold,
+    outcomes,
+    sensitivity,
+    served_decisions,
+)
 from datavector.release.schema import ReleaseInfo
 from datavector.utils.console import format_count, format_list
-from datavector.utils.names import normalize_label
 
 MIN_GOOD_SENSITIVITY = 0.8  # for the headline's class; a lower one gives a warning
 PROVISIONAL_WARNING = "Its head is provisional, so it can be far worse than a hospital's own model. "
@@ -27,9 +34,9 @@ class Headline(NamedTuple):
 
     Attributes:
         kind: the style of its box: "good" only with external validation and no warning; otherwise "warn" or "bad".
-        title: the result for the class that the operator has declared critical (it must not be overlooked), or else for
-            the class with the lowest sensitivity.
-        text: lines on the AUROC, a threshold for that class, the evaluated population, and warnings with advice.
+        title: the decisions on the class that the policy declares critical (it must not be overlooked), or else on
+            the class with the lowest sensitivity. If the model makes none, the counts of its most probable class.
+        text: lines on the other patients, the AUROC, the evaluated population, and warnings with advice.
     """
 
     kind: str
@@ -39,19 +46,17 @@ class Headline(NamedTuple):
 
 def headline(release: ReleaseInfo) -> Headline:
     """Summarise a release from its `release.json`."""
-    summary = _evaluation_headline(release)
     pooling = pooling_warning(release)
     detector = describe_failed_detector(release)
-    lines = (f"{describe_mean_auroc(release)} {pooling}".strip(), detector, summary.text)
-    kind = "warn" if (pooling or detector) and summary.kind == "good" else summary.kind
-    summary = Headline(kind, summary.title, "\n".join(filter(None, lines)))
+    summary = _evaluation_headline(release, [f"{describe_mean_auroc(release)} {pooling}".strip(), detector])
+    if (pooling or detector) and summary.kind == "good":
+        summary = summary._replace(kind="warn")
     untrained = release.get("untrained")
     if not untrained:
         return summary
     text = f"{describe_untrained(untrained)}. {summary.text}"
-    critical = normalize_label(release.get("about", {}).get("critical", ""))
-    if label := next((label for label in untrained if normalize_label(label) == critical), None):
-        return Headline("bad", f"The model cannot detect {label}", text)
+    if (critical := critical_class(release)) in untrained:
+        return Headline("bad", f"The model cannot detect {critical}", text)
     return Headline("bad" if summary.kind == "bad" else "warn", summary.title, text)
 
 
@@ -69,39 +74,69 @@ def describe_failed_detector(release: ReleaseInfo) -> str:
     return f"It has no out-of-distribution detector: the fitted one flagged only {flagged} synthetic foreign images."
 
 
-def _evaluation_headline(release: ReleaseInfo) -> Headline:
-    critical = release.get("about", {}).get("critical", "")
+def _join_lines(*lines: str) -> str:
+    return "\n".join(filter(None, lines))
+
+
+def _evaluation_headline(release: ReleaseInfo, overall: Sequence[str]) -> Headline:
+    """Summarise the results of the leading class. `overall` are lines about the whole model."""
+    critical = critical_class(release)
     by_class = outcomes(release)
-    # Use the model's spelling of the critical class, which the operator typed by hand.
-    critical = next(
-        (label for label in release["classes"] if normalize_label(label) == normalize_label(critical)), critical
-    )
     present = [outcome for outcome in by_class if outcome.patients]
     if not present:
         text = f"No evaluation results have been reported. {ADVICE}"
-        return Headline("warn", "The model has not been evaluated yet", text)
+        return Headline("warn", "The model has not been evaluated yet", _join_lines(*overall, text))
     if critical and critical not in release["classes"]:
         text = f"Its policy says that {critical} must not be overlooked, and the model has no such class. {ADVICE}"
-        return Headline("bad", f"The model cannot detect {critical}", text)
+        return Headline("bad", f"The model cannot detect {critical}", _join_lines(*overall, text))
+    decisions = served_decisions(release)
+    sensitivities = {outcome.label: sensitivity(outcome) for outcome in present}
+    sensitivities |= {label: counts.sensitivity for label, counts in decisions.items()}
     featured = next((outcome for outcome in by_class if outcome.label == critical), None) or min(
-        present, key=sensitivity
+        present, key=lambda outcome: sensitivities[outcome.label]
     )
     noun = person_noun(release)
-    population, is_external = _describe_population(release, featured.label)
+    population, is_external = _describe_population(release, featured.label, has_decisions=featured.label in decisions)
     if separation := separation_warning(release):
         population += f" {separation}"
     if not featured.patients:
         text = f"Too few patients with {critical} have been evaluated. {population} {ADVICE}"
-        return Headline("bad", f"The sensitivity for {critical} is unknown", text)
+        return Headline("bad", f"The sensitivity for {critical} is unknown", _join_lines(*overall, text))
     baseline_warning = _majority_baseline_warning(release)
     absent = [outcome.label for outcome in by_class if not outcome.patients]
     absent_warning = f"No patients, or too few to report, had {format_list(absent, 5)}. " if absent else ""
     head_warning = "" if release["head"]["kind"] == "hospitals" else PROVISIONAL_WARNING
-    is_sensitive = sensitivity(featured) >= MIN_GOOD_SENSITIVITY
+    is_sensitive = sensitivities[featured.label] >= MIN_GOOD_SENSITIVITY
     kind = "good" if is_external and is_sensitive and not (separation or baseline_warning or absent) else "warn"
     warnings = f"{head_warning}{baseline_warning}{absent_warning}"
-    text = f"{_format_threshold(release, featured)}{population}\n{warnings}{ADVICE}"
-    return Headline(kind, _format_title(featured, noun, is_worst=not critical), text)
+    if counts := decisions.get(featured.label):
+        title = f"{'Of' if critical else 'Lowest sensitivity: of'} {counts.describe_patients(noun)}"
+        lines = [_describe_others(release, counts), *overall]
+    else:
+        title = _format_title(featured, noun, is_worst=not critical)
+        lines = [*overall, _format_threshold(release, featured), _explain_top_class(release, featured.label)]
+    return Headline(kind, title, _join_lines(*lines, population, f"{warnings}{ADVICE}"))
+
+
+def _describe_others(release: ReleaseInfo, counts: ClassDecisions) -> str:
+    noun = counted_noun(release)
+    text = f"Of {counts.describe_others(noun)}."
+    if release["evaluation"]["hospitals"]:
+        text += " The counts are approximate, as hospitals add noise for privacy."
+    if results_by_class(release)[counts.label].get("pointsOf"):
+        return text
+    return f"{text} The thresholds were chosen on these {noun}s, so expect more errors on others."
+
+
+def _explain_top_class(release: ReleaseInfo, label: str) -> str:
+    """Say why the title counts no decisions."""
+    rule = "a score of 0.5 or more" if release.get("several") else "the most probable class"
+    text = f"The first line counts {rule}."
+    if not release.get("unfamiliar"):
+        return f"{text} Results have no decision, for lack of an out-of-distribution check."
+    return (
+        text if label in thresholds(release) else f"{text} Results have no decision on {label}, for lack of thresholds."
+    )
 
 
 def _format_title(outcome: Outcome, noun: str, *, is_worst: bool) -> str:
@@ -122,15 +157,16 @@ def _format_threshold(release: ReleaseInfo, outcome: Outcome) -> str:
     denominator = f" of the {reached.positives} in-distribution {person_noun(release)}s" if outcome.ood else ""
     return (
         f"At the high-sensitivity threshold ({reached.threshold}) it detects {reached.true_positives}{denominator}, "
-        f"with {format_count(reached.false_positives, 'false positive')} among {reached.negatives} other {noun}s.\n"
+        f"with {format_count(reached.false_positives, 'false positive')} among {reached.negatives} other {noun}s."
     )
 
 
-def _describe_population(release: ReleaseInfo, label: str) -> tuple[str, bool]:
+def _describe_population(release: ReleaseInfo, label: str, *, has_decisions: bool) -> tuple[str, bool]:
     """Describe the evaluated patients, and return whether any of them are from external validation.
 
     Args:
         label: the class that the headline is about.
+        has_decisions: count its positive decisions, instead of how often it is the most probable class.
     """
     evaluation = release["evaluation"]
     hospitals = evaluation.get("hospitals")
@@ -147,7 +183,12 @@ def _describe_population(release: ReleaseInfo, label: str) -> tuple[str, bool]:
     rows = [hospitals[name]["byClass"][index] for name in external if hospitals[name].get("byClass")]
     true_positives = sum(row["recognised"] for row in rows if row["patients"])
     positives = sum((row["patients"] or 0) + (row.get("refused") or 0) for row in rows)
-    if positives:
+    if positives and has_decisions:
+        reached = (row["points"].get("specificity90") or row["points"].get("confirming") for row in rows)
+        summary += (
+            f" Of {positives} with {label} there: {sum(counts['found'] for counts in reached if counts)} positive."
+        )
+    elif positives:
         summary += f" Of {positives} with {label} there it detects {true_positives}."
     return summary, True
 

@@ -151,7 +151,7 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
         yield "23a", "AUROC by subgroup", f"Mean {AurocKind.of(release).value}: {format_list(subgroups, MAX_LISTED)}"
     yield "23b", "Performance by hospital", _by_dataset(evaluation)
     yield "25", "Summary", ". ".join(headline(release)[1:]).replace("\n", " ")
-    with_detector = "The output `unfamiliar` is 1 or more for many of them, but not for all"
+    with_detector = "The model refuses many of them, but not all"
     without_detector = "The model does not detect them"
     yield (
         "27a",

@@ -99,6 +99,7 @@ def test_summary_lists_worst_class_first_and_majority_class_baseline():
         "The release is correct for 70 of 90 images.",
         "Always predicting red would be correct for 60.",
         "The release flags 2 of 90 images as out of distribution.",
+        "The models are compared on the other 88.",
     ]
 
 

@@ -377,15 +377,13 @@ def test_headline_reports_sensitivity_of_critical_class(reference_only):
     kind, title, text = headline_for(**hospitals)
     assert (kind, title) == (
         "warn",
-        "Of 23 patients with melanoma the model detects 18, misses 2, and flags 3 as out-of-distribution",
+        "Of 23 patients with melanoma: 20 positive, 0 indeterminate, 0 negative, 3 refused",
     )
     assert "It was evaluated on 43 held-out patients of north, west." in text
-    assert text.splitlines()[1].startswith(
-        "At the high-sensitivity threshold (sensitivity95) it detects 20 of the 20 in-distribution patients"
-    )
-    assert "External validation: west. Of 10 with melanoma there it detects 10." in text
+    assert text.startswith("Of 20 patients without melanoma: 2 positive, 0 indeterminate, 18 negative")
+    assert "External validation: west. Of 10 with melanoma there: 10 positive." in text
     independent = HOSPITAL_RESULTS | {"north": replace(HOSPITAL_RESULTS["north"], untouched=True)}
-    assert headline_for(**independent)[0] == "good", "it detects 18 of 20, and west is external"
+    assert headline_for(**independent)[0] == "good", "all 20 are positive, and west is external"
     kind, _, text = headline_for(north=independent["north"])
     assert kind == "warn", "not green without external validation"
     assert "has no external validation" in text
@@ -422,7 +420,7 @@ def test_report_includes_hospital_whose_patients_are_all_ood(reference_only):
         "evaluation": add_hospital_results(reference_only["evaluation"], results, frozenset()),
     }
     assert headline(release)[1].endswith(
-        "of 3 patients with melanoma the model detects none, misses none, and flags 3 as out-of-distribution"
+        "of 3 patients with melanoma: 0 positive, 0 indeterminate, 0 negative, 3 refused"
     )
     assert "melanoma 0 of 3 0 3 " in text_of(report_page(release))
 
@@ -592,9 +590,7 @@ def test_model_card_states_excluded_patients_and_ood_detection(clinics):
     assert texts["Missing data"].endswith("Held-out patients excluded for either reason, rounded up: rosendahl 2")
     assert texts["Out-of-distribution images"].startswith("The model does not detect them")
     texts_with_ood = {item["title"]: item["text"] for item in card_items(clinics | {"unfamiliar": True})["items"]}
-    assert texts_with_ood["Out-of-distribution images"].startswith(
-        "The output `unfamiliar` is 1 or more for many of them"
-    )
+    assert texts_with_ood["Out-of-distribution images"].startswith("The model refuses many of them")
 
 
 def test_add_hospital_results_replaces_earlier_results(reference_only):

@@ -1,0 +1,63 @@
+"""The rule by which a served model decides on a class, and the counts of its decisions in an evaluation."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import Literal, NamedTuple
+
+from datavector.evaluation.roc import OLD_THRESHOLD_NAMES
+from datavector.utils.console import format_count
+
+
+def decide(score: float, thresholds: Mapping[str, float]) -> Literal["positive", "indeterminate", "negative"]:
+    """Decide on a class from its probability, and its thresholds by their current or old names."""
+    reached = {OLD_THRESHOLD_NAMES.get(name, name) for name, value in thresholds.items() if score >= value}
+    if "specificity90" in reached:
+        return "positive"
+    return "indeterminate" if reached else "negative"
+
+
+class DecisionCounts(NamedTuple):
+    """How many patients get each decision. `refused` ones are out of distribution; None if nobody counted them."""
+
+    positive: int
+    indeterminate: int
+    negative: int
+    refused: int | None
+
+    @classmethod
+    def from_scores(
+        cls, scores: Iterable[tuple[float, int]], thresholds: Mapping[str, float], refused: int | None
+    ) -> DecisionCounts:
+        """Count the decisions for pairs of a score and the number of patients who have it."""
+        counts = Counter[str]()
+        for score, patients in scores:
+            counts[decide(score, thresholds)] += patients
+        return cls(counts["positive"], counts["indeterminate"], counts["negative"], refused)
+
+    @property
+    def total(self) -> int:
+        return self.positive + self.indeterminate + self.negative + (self.refused or 0)
+
+    def __str__(self) -> str:
+        return ", ".join(f"{count:,} {decision}" for decision, count in self._asdict().items() if count is not None)
+
+
+class ClassDecisions(NamedTuple):
+    """The decisions on a class, for the patients who have it and for the others."""
+
+    label: str
+    with_class: DecisionCounts
+    without_class: DecisionCounts
+
+    @property
+    def sensitivity(self) -> float:
+        """The share of positive decisions among the patients with the class, including the refused ones."""
+        return self.with_class.positive / max(self.with_class.total, 1)
+
+    def describe_patients(self, noun: str) -> str:
+        return f"{format_count(self.with_class.total, noun)} with {self.label}: {self.with_class}"
+
+    def describe_others(self, noun: str) -> str:
+        return f"{format_count(self.without_class.total, noun)} without {self.label}: {self.without_class}"
