@@ -19,6 +19,7 @@ from aggregator.control.planning.slot_table import last_generation
 from aggregator.resources.policy import GateCriterion, MergePolicy, ReleaseGate
 from aggregator.resources.version import ModelVersion
 from datavector.artifacts.base_model import BaseModel
+from datavector.evaluation.class_pairs import describe_unranked_pairs, find_unranked_pairs
 from datavector.evaluation.patient_counts import EvaluationResults
 from datavector.evaluation.roc import MIN_PATIENTS, ScoreHistograms, StratifiedScores, at_threshold, operating_points
 from datavector.release.pooled_results import pool_scores, stratify_scores
@@ -131,7 +132,26 @@ def gate_failure_reason(
         reasons.append(
             _check_criterion(criterion, _ClassScores(results, classes.index(criterion.label)), served_scores)
         )
+    if any(reasons):
+        reasons.append(gate_caveat(version, gate, bases, results_by_version))
     return "; ".join(filter(None, reasons))
+
+
+def gate_caveat(
+    version: ModelVersion,
+    gate: ReleaseGate | None,
+    bases: Mapping[str, BaseModel],
+    results_by_version: Mapping[str, ResultsByHospital],
+) -> str:
+    """Name the pairs of classes that the gate's criteria on the AUROC cannot see. They hold no version back."""
+    base = bases.get(version.spec.base_model_ref)
+    if gate is None or base is None or base.classes.is_multilabel:
+        return ""
+    labels = {criterion.label for criterion in gate.demands if criterion.measure == "auroc"}
+    results = results_by_version.get(version.name, {}).values()
+    patients = [result.scores[:, 1].sum(axis=1) for result in results if result.scores is not None]
+    pairs = [pair for pair in find_unranked_pairs(base.classes, patients) if labels.intersection(pair)]
+    return f"the gate's AUROC {describe_unranked_pairs(pairs)}" if pairs else ""
 
 
 def _criterion_error(criterion: GateCriterion, classes: Sequence[str]) -> str:

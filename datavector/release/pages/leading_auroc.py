@@ -1,9 +1,10 @@
-"""The AUROC that a release's pages show first, and the warning if the pooled one flatters the model."""
+"""The AUROC that a release's pages show first, and the warnings if it or the pooled one flatters the model."""
 
 from __future__ import annotations
 
 from enum import Enum
 
+from datavector.evaluation.class_pairs import ClassPair, describe_unranked_pairs, find_unranked_pairs
 from datavector.evaluation.roc import format_auroc, is_pooled_clearly_higher
 from datavector.release.lineage import results_by_class
 from datavector.release.schema import ClassResults, Interval, Metrics, ReleaseInfo, SubgroupResults
@@ -32,6 +33,22 @@ def leading_auroc(results: ClassResults | Metrics | SubgroupResults) -> Interval
     return results.get("aurocWithin", results.get("auroc"))
 
 
+def unranked_pairs(release: ReleaseInfo) -> list[ClassPair]:
+    """Return the pairs of classes that the leading AUROC never ranks, the most often confused first."""
+    if release.get("several") or AurocKind.of(release) is not AurocKind.WITHIN:
+        return []
+    evaluation = release["evaluation"]
+    tables = filter(None, (metrics.get("byClass") for metrics in evaluation["hospitals"].values()))
+    patients = [[results["patients"] or 0 for results in table] for table in tables]
+    positions = {label: index for index, label in enumerate(release["classes"])}
+
+    def count_confusions(pair: ClassPair) -> int:
+        first, second = (positions[label] for label in pair)
+        return int(evaluation["confusion"][first][second] + evaluation["confusion"][second][first])
+
+    return sorted(find_unranked_pairs(release["classes"], patients), key=count_confusions, reverse=True)
+
+
 def describe_mean_auroc(release: ReleaseInfo) -> str:
     """State the mean AUROC at the hospitals; "" if there is none."""
     overall = release["evaluation"].get("all")
@@ -45,7 +62,7 @@ def describe_mean_auroc(release: ReleaseInfo) -> str:
 
 
 def pooling_warning(release: ReleaseInfo) -> str:
-    """Name the classes whose pooled AUROC may come from telling hospitals apart; "" if there are none."""
+    """Name unranked pairs, and classes whose pooled AUROC may come from telling hospitals apart; "" for none."""
     gaps = {}  # by the description of a class
     unranked = []
     for label, results in results_by_class(release).items():
@@ -64,4 +81,9 @@ def pooling_warning(release: ReleaseInfo) -> str:
         sentences.append(f"Too few patients with and without {labels} share a hospital to be compared.")
     if sentences:
         sentences.append("The model may recognise the hospital, which also flatters its sensitivity and specificity.")
+    if (pairs := unranked_pairs(release)) and (overall := release["evaluation"]["all"]):
+        pooled_mean = (
+            f" The pooled AUROC does: its mean is {format_auroc(overall['auroc'])}." if overall["auroc"] else ""
+        )
+        sentences.insert(0, f"The AUROC within hospitals {describe_unranked_pairs(pairs)}.{pooled_mean}")
     return " ".join(sentences)

@@ -36,7 +36,7 @@ from datavector.release.pages.hospital_results import (
     find_false_positive_outlier,
     patient_flows,
 )
-from datavector.release.pages.leading_auroc import AurocKind, leading_auroc
+from datavector.release.pages.leading_auroc import AurocKind, leading_auroc, unranked_pairs
 from datavector.release.pages.population import counted_noun, double_counting_warning, person_noun, separation_warning
 from datavector.release.pages.prediction_outcomes import outcomes, sensitivity, served_decisions
 from datavector.release.pages.report_summary import headline
@@ -126,6 +126,7 @@ def report_page(release: ReleaseInfo) -> str:
         dominant_hospital=_dominant_hospital(evaluation),
         aurocs={label: leading_auroc(results) for label, results in by_class},
         pooled_aurocs={label: results["auroc"] for label, results in by_class},
+        unranked=_unranked_partners(release),
         leading_auroc=leading_auroc,
         auroc_title=AurocKind.of(release).value,
         has_auroc_within=AurocKind.of(release) is AurocKind.WITHIN,
@@ -157,6 +158,15 @@ def report_page(release: ReleaseInfo) -> str:
         origin=pretrained_origin(release["base"]),
         vectors=sorted(release["inputs"], key=lambda entry: entry["hospital"])[:MAX_HOSPITALS],
     )
+
+
+def _unranked_partners(release: ReleaseInfo) -> dict[str, list[str]]:
+    """Return, by class, the classes against which its leading AUROC never ranks it."""
+    partners = defaultdict[str, list[str]](list)
+    for first, second in unranked_pairs(release):
+        partners[first].append(second)
+        partners[second].append(first)
+    return dict(partners)
 
 
 def _dominant_hospital(evaluation: Evaluation) -> str:

@@ -25,7 +25,7 @@ from datavector.release.lineage import (
     results_by_class,
     training_hospitals,
 )
-from datavector.release.pages.leading_auroc import AurocKind, leading_auroc
+from datavector.release.pages.leading_auroc import AurocKind, leading_auroc, unranked_pairs
 from datavector.release.pages.population import counted_noun, person_noun, separation_warning
 from datavector.release.pages.report_summary import headline
 from datavector.release.schema import Evaluation, HeadOrigin, ReleaseInfo
@@ -254,10 +254,12 @@ def _patients(release: ReleaseInfo) -> str:
 def _by_class(release: ReleaseInfo) -> str:
     noun = person_noun(release)
     title = AurocKind.of(release).value
-    entries = [
-        f"{label}: {title} {format_auroc(leading_auroc(results))}, {format_count(results['patients'], noun)}"
-        for label, results in results_by_class(release).items()
-    ]
+    unranked = {label for pair in unranked_pairs(release) for label in pair}
+    entries = []
+    for label, results in results_by_class(release).items():
+        pooled = f", pooled {format_auroc(results['auroc'])}" if label in unranked else ""
+        patients = format_count(results["patients"], noun)
+        entries.append(f"{label}: {title} {format_auroc(leading_auroc(results))}{pooled}, {patients}")
     return format_list(entries, MAX_LISTED) or "none yet"
 
 

@@ -908,3 +908,16 @@ def test_summary_says_that_a_failed_detector_is_left_out(evaluated):
     assert "no out-of-distribution detector: the fitted one flagged only 3 of 20" in headline(tested).text
     assert "no out-of-distribution detector" in headline(tested | {"evaluation": evaluate_reference_set(None)}).text
     assert "detector" not in headline(tested | {"unfamiliar": True}).text
+
+
+@pytest.mark.parametrize(("south", "is_named"), [([1, 2], True), ([0, 1, 2], False)])
+def test_classes_that_share_no_hospital_are_named_beside_the_pooled_auroc(unevaluated, south, is_named):
+    logits = np.array([[3.0, 3, 0], [3, 3, 0], [0, 0, 3]])  # the model cannot tell a from b
+    labels = {"north": np.repeat([0, 2], 20), "south": np.repeat(south, 20)}
+    results = {name: PatientEvaluation(evaluate_logits(truth, logits[truth])) for name, truth in labels.items()}
+    evaluation = add_hospital_results(evaluate_reference_set(None), results, frozenset())
+    release = unevaluated | {"classes": list("abc"), "evaluation": evaluation}
+    report = text_of(report_page(release))
+    assert ("1.00) pooled: 0.83 not tested within hospitals against b" in report) == is_named  # a third are ties
+    for page in (report, model_card(release)):
+        assert ("does not test a against b," in page) == ("its mean is 0.89" in page) == is_named
