@@ -92,7 +92,7 @@ def evaluate(
         images = selected.decode(model.input, scratch=page.parent, max_corrupt=data.max_corrupt, progress=on_progress)
     if not len(images):
         raise DataError(f"{data.path} has no image to evaluate on", remedy="give labelled images")
-    logits, is_ood, key_images = _run_release(model, images)
+    logits, is_ood, key_images = run_release(model, images)
     if model.runtime.gpu_failure:
         print_line(f"{model.version} {model.runtime.description}")
     comparison = Comparison(
@@ -175,7 +175,7 @@ def _select_images(
     return images, [f"There is no test split. These {unit}s may have been used in training."]
 
 
-def _run_release(
+def run_release(
     model: Model, images: DecodedImages
 ) -> tuple[dict[str, FloatArray], NDArray[np.bool_] | None, NDArray[np.int64] | None]:
     """Run the release's ONNX model as its clients do.

@@ -10,11 +10,17 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Literal, Unpack
 
+import numpy as np
+from numpy.typing import NDArray
+
+from agent.evaluation.evaluate import run_release
 from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.factory import NetworkOptions
 from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.errors import DataVectorError, UsageError
 from datavector.labels import Classes
+from datavector.release.inference.predict import Model
+from datavector.release.lineage import read_description
 from datavector.simulation.experiment import Experiment
 from datavector.simulation.inputs import workspace
 from datavector.simulation.inputs.partition import Sources, read_partition
@@ -30,7 +36,9 @@ from datavector.simulation.options import (
 from datavector.simulation.report.chart import draw_chart, draw_curves
 from datavector.simulation.report.curves import write_csv
 from datavector.simulation.report.notes import notes_on_test_set
+from datavector.simulation.report.refusals import count_refusals
 from datavector.simulation.report.results import SimulationResult
+from datavector.simulation.report.verdict import write_verdict
 from datavector.simulation.schedule import Schedule
 from datavector.simulation.timeline import ScheduledRun
 from datavector.training.cpu_time import warn_if_slow
@@ -181,6 +189,8 @@ def simulate(
                 timeline = ScheduledRun(federation, timings).timeline()
                 schedule_notes = [f"Schedule: {note}" for note in timeline.notes]
                 result = replace(result, timeline=timeline, notes=[*result.notes, *schedule_notes])
+            result = _export_release(result, experiment, folder / "release")
+            is_ood = _detect_ood(result.release, experiment)
         except Exception:
             with suppress(DataVectorError, OSError):  # such as a full disk; the first error is the one to report
                 if (finished := experiment.result(kinds)).rows:
@@ -190,8 +200,10 @@ def simulate(
                     print_line(f"the finished rows are saved in {folder / 'results.txt'}")
             raise
         if predictions:
-            _save_predictions(experiment, kinds, folder)
-        return _export_release(_save(result, notes, folder), experiment, folder / "release")
+            _save_predictions(experiment, kinds, folder, is_ood)
+        if is_ood is not None:
+            result = replace(result, refusals=count_refusals(_test_hospitals(experiment), is_ood))
+        return _save(replace(result, verdict=write_verdict(result)), notes, folder)
 
 
 @contextmanager
@@ -251,11 +263,29 @@ def _save(result: SimulationResult, input_notes: Sequence[str], folder: Path) ->
     return result
 
 
-def _save_predictions(experiment: Experiment, kinds: Collection[RowKind], folder: Path) -> None:
+def _test_hospitals(experiment: Experiment) -> list[str]:
+    """Return the hospital of each test image, as the user wrote its name."""
+    return [experiment.titles.get(name, name) for name in experiment.federation.evaluator.samples.hospitals]
+
+
+def _detect_ood(release: Path | None, experiment: Experiment) -> NDArray[np.bool_] | None:
+    """Return which test images `predict` refuses; None without a release that has a detector."""
+    if release is None or not read_description(release).get("unfamiliar"):
+        return None
     evaluator = experiment.federation.evaluator
-    hospitals = [experiment.titles.get(name, name) for name in evaluator.samples.hospitals]
+    _, is_ood, _ = run_release(Model.open(release, None, use_gpu=evaluator.device.type != "cpu"), evaluator.test)
+    return is_ood
+
+
+def _save_predictions(
+    experiment: Experiment, kinds: Collection[RowKind], folder: Path, is_ood: NDArray[np.bool_] | None = None
+) -> None:
+    evaluator = experiment.federation.evaluator
+    hospitals = _test_hospitals(experiment)
     logits = {model.model: model.logits for model in experiment.logits(kinds)}
-    write_predictions(folder / PREDICTIONS_FILE, evaluator.test.records, hospitals, evaluator.base.classes, logits)
+    write_predictions(
+        folder / PREDICTIONS_FILE, evaluator.test.records, hospitals, evaluator.base.classes, logits, is_ood
+    )
     print_line(f"{folder / PREDICTIONS_FILE} holds patient IDs, file paths and diagnoses: treat it as patient data")
 
 

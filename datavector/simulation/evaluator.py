@@ -16,6 +16,7 @@ from datavector.artifacts.safetensors_io import FloatArray
 from datavector.backbones.factory import build_model, load_weights
 from datavector.case_pooling import pool_logits
 from datavector.data import DecodedImages
+from datavector.evaluation.class_pairs import ClassPair, find_unranked_pairs
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.head.linear import LinearHead
 from datavector.simulation.inputs.deal import patient_id
@@ -58,8 +59,21 @@ class Evaluator:
         patient_ids = PatientIds.from_ids(record.group for record in self.test.records)
         patients = len(set(self.samples.patients))
         return SimulationResult(
-            rows, len(self.test), patients, notes, unit=self.base.classes.unit, patient_ids=patient_ids
+            rows,
+            len(self.test),
+            patients,
+            notes,
+            unit=self.base.classes.unit,
+            patient_ids=patient_ids,
+            unranked_pairs=self._unranked_pairs(),
         )
+
+    def _unranked_pairs(self) -> list[ClassPair]:
+        classes = self.base.classes
+        if classes.is_multilabel:
+            return []
+        by_hospital = (self.samples.labels[self.samples.is_at(name)] for name in self.samples.hospital_names)
+        return find_unranked_pairs(classes, [np.bincount(labels, minlength=len(classes)) for labels in by_hospital])
 
     def row(self, kind: RowKind, model: str, logits: FloatArray) -> Row:
         """Make a row of the table from a model's `test_logits`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import textwrap
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties, findfont, get_font
 
+from datavector.evaluation.class_pairs import describe_unranked_pairs
 from datavector.simulation.options import RowKind
 from datavector.simulation.report.cross_site import CrossSite, Gain, Question
 from datavector.simulation.report.curves import CurvePoint
@@ -25,26 +27,30 @@ def draw_chart(result: SimulationResult, path: Path) -> None:
     """Draw the main table: the cross-site matrix with the verdict's intervals, or else the models' metrics."""
     matrix = result.cross_site
     labels = {row.model: _legible(row.model, row.ascii_name) for row in result.rows}
-    figure = _cross_site_figure(matrix, labels) if matrix and matrix.rows else _metrics_figure(result, labels)
+    figure = _cross_site_figure(result, matrix, labels) if matrix and matrix.rows else _metrics_figure(result, labels)
     figure.savefig(path, dpi=130)
 
 
-def _cross_site_figure(matrix: CrossSite, labels: Mapping[str, str]) -> Figure:
+def _cross_site_figure(result: SimulationResult, matrix: CrossSite, labels: Mapping[str, str]) -> Figure:
     heights = [0.3 * len(matrix.rows), *([0.45 * len(matrix.gains)] if matrix.gains else [])]
     size = (max(7, 3.5 + 0.8 * len(matrix.sites)), sum(heights) + 1.2 * len(heights) + 0.4)
     figure = Figure(figsize=size, layout="constrained")
     panels = figure.subplots(len(heights), height_ratios=heights, squeeze=False)[:, 0]
-    _draw_matrix(panels[0], matrix, labels)
+    _draw_matrix(panels[0], result, matrix, labels)
     if matrix.gains:
         _draw_gains(panels[1], matrix.gains)
+    if result.unranked_pairs and result.merged:
+        pairs = _legible(describe_unranked_pairs(result.unranked_pairs), "misses pairs of classes: see results.txt")
+        note = f"This AUROC {pairs}. The merged model's pooled AUROC is {100 * result.merged.auroc.value:.1f}."
+        figure.supxlabel(textwrap.fill(note, 100), fontsize=8, parse_math=False)
     return figure
 
 
-def _draw_matrix(axes: Axes, matrix: CrossSite, labels: Mapping[str, str]) -> None:
+def _draw_matrix(axes: Axes, result: SimulationResult, matrix: CrossSite, labels: Mapping[str, str]) -> None:
     areas = [[*row.aurocs, row.within.value] for row in matrix.rows]
     axes.imshow(areas, cmap="Greens", vmin=0.5, vmax=1.25, aspect="auto")  # light enough for black text
     for position, row in enumerate(matrix.rows):
-        for column, text in enumerate([*matrix.format_cells(row), f"{100 * row.within.value:.1f}"]):
+        for column, text in enumerate([*result.matrix_cells(matrix, row), f"{100 * row.within.value:.1f}"]):
             axes.text(column, position, text, ha="center", va="center")
     columns = [*(_legible(site.title, site.hospital) for site in matrix.sites), "Within hospitals"]
     axes.set_xticks(range(len(columns)), columns, rotation=25, ha="right", parse_math=False)

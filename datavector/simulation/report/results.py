@@ -11,11 +11,13 @@ from html import escape
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from datavector.evaluation.class_pairs import ClassPair
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.simulation.options import RowKind
 from datavector.simulation.report.bootstrap import AUROC_WITHIN, METRICS, Bootstrap, Estimate
-from datavector.simulation.report.cross_site import CrossSite
+from datavector.simulation.report.cross_site import LOCAL_HEADS, CrossSite, MatrixRow
 from datavector.simulation.report.curves import CurvePoint
+from datavector.simulation.report.refusals import Refusals
 from datavector.simulation.report.tables import Table, align_columns
 from datavector.simulation.report.within_hospitals import MIN_SCORED_PATIENTS
 from datavector.simulation.schedule import format_time
@@ -195,6 +197,8 @@ class SimulationResult:
         adjusted: like `hospitals`, but with prevalence adjustment and local heads.
         cross_site: None if no class has an AUROC within hospitals.
         verdict: lines that say whether joining helps.
+        refusals: by hospital; empty without a release, or if that has no out-of-distribution detector.
+        unranked_pairs: the classes that no hospital's test images have together.
     """
 
     rows: Sequence[Row]
@@ -210,6 +214,8 @@ class SimulationResult:
     adjusted: Sequence[AdjustedComparison] = ()
     cross_site: CrossSite | None = None
     verdict: Sequence[str] = ()
+    refusals: Sequence[Refusals] = ()
+    unranked_pairs: Sequence[ClassPair] = ()
 
     def __getitem__(self, model: str) -> Row:
         """The row of a model, by its name in the table."""
@@ -276,18 +282,33 @@ class SimulationResult:
             *self._schedule_tables(),
         ]
 
+    def matrix_cells(self, matrix: CrossSite, row: MatrixRow) -> list[str]:
+        """Format a row of the matrix. The release gets no figure at a hospital where it refuses most images."""
+        is_released = self.merged is not None and row.model in (self.merged.model, LOCAL_HEADS)
+        refused = {entry.hospital for entry in self.refusals if entry.is_majority and is_released}
+        cells = zip(matrix.sites, matrix.format_cells(row), strict=True)
+        return ["refused" if site.title in refused else cell for site, cell in cells]
+
     def _matrix_table(self, matrix: CrossSite) -> Table:
         sites = matrix.sites
         samples = f"{self.patient_ids.noun(self.unit)}s"
-        lines = [[row.model, *matrix.format_cells(row), format_estimate(row.within)] for row in matrix.rows]
+        lines = [[row.model, *self.matrix_cells(matrix, row), format_estimate(row.within)] for row in matrix.rows]
         lines.append([f"Test {samples}", *(f"{site.patients:,}" for site in sites), ""])
         lines.append(["Scored classes", *(str(site.classes) for site in sites), str(matrix.classes)])
+        if refusals := {entry.hospital: str(entry) for entry in self.refusals}:
+            lines.append([f"Refused {self.unit}s", *(refusals[site.title] for site in sites), ""])
+        header = ["Model", *(site.title for site in sites), "Within hospitals"]
+        if self.unranked_pairs:
+            pooled = {row.model: f"{100 * row.auroc.value:.1f}" for row in self.rows}
+            header.insert(-1, "Pooled")
+            for line in lines:
+                line.insert(-1, pooled.get(line[0], ""))
         caption = (
             f"AUROC in % on each hospital's test {samples}. The last column has all hospitals, and a 95% interval.\n"
             f"* marks a model at home. A class is scored if at least {MIN_SCORED_PATIENTS} {samples} have it, and "
             f"{MIN_SCORED_PATIENTS} do not."
         )
-        return Table(caption, ["Model", *(site.title for site in sites), "Within hospitals"], lines)
+        return Table(caption, header, lines)
 
     def _model_table(self) -> Table:
         test_set = f"{self.test_images:,} test {self.unit}s"
@@ -374,6 +395,8 @@ class SimulationResult:
         test = {"images": self.test_images, "patients": self.test_patients}
         content = {"format": FORMAT, "test": test, "rows": rows, "hospitals": hospitals, "notes": [*self.notes]}
         content["verdict"] = [*self.verdict]
+        content["refusals"] = [entry._asdict() for entry in self.refusals]
+        content["unranked_pairs"] = [*map(list, self.unranked_pairs)]
         if self.cross_site:
             content["cross_site"] = _cross_site_to_json(self.cross_site)
         if self.adjusted:

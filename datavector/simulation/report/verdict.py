@@ -5,11 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
+from datavector.evaluation.class_pairs import describe_unranked_pairs
 from datavector.evaluation.roc import is_pooled_clearly_higher
 from datavector.simulation.options import RowKind
 from datavector.simulation.report.bootstrap import Estimate
 from datavector.simulation.report.cross_site import Gain, Question
-from datavector.simulation.report.results import Row, SimulationResult, format_difference
+from datavector.simulation.report.results import Row, SimulationResult, format_difference, format_estimate
 from datavector.utils.console import format_list
 
 BASELINES = {
@@ -23,6 +24,7 @@ NOTHING_TO_RANK = (
     "recognising the hospital."
 )
 MAX_LISTED = 20
+GUESSING_AUROC = 0.5
 
 
 def write_verdict(result: SimulationResult) -> list[str]:
@@ -37,7 +39,35 @@ def write_verdict(result: SimulationResult) -> list[str]:
         reason = NOTHING_TO_RANK if merged.auroc_within else "the test images name no hospital."
         answers.insert(0, f"At home, and at other hospitals: cannot be answered, as {reason}")
     heading = f"Verdict on {merged.model!r}, in points of {metric}, with paired 95% intervals:"
-    return [heading, *(f"- {line}" for line in (*answers, *_remarks(result, merged)))]
+    lines = [*_guessing(result, merged), *answers, *_remarks(result, merged), *_refusals(result)]
+    return [heading, *(f"- {line}" for line in lines)]
+
+
+def _guessing(result: SimulationResult, merged: Row) -> Iterator[str]:
+    """Say if the model is of no use, which a gain over other models can hide."""
+    matrix = result.cross_site
+    auroc = merged.auroc_within if matrix and merged.auroc_within else merged.auroc
+    if auroc.low <= GUESSING_AUROC:
+        outcome = "no better" if auroc.value <= GUESSING_AUROC else "not clearly better"
+        yield f"It is {outcome} than guessing, which scores 50: its AUROC is {format_estimate(auroc)}."
+    elif matrix:
+        areas = next(row.aurocs for row in matrix.rows if row.model == merged.model)
+        if names := [site.title for site, area in zip(matrix.sites, areas, strict=True) if area <= GUESSING_AUROC]:
+            yield f"At {format_list(names, MAX_LISTED)} it is no better than guessing: its AUROC there is 50 or less."
+
+
+def _refusals(result: SimulationResult) -> Iterator[str]:
+    if not result.refusals:
+        if result.release:
+            yield "Its release has no out-of-distribution detector, and so makes no decisions: see --reference-images."
+        return
+    refused = sum(entry.refused for entry in result.refusals)
+    text = f"Its release refuses {refused:,} of {result.test_images:,} test {result.unit}s as out of distribution"
+    if places := [f"{entry} at {entry.hospital}" for entry in result.refusals if entry.refused and entry.hospital]:
+        text += f": {format_list(places, MAX_LISTED)}"
+    yield f"{text}. They get no prediction, but count in the figures above." if refused else f"{text}."
+    if any(entry.is_majority for entry in result.refusals):
+        yield "Where it refuses most images, it is of little use. Add such images to the reference set."
 
 
 def _answer(result: SimulationResult, merged: Row, question: Question) -> str:
@@ -47,7 +77,7 @@ def _answer(result: SimulationResult, merged: Row, question: Question) -> str:
     kind = RowKind.POOLED if question is Question.POOLED else RowKind.ALONE
     baseline = next((row for row in result.rows if row.kind is kind), None)
     if baseline is None:
-        return f"cannot be answered without the row {kind}."
+        return f"not compared, as there is no model `{kind}`: see --rows."
     if not result.cross_site:
         return _compare(merged.difference(baseline, "auroc"), BASELINES[question])
     if question is Question.LOCAL_HEAD and Question.HOME in gains:
@@ -83,6 +113,11 @@ def _remarks(result: SimulationResult, merged: Row) -> Iterator[str]:
     if best and not result.cross_site:
         yield f"Overall: {_compare(merged.difference(best, 'auroc'), f'the best own model ({best.model})')}"
     yield from _other_losses(result, merged)
+    if result.cross_site and result.unranked_pairs:
+        yield (
+            f"The AUROC within hospitals {describe_unranked_pairs(result.unranked_pairs)}. "
+            f"The pooled AUROC does: it is {format_estimate(merged.auroc)}."
+        )
     within = merged.auroc_within
     if within and is_pooled_clearly_higher(merged.auroc.value, within):
         yield (

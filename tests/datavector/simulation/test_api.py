@@ -379,3 +379,27 @@ def test_invalid_schedule_is_refused_before_any_work(simulate, tmp_path, schedul
     with pytest.raises(UsageError, match="--schedule"):
         simulate(schedule=schedule)
     assert not (tmp_path / "out").exists()
+
+
+def test_refused_images_and_unranked_classes_are_reported(simulate, tmp_path):
+    random = np.random.default_rng(0)
+    colours = {"a": (150, 100, 90), "b": (170, 115, 100), "c": (160, 108, 95)}
+    for hospital, labels, gains in (("reference", "abc", 1), ("north", "ac", 1), ("West", "bc", (0.6, 1.1, 1.8))):
+        for number in range(90):
+            label = labels[number % len(labels)]
+            (tmp_path / hospital / label).mkdir(parents=True, exist_ok=True)
+            pixels = random.normal(colours[label], 8, (10, 10, 3)) * gains
+            Image.fromarray(pixels.astype(np.uint8)).save(tmp_path / hospital / label / f"{number}.png")
+    data = [tmp_path / "north", tmp_path / "West"]
+    result = simulate(data, test=None, reference_images=tmp_path / "reference", rows="merged", generations=0)
+    rows = [*csv.DictReader((tmp_path / "out/predictions.csv").read_text(encoding="utf-8").splitlines())]
+    served = datavector.load_release(result.release).classify(row["file"] for row in rows)
+    assert [row["out_of_distribution"] == "1" for row in rows] == [entry["status"] != "classified" for entry in served]
+    west, north = result.refusals
+    assert west.refused == west.images == sum("West" in row["file"] for row in rows)
+    assert north.refused == 0
+    assert result.matrix_cells(result.cross_site, result.cross_site.rows[0])[1] == "refused"
+    summary = " ".join(result.summary().split())
+    assert f"{west} at {west.hospital}" in summary
+    assert "does not test a against b," in summary
+    assert "Pooled Within hospitals" in summary

@@ -38,14 +38,15 @@ def test_verdict_is_a_tie_at_home_and_a_gain_elsewhere():
         "- At home: it is not clearly better or worse than the hospitals' own models: +0.0 (-0.4 to +0.4).",
         "- At home with local head: cannot be answered, as no local heads were fitted.",
         "- At other hospitals: it is better than a hospital's own model, on average: +50.0 (+46.6 to +53.4).",
-        "- Against pooled training: cannot be answered without the row pooled.",
+        "- Against pooled training: not compared, as there is no model `pooled`: see --rows.",
     ]
 
 
 def test_model_that_knows_only_the_hospital_loses_and_gets_a_warning():
     result = compare([*ALONE, model("merged", IS_NORTH), model("pooled", LABELS)])
     assert result.cross_site.gains[Question.POOLED].overall.value == -0.5
-    assert "It loses to the model of north -50.0" in result.verdict[1]
+    assert "It is no better than guessing" in result.verdict[1]
+    assert "It loses to the model of north -50.0" in result.verdict[2]
     assert "pooled AUROC, 80.0, is clearly higher than the 50.0" in result.verdict[-1]
 
 
@@ -93,3 +94,7 @@ def test_class_with_two_patients_does_not_decide_a_hospitals_figure():
 def test_hospitals_weigh_by_their_pairs_and_unknown_labels_are_skipped():
     labels = np.where(np.arange(100) < 5, UNKNOWN, LABELS)[:, None]
     assert replace(TEST, labels=labels).auroc(ALONE[0].logits) == pytest.approx((200 * 1 + 400 * 0.5) / 600)
+
+
+def test_verdict_names_the_hospital_at_which_the_model_guesses():
+    assert "At south it is no better than guessing" in compare([model("merged", LABELS * IS_NORTH)]).verdict[1]
