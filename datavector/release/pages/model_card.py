@@ -7,7 +7,7 @@ from typing import Any
 
 from datavector.artifacts.base_model import Input
 from datavector.labels import Classes
-from datavector.release import IMAGE_PROBABILITIES, IMAGE_WEIGHTS, OOD_OUTPUT_DECLARATION
+from datavector.release import IMAGE_PROBABILITIES, IMAGE_WEIGHTS
 from datavector.release.formatting import runtime_restriction, unit
 from datavector.release.lineage import calibrations, pretrained_origin
 from datavector.release.pages.report_summary import headline
@@ -54,7 +54,6 @@ def model_card(release: ReleaseInfo) -> str:
         input=input,
         measured=input.values == "measured",
         unit=unit(release),
-        ood_output=OOD_OUTPUT_DECLARATION.hex(),
         calibrated=calibrated,
         uncalibrated=[label for label in release["classes"] if label not in calibrated],
         runtime_warning=runtime_restriction(release),

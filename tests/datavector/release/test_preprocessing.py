@@ -21,6 +21,7 @@ from datavector.release.graph.onnx_graph import PIXELS, extract_features
 from datavector.release.graph.onnx_session import open_model
 from datavector.release.graph.trace_base_model import write_graph
 from datavector.release.inference.predict import predict
+from datavector.release.standalone_onnx import export_release
 from datavector.release.verify import verify_release
 from datavector.training.inference import run_inference
 from tests.datavector.release.samples import release_tiny, tiny, tiny_base
@@ -93,7 +94,8 @@ def test_ct_release_predicts_from_dicom_hounsfield_values(tmp_path: Path) -> Non
 
     card = (release / "MODEL_CARD.md").read_text()
     assert "raw intensities, of which -160 is black and 240 white" in " ".join(card.split())
-    program = re.findall(r"```python\n(.*?)```", card, re.DOTALL)[0].replace('"1/', f'"{release}/1/')
+    program = re.findall(r"```python\n(.*?)```", card, re.DOTALL)[0]
+    export_release(release, tmp_path / "model.onnx")
     process = subprocess.run(
         [sys.executable, "-c", f"{program}print(probabilities.tolist())"],
         cwd=tmp_path, capture_output=True, text=True, check=True,

@@ -29,6 +29,7 @@ from datavector.release.graph.parity_probes import generate_probes, load_probes
 from datavector.release.graph.trace_base_model import ServedNetwork, torch_logits, write_graph
 from datavector.release.inference.predict import predict
 from datavector.release.pages.model_card import model_card
+from datavector.release.standalone_onnx import export_release
 from datavector.release.verify import verify_release
 from datavector.release.write import update_evaluation, write_release
 from datavector.training.inference import run_inference
@@ -135,7 +136,8 @@ def test_model_card_client_applies_exif_orientation_like_predict(tiny_release: P
     card = (tiny_release / "MODEL_CARD.md").read_text(encoding="utf-8")
     code_block = re.search(r"```python\n(.*?)```", card, re.DOTALL)
     assert code_block
-    program = code_block[1].replace('"1/', f'"{tiny_release}/1/') + "print(probabilities.tolist())"
+    export_release(tiny_release, tmp_path / "model.onnx")
+    program = code_block[1] + "print(probabilities.tolist())"
     process = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=True)
     (expected,) = predict(tiny_release, [tmp_path / "image.png"])
     assert json.loads(process.stdout) == pytest.approx(list(expected["probabilities"].values()), abs=1e-6)
