@@ -19,9 +19,9 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09  # v5
         with: {persist-credentials: false}
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1  # v6
         with: {python-version: "3.11"}
       - run: make check
 
@@ -41,9 +41,9 @@ jobs:
       FORBID_SKIPS: ${{ (matrix.target == 'test-all' || matrix.target == 'test-released') && '1' || '' }}
       RELEASES: ${{ github.ref_type == 'tag' && 'promised' || 'ci' }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09  # v5
         with: {persist-credentials: false, fetch-depth: 0}  # test-released runs old commits
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1  # v6
         with: {python-version: "${{ matrix.python }}"}
       - if: matrix.target == 'test-all'
         run: |
@@ -73,22 +73,22 @@ jobs:
       KUBERNETES_VERSION: ${{ matrix.kubernetes }}  # of the API server that most tests use
       KIND_NODE_IMAGE: ${{ matrix.node }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09  # v5
         with: {persist-credentials: false, fetch-depth: 0}  # the charts are rendered with old commits' values
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1  # v6
         with: {python-version: "3.11"}
-      - uses: azure/setup-helm@v4
+      - uses: azure/setup-helm@1a275c3b69536ee54be43f2070a358922e12c8d4  # v4
         with: {version: v3.19.5}
-      - uses: helm/kind-action@v1  # installs kind and kubectl; the cluster is made by make
+      - uses: helm/kind-action@ef37e7f390d99f746eb8b610417061a60e82a6cc  # v1; only installs kind and kubectl
         with:
           version: v0.30.0
           install_only: true
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39  # v3
       - name: Free disk space  # the job needs about 16 GB, and a runner guarantees 14
         run: sudo rm -rf /usr/share/dotnet /usr/local/lib/android /opt/ghc && df -h /
       - run: make e2e CLUSTER=here  # a control plane for most tests, kind for those that want nodes
       - if: failure()
-        uses: actions/upload-artifact@v6
+        uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f  # v6
         with:
           name: e2e-logs-${{ matrix.kubernetes }}
           path: e2e-logs

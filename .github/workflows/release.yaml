@@ -26,7 +26,7 @@ jobs:
       contents: read
       packages: write
     steps:
-      - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683  # v4.2.2
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09  # v5
         with: {persist-credentials: false}
       - run: test "v$(sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)" = "$GITHUB_REF_NAME"
       - run: '! gh release view "$GITHUB_REF_NAME"'  # what is published stays as it is
@@ -47,7 +47,7 @@ jobs:
       id-token: write  # signatures name this workflow
       packages: write
     steps:
-      - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683  # v4.2.2
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09  # v5
         with: {persist-credentials: false}
       - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39  # v3
         with: {environment-name: release, create-args: cosign=3.0.4 crane=0.21.6 kubernetes-helm=4.2 syft=1.44.0}
