@@ -279,18 +279,21 @@ class ModelVersion(Resource):
         """Return a copy in the same phase whose status says why the version makes no progress."""
         return self.with_status(not_ready_conditions(reason, message), now, message=message, **changes)
 
-    def with_gate_decision(self, hold_reason: str, *, now: datetime, approver: str = "") -> ModelVersion:
+    def with_gate_decision(
+        self, hold_reason: str, *, now: datetime, approver: str = "", caveat: str = ""
+    ) -> ModelVersion:
         """Return a copy of this Ready version with the release gate's decision in its Served condition.
 
         Args:
             hold_reason: Why the version is held back; empty to serve it.
             approver: The approver's name; empty if the version met the gate's criteria.
+            caveat: What these criteria could not test.
         """
         if hold_reason:
             return self.with_status({SERVED: ("False", "AtGate", hold_reason)}, now)
         if approver:
             return self.with_status({SERVED: ("True", APPROVED, f"by {approver}")}, now)
-        return self.with_status({SERVED: ("True", "GatePassed", "")}, now)
+        return self.with_status({SERVED: ("True", "GatePassed", caveat)}, now)
 
 
 def newest_served(versions: Iterable[ModelVersion]) -> ModelVersion | None:

@@ -18,6 +18,7 @@ from aggregator.control.planning.debounce import discard_future, merge_due_at
 from aggregator.control.planning.input_status import mark_quarantined
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.release_gate import (
+    gate_caveat,
     gate_failure_reason,
     missing_thresholds_reason,
     provisional_head_reason,
@@ -302,9 +303,11 @@ def _apply_gate(state: PolicyState, now: datetime) -> list[Action]:
             hold_reason = hold_reason or _regression_reason(version, state)
         condition = version.condition(SERVED)
         if condition.reason and condition.message != hold_reason:
+            caveat = gate_caveat(version, gate, state.bases, state.evaluation_results)
             actions.append(
                 SaveStatus(
-                    version.with_gate_decision(hold_reason, now=now, approver=approver), is_silent=bool(hold_reason)
+                    version.with_gate_decision(hold_reason, now=now, approver=approver, caveat=caveat),
+                    is_silent=bool(hold_reason),
                 )
             )
     return actions

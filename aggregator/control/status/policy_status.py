@@ -240,10 +240,11 @@ def _quarantine_notice(state: PolicyState) -> str:
 
 
 def _gate_suffix(state: PolicyState, version: ModelVersion) -> str:
-    """Say why a Ready version is held back, or who approved it; otherwise empty."""
+    """Say why a Ready version is held back, who approved it, or what the gate could not test; otherwise empty."""
     condition = version.condition(SERVED)
     if version.is_served:
-        return f", approved {condition.message}" if condition.reason == APPROVED else ""
+        lead = "approved" if condition.reason == APPROVED else "but"
+        return f", {lead} {condition.message}" if condition.message else ""
     served = newest_served(state.versions)
     return f", and not served: {condition.message}; clients get {served.name if served else 'none'}"
 

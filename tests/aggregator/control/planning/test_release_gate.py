@@ -343,3 +343,14 @@ def test_gate_compares_versions_by_auroc_within_hospitals():
     old = {"north": camera_results(10, 40, signal=0.5), "south": camera_results(40, 10, signal=0.5)}
     _, new = settle(state_with_candidate(merge_policy, {"old": old, "new": dict(zip(old, CAMERA_ONLY, strict=True))}))
     assert "is 0.500 within hospitals, and that of the served version" in new.condition(SERVED).message
+
+
+@pytest.mark.parametrize(("signal", "is_served"), [(3, True), (0, False)])
+def test_status_names_the_classes_that_the_gates_auroc_never_ranks(signal, is_served):
+    labels = {"north": np.repeat([0, 2], 20), "south": np.repeat([1, 2], 20)}
+    evaluations = {name: evaluate_logits(truth, signal * np.eye(3)[truth]) for name, truth in labels.items()}
+    merge_policy = gated(demands=[{"label": "melanoma", "measure": "auroc", "least": 0.9}])
+    state = state_with_candidate(merge_policy, {"new": evaluations})
+    state, new = settle(replace(state, base=replace(BASE, classes=Classes((*CLASSES, "keratosis")))))
+    assert new.is_served == is_served
+    assert "does not test nevus against melanoma" in new.condition(SERVED).message
