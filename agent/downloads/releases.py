@@ -278,7 +278,8 @@ def _export_class_counts(settings: AgentSettings, release: Path) -> None:
         if exported != previous:
             exported.write(target, mode=0o644)
             logger.info(
-                "%s: this hospital's class counts, which predictions reveal; export_class_counts=false omits them",
+                "%s: this hospital's class counts, for prevalence-adjusted probabilities. Whoever sees such a "
+                "probability can compute the counts; export_class_counts=false omits the file",
                 target,
             )
 
