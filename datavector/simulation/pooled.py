@@ -47,8 +47,8 @@ class PooledTraining:
         """A hospital that has all images."""
         federation = self.federation
         hospitals = [*federation.hospitals.values(), *federation.untrained.values()]
-        train_set = concatenate([hospital.train for hospital in hospitals])
-        val_set = concatenate([hospital.val for hospital in hospitals])
+        train_set = concatenate([hospital.train for hospital in hospitals], self.federation.folder)
+        val_set = concatenate([hospital.val for hospital in hospitals], self.federation.folder)
         return Hospital.from_images(train_set, val_set, federation.base, federation.settings)
 
     @property
