@@ -64,7 +64,7 @@ def main(demo: Path, skin_data: Path) -> None:
             serve_page(demo / "sites/aggregator/store", demo / "certs/ca.crt", folder / "serve.log") as url,
             browser(folder / "profile") as tab,
         ):
-            capture(tab, demo / "release/report.html", height=1400).save(DOCS / "report.png", optimize=True)
+            capture(tab, demo / "release/report.html", height=1790).save(DOCS / "report.png", optimize=True)
             capture(tab, url).save(DOCS / "coordinator.png", optimize=True)
             prediction = capture_prediction(tab, url, demo / LESION)
         chart = folder / "chart.png"

@@ -26,13 +26,16 @@ TINY = f"--architecture {ARCHITECTURE} --size"
 FINAL_MODEL = r"\(generation 1\) │ final +│ north.*\n.*south: (?s:.*)have retrained\n"
 # By guide, what the test replaces.
 GUIDES = {
-    "simulate-your-images": {"--size": TINY},
+    "simulate-your-images": {
+        "--size": TINY,
+        "Refused images             1 of 80   0 of 80   0 of 80   0 of 80\n": "",  # the tiny network gets no detector
+    },
     "join-as-a-hospital": {},
     "run-the-aggregator": {
         "--size": TINY,
         'one row shows "generation 1", "final" and percentages': f'it says "{FINAL_MODEL}"',
     },
-    "use-a-model": {"  Not ruled out: keratosis.\n": ""},  # its score is near the threshold
+    "use-a-model": {},
 }
 CLASS = "|".join([*LABELS, r"kl\d"])
 OUTCOMES = (
