@@ -49,6 +49,15 @@ def test_vector_holds_only_trainable_tensors_and_merge_keeps_frozen_ones(base, t
             assert np.array_equal(values, after) != base.is_trainable(name)
 
 
+def test_two_splits_get_the_activations_of_their_concatenation(base, tmp_path):
+    images = noisy_colours(40, 1, 42).images
+    whole, split = (
+        activation_cache.cache_activations(base, parts, tmp_path / name, torch.device("cpu"))
+        for name, parts in (("whole", images), ("split", [images[:21], images[21:]]))
+    )
+    assert torch.equal(whole, split)
+
+
 def test_corrupted_activation_cache_is_recomputed(base, tmp_path):
     file = tmp_path / "output"
     images = noisy_colours(26, 1, 42).images
