@@ -144,7 +144,7 @@ def parse_settings(assignments: list[str] | None) -> dict[str, Any]:
     for assignment in assignments or ():
         for name, value in parse_assignments([assignment]).items():
             settings.setdefault(name, Repeated()).append(value)
-    return settings
+    return {name: values if len(values) > 1 else values[0] for name, values in settings.items()}
 
 
 def parse_model_args(assignments: list[str] | None) -> dict[str, Any]:
