@@ -61,6 +61,8 @@ def read_records(
     columns = set[str]()
     if in_folders:
         records = read_folder(source, options.classes, add_note)
+        if {*map(normalize_name, options.filters)} - {normalize_name(SERIES_FILTER_KEY)}:
+            add_note(f"data.filter leaves out no image, because the folder has no {MANIFEST_FILE} with its columns.")
     elif source.is_dir() or (source.suffix.lower() in MANIFEST_EXTENSIONS and source.is_file()):
         rows = read_manifest(source / MANIFEST_FILE if source.is_dir() else source, options, add_note)
         records = [record for record, _ in rows]

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from datavector.data import ManifestOptions
 from datavector.data.index.image_folder import count_ignored_files, read_folder
 from datavector.data.index.loader import read_records
 from datavector.errors import DataError, UnreadableData
@@ -132,3 +133,11 @@ def shared_dataset() -> Callable[[str], Path]:
         return path
 
     return find
+
+
+def test_row_filter_without_a_manifest_is_reported(tmp_path):
+    (tmp_path / "nevus").mkdir()
+    (tmp_path / "nevus/a.png").touch()
+    notes = []
+    read_records(tmp_path, ManifestOptions(filters={"consent": "yes"}), notes.append)
+    assert notes == ["data.filter leaves out no image, because the folder has no manifest.csv with its columns."]
