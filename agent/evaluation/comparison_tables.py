@@ -55,6 +55,10 @@ def write_tables(comparison: Comparison, page: Path) -> None:
         "unit": comparison.total_noun,
         "notes": [note for note in (comparison.note, comparison.patient_id_warning) if note],
         "own_model_lacks": comparison.untrained_classes(),
+        "decisions": {
+            label: {"with_class": with_class._asdict(), "without_class": without_class._asdict()}
+            for label, with_class, without_class in comparison.decisions
+        },
         "figures": [figure._asdict() for figure in figures],
     }
     write_json(json_path, content, mode=0o600)

@@ -260,6 +260,7 @@ def _print_comparison(comparison: Comparison) -> None:
     for sentence in (f"\n{rule}:", *comparison.class_sentences(), overall):
         console.print(sentence, markup=False, highlight=False)
     if results := comparison.threshold_results():
+        console.print("\nAt the release's thresholds, without refused images:")
         table = Table("threshold", "sensitivity", "false positives", "PPV")
         for result in results:
             sensitivity = format_percent_interval(result.true_positives.rate)

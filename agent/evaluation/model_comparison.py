@@ -36,7 +36,7 @@ from agent.evaluation.threshold_check import OperatingPoints, ThresholdResult, e
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages
 from datavector.evaluation.classification import format_with_margin
-from datavector.evaluation.decisions import ClassDecisions, DecisionCounts
+from datavector.evaluation.decisions import MIN_GOOD_SENSITIVITY, ClassDecisions, DecisionCounts
 from datavector.evaluation.patient_counts import (
     EvaluationResults,
     PatientIndex,
@@ -210,7 +210,7 @@ class Comparison:
 
     @cached_property
     def decisions(self) -> list[ClassDecisions]:
-        """The decisions that `predict` and `serve` make: on the critical class, then by ascending sensitivity."""
+        """The decisions of `predict` and `serve`: on the critical class if it occurs, then by rising sensitivity."""
         refused = self._count(RELEASE, min_patients=0).ood_patients
         if refused is None:
             return []
@@ -226,7 +226,7 @@ class Comparison:
                 )
                 decisions.append(ClassDecisions(label, with_class, without_class))
         return sorted(
-            decisions, key=lambda row: (row.label != self.critical, not row.with_class.total, row.sensitivity)
+            decisions, key=lambda row: (not row.with_class.total, row.label != self.critical, row.sensitivity)
         )
 
     def decision_summary(self) -> Verdict:
@@ -241,9 +241,13 @@ class Comparison:
             return Verdict("plain", "The release's decisions are not known yet", text)
         first = self.decisions[0]
         text = f"Of {first.describe_others(self.total_noun)}."
-        if self.critical not in ("", first.label):
-            text += f" The release makes no decision on {self.critical}, which must not be overlooked."
-        return Verdict("plain", f"Of {first.describe_patients(self.noun)}", text)
+        is_weak = first.sensitivity < MIN_GOOD_SENSITIVITY
+        lacks_critical = self.critical not in ("", first.label)
+        if lacks_critical:
+            text += f" No {self.noun} with {self.critical}, which must not be overlooked, has a decision on it."
+        return Verdict(
+            "warn" if is_weak or lacks_critical else "plain", f"Of {first.describe_patients(self.noun)}", text
+        )
 
     def class_sentences(self) -> list[str]:
         """Describe the release's sensitivity for each class, the lowest first."""

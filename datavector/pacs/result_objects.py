@@ -268,7 +268,8 @@ def _build_page(
             )
         blocks.append(Block(sample.prediction, thumbnail, _describe_position(headers[path], frame)))
     model = samples[0].prediction["version"]
-    pixels = draw_page(model, now, blocks, notes, partial_reason, samples[0].intended_use)
+    intended_use = max(sample.intended_use for sample in samples)  # a sample without a prediction has none
+    pixels = draw_page(model, now, blocks, notes, partial_reason, intended_use)
     page = make_page(next(iter(headers.values())), pixels, model)
     if any(header.get("BurnedInAnnotation") != "NO" for header in headers.values()):
         page.BurnedInAnnotation = "YES"  # the source images may show the patient's name

@@ -69,7 +69,8 @@ def test_pages_count_the_decisions_of_predict(tiny_release, tmp_path, labels, ca
     description = read_description(release) | {"unfamiliar": True, "about": {"critical": labels[-1].upper()}}
     (release / "release.json").write_text(json.dumps(description))
     update_evaluation(release, hospitals, frozenset())
-    evaluate(release, settings, **options)
+    after = evaluate(release, settings, **options)
+    assert after.decision_summary()[0] == "warn", "the labels are unrelated to the images"
 
     printed = capsys.readouterr().out
     pages = [text_of(path.read_text(encoding="utf-8")) for path in (release / "report.html", tmp_path / "page.html")]
@@ -78,6 +79,8 @@ def test_pages_count_the_decisions_of_predict(tiny_release, tmp_path, labels, ca
     for label, (patients, others) in expected.items():
         row = " ".join(map(str, ["with", label, *patients, "without it", *others]))
         assert all(row in page for page in pages)
+        saved = json.loads((tmp_path / "page.metrics.json").read_bytes())["decisions"][label]
+        assert [[*counts.values()] for counts in saved.values()] == [[*patients], [*others]]
     title = "with {}: {} positive, {} indeterminate, {} negative, {} refused".format(
         labels[-1], *expected[labels[-1]][0]
     )

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from datavector.evaluation.classification import format_with_margin
-from datavector.evaluation.decisions import ClassDecisions
+from datavector.evaluation.decisions import MIN_GOOD_SENSITIVITY, ClassDecisions
 from datavector.release.lineage import critical_class, results_by_class, thresholds
 from datavector.release.pages.leading_auroc import describe_mean_auroc, pooling_warning
 from datavector.release.pages.population import counted_noun, describe_evaluated, person_noun, separation_warning
@@ -24,7 +24,6 @@ from datavector.release.pages.prediction_outcomes import (
 from datavector.release.schema import ReleaseInfo
 from datavector.utils.console import format_count, format_list
 
-MIN_GOOD_SENSITIVITY = 0.8  # for the headline's class; a lower one gives a warning
 PROVISIONAL_WARNING = "Its head is provisional, so it can be far worse than a hospital's own model. "
 ADVICE = "Before any use, test it on your own held-out patients: datavector evaluate."
 
