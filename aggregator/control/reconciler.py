@@ -13,12 +13,18 @@ from contextlib import contextmanager, suppress
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime, timedelta
 
-from aggregator.control.executor import EventSink, execute_action, log_event
+from aggregator.control.executor import EventSink, StoreFiles, execute_action, log_event
 from aggregator.control.garbage_collection import collect_garbage
 from aggregator.control.job_runner import JobRunner
 from aggregator.control.planning.actions import Action, EraseVersion, SaveStatus, WakeAt
 from aggregator.control.planning.input_status import same_readiness
-from aggregator.control.planning.planner import STATUS_SCOPE, STORE_SCOPE, plan_round
+from aggregator.control.planning.planner import (
+    MAX_PASSES_PER_ROUND,
+    STATUS_SCOPE,
+    STORE_SCOPE,
+    plan_round,
+    update_scope,
+)
 from aggregator.control.planning.retention import expired_resources
 from aggregator.control.planning.revocation import mark_withdrawn, revoke_affected
 from aggregator.control.planning.snapshot import Snapshot
@@ -47,7 +53,6 @@ from datavector.utils.log import LogFields
 
 logger = logging.getLogger(__name__)
 
-MAX_PASSES_PER_ROUND = 100  # a round that needs more passes of planning and executing has hit a bug
 RETRY_DELAY = timedelta(seconds=10)  # after an error such as a full disk
 ORPHAN_GRACE_PERIOD = timedelta(days=1)
 CLEANUP_INTERVAL = timedelta(minutes=10)
@@ -294,7 +299,7 @@ class Reconciler:
         """Execute the actions of one scope, up to the first error."""
         try:
             for action in actions:
-                execute_action(action, self.store, self.registry, self.jobs, self.on_event)
+                execute_action(action, StoreFiles(self.store), self.registry, self.jobs, self.on_event, utc_now())
         except ApiConflict as error:  # the next snapshot has the newer state
             logger.debug("%s: %s", scope, error)
         except Exception as error:
@@ -308,7 +313,7 @@ class Reconciler:
         for old, new in changes:
             save = SaveStatus(new, is_silent=same_readiness(old, new))
             try:
-                execute_action(save, self.store, self.registry, self.jobs, self.on_event)
+                execute_action(save, StoreFiles(self.store), self.registry, self.jobs, self.on_event, utc_now())
             except ApiConflict:
                 self.wake()
             except DataVectorError as error:
@@ -340,7 +345,7 @@ class Reconciler:
         self, policy: MergePolicy, snapshot: Snapshot, errors: ErrorsByScope, now: datetime
     ) -> MergePolicy:
         """Return the policy with a status that says what it is waiting for, or which error blocks it."""
-        for scope in (policy.name, STATUS_SCOPE, STORE_SCOPE):
+        for scope in (policy.name, update_scope(policy.name), STATUS_SCOPE, STORE_SCOPE):
             if scope in errors:
                 stopped = with_policy_error(policy, errors[scope], now)
                 if isinstance(errors.get(STORE_SCOPE), ObjectsLost):  # the versions of the last view are still served

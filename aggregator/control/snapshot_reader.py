@@ -56,7 +56,7 @@ def take_snapshot(
     ]
     revoked = {version.name: version for version in revoke_affected(withdrawn, versions, now)}
 
-    by_base = _group_by_base(vectors, previous.by_base)
+    by_base = group_by_base(vectors, previous.by_base)
     blobs = store.blobs()
     history = store.released_vectors()
     unrecorded_releases = tuple(
@@ -101,7 +101,7 @@ def _is_file_lost(vector: DataVector, blobs: Collection[tuple[str, str]]) -> boo
     return should_exist and vector.blob_key not in blobs
 
 
-def _group_by_base(vectors: Collection[DataVector], previous: Mapping[str, VectorIndex]) -> dict[str, VectorIndex]:
+def group_by_base(vectors: Collection[DataVector], previous: Mapping[str, VectorIndex]) -> dict[str, VectorIndex]:
     """Group vectors by base model, reusing the `previous` groups that are unchanged."""
     lists = defaultdict[str, list[DataVector]](list)
     for vector in vectors:

@@ -9,17 +9,16 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from agent.settings import AgentSettings
 from agent.training.image_watch import ImageWatch
 from agent.training.limits import describe_limits
-from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.trainings import TrainingRequest
 from aggregator.receiver.polls import answer_poll, next_update, status_after_visit, version_to_offer
-from aggregator.receiver.training_requests import ONLINE_PERIOD, RESPONSE_TIMEOUT, RetrainingCoordinator, to_message
+from aggregator.receiver.training_requests import ONLINE_PERIOD, RESPONSE_TIMEOUT, to_message
 from aggregator.resources.version import ModelVersion
-from aggregator.store.updates import AgentStatus
+from datavector.simulation.memory_aggregator import MemoryAggregator
 from datavector.wire.poll_reply import RetrainingRequest
 from datavector.wire.v1.exchange_pb2 import BeginVisitRequest, NextUpdate, VectorInfo
 
@@ -29,21 +28,6 @@ POLL_INTERVAL = timedelta(minutes=1)
 IDLE_POLLS = tuple(POLL_INTERVAL + timeout for timeout in (timedelta(), ONLINE_PERIOD, RESPONSE_TIMEOUT, DAY))
 MAX_STEPS = 100_000
 TOO_FAR = "privacy.max_update_norm_ratio"
-
-
-class Aggregator(Protocol):
-    """An aggregator of one policy, with the clock."""
-
-    now: datetime
-    coordinator: RetrainingCoordinator
-
-    @property
-    def state(self) -> PolicyState: ...
-
-    def save_agent(self, hospital: str, status: AgentStatus) -> None: ...
-
-    def reconcile(self) -> datetime | None:
-        """Do what is due now, and return when more is due."""
 
 
 class Training(NamedTuple):
@@ -94,7 +78,7 @@ class VirtualConsortium(ABC):
         offline: the hospitals that cannot reach the aggregator for now.
     """
 
-    def __init__(self, aggregator: Aggregator, agents: Iterable[VirtualAgent]) -> None:
+    def __init__(self, aggregator: MemoryAggregator, agents: Iterable[VirtualAgent]) -> None:
         self.aggregator = aggregator
         self.agents = {agent.name: agent for agent in agents}
         self.offline: set[str] = set()

@@ -11,6 +11,7 @@ from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase
 from tests.aggregator.control.consortium import Consortium
 from tests.aggregator.control.planning.test_timing import assert_no_vector_is_isolated, assert_up_to_date, slots
+from tests.aggregator.samples import evaluation
 from tests.released.conftest import LAST_WITH_CHAINS, check_out
 
 
@@ -19,7 +20,7 @@ def upgrade(state) -> Consortium:
     consortium.members = set(state["members"])
     aggregator = consortium.aggregator
     aggregator.now += timedelta(days=10)
-    aggregator.released = state["released"]
+    aggregator.files.released = state["released"]
     for vector in map(DataVector.parse, state["vectors"]):
         hospital = vector.spec.hospital
         aggregator.vectors[vector.name] = vector
@@ -28,13 +29,13 @@ def upgrade(state) -> Consortium:
             consortium.agents[hospital].edition += 1
         consortium.data[vector.name] = (hospital, consortium.editions[hospital])
         if not vector.status.erased_at:
-            aggregator.blobs.add(vector.name)
+            aggregator.files.blobs.add(vector.name)
     for version in map(ModelVersion.parse, state["versions"]):
         aggregator.versions[version.name] = version
         if version.status.phase is Phase.READY:
-            aggregator.on_disk.add(version.name)
-            aggregator.visits[version.spec.backbone_id] = {}
-            aggregator.evaluators[version.name] = frozenset(state["members"])
+            aggregator.files.on_disk.add(version.name)
+            aggregator.files.visits[version.spec.backbone_id] = {}
+            aggregator.files.evaluations[version.name] = evaluation(**dict.fromkeys(state["members"], True))
     for agent in map(consortium.agents.get, consortium.members):
         agent.trained, agent.is_running = (aggregator.base.digest, agent.edition), True
         agent.evaluated = set(aggregator.versions)

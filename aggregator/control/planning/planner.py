@@ -24,6 +24,12 @@ STORE_SCOPE = "the store"  # has no actions; the reconciler fails it if the stor
 STATUS_SCOPE = "status updates"
 ORPHANS_SCOPE = "versions without a policy"  # unrelated to the orphaned files of `garbage_collection`
 
+MAX_PASSES_PER_ROUND = 100  # a round that needs more passes of planning and executing has hit a bug
+
+
+def update_scope(policy: str) -> str:
+    return f"the update of {policy}"
+
 
 def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[str] = ()) -> dict[str, list[Action]]:
     """Return the next actions by scope, from the first of these stages that has any.
@@ -54,8 +60,7 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
     updates = {
         scope: actions
         for name, state in snapshot.policy_states.items()
-        if (scope := f"the update of {name}") not in failed_scopes
-        and (actions := _plan_safely(plan_update, state, now))
+        if (scope := update_scope(name)) not in failed_scopes and (actions := _plan_safely(plan_update, state, now))
     }
     if updates and not snapshot.restore.on_hold:
         return updates

@@ -74,12 +74,14 @@ class Consortium(VirtualConsortium):
     def releases(self) -> dict[str, ModelVersion]:
         versions = self.aggregator.versions
         return {
-            name: version for name, version in versions.items() if version.spec.backbone_id in self.aggregator.released
+            name: version
+            for name, version in versions.items()
+            if version.spec.backbone_id in self.aggregator.files.released
         }
 
     @property
     def served(self) -> ModelVersion | None:
-        return newest_served(self.aggregator.versions.values())
+        return newest_served(self.aggregator.state.versions)
 
     def coefficients(self, version: ModelVersion) -> dict[str, float]:
         """Return the coefficient of each vector in a version, with the method `mean`."""

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from aggregator.control.executor import execute_action, log_event
+from aggregator.control.executor import StoreFiles, execute_action, log_event
 from aggregator.control.planning.actions import RunJob
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.reconciler import Reconciler
@@ -547,4 +547,6 @@ def test_running_job_for_deleted_version_raises_conflict(store, tmp_path):
         contextlib.closing(SqliteRegistry(tmp_path / "objects.sqlite")) as registry,
         pytest.raises(ApiConflict, match="ModelVersion brain-1 has changed meanwhile"),
     ):
-        execute_action(RunJob("brain-1"), store, registry, SubprocessJobRunner(store.root), log_event)
+        execute_action(
+            RunJob("brain-1"), StoreFiles(store), registry, SubprocessJobRunner(store.root), log_event, utc_now()
+        )

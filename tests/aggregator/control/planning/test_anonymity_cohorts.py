@@ -203,7 +203,7 @@ def test_policy_changes_and_parallel_policies_reveal_no_further_hospital(before,
 
 
 def revealed(aggregator: Aggregator) -> set[str]:
-    return revealed_hospitals([*aggregator.released.values()])
+    return revealed_hospitals([*aggregator.files.released.values()])
 
 
 def apply_and_settle(aggregator: Aggregator, event: str, hospital: str) -> None:
@@ -212,7 +212,7 @@ def apply_and_settle(aggregator: Aggregator, event: str, hospital: str) -> None:
     aggregator.now += timedelta(hours=1)
     aggregator.settle()
     for _ in range(50):
-        if not aggregator.running:
+        if not aggregator.jobs.started:
             return
         aggregator.handle(("finish", 0))
         aggregator.settle()

@@ -39,13 +39,13 @@ def replay(events: list[tuple[str, object]], crashes: Iterable[int] = ()) -> Agg
 
 def finish_all_jobs(aggregator: Aggregator) -> None:
     for _ in range(100):
-        wait = aggregator.settle()
-        if aggregator.running:
+        due_at = aggregator.settle()
+        if aggregator.jobs.started:
             aggregator.handle(("finish", 0))
-        elif wait is None:
+        elif due_at is None:
             return
         else:
-            aggregator.now += wait
+            aggregator.now = due_at
     raise AssertionError("waits for ever")
 
 
@@ -75,8 +75,8 @@ def test_crashes_between_actions_do_not_change_final_state(events, crashes):
     disturbed = replay(events, crashes)
     assert disturbed.versions == undisturbed.versions
     assert disturbed.vectors == undisturbed.vectors
-    assert (disturbed.blobs, disturbed.on_disk, disturbed.running) == (
-        undisturbed.blobs, undisturbed.on_disk, undisturbed.running,
+    assert (disturbed.files.blobs, disturbed.files.on_disk, disturbed.jobs.started) == (
+        undisturbed.files.blobs, undisturbed.files.on_disk, undisturbed.jobs.started,
     )  # fmt: skip
 
 
@@ -116,7 +116,7 @@ def test_uploads_every_minute_do_not_starve_merges():
     aggregator = replay([("arrive", "south")])
     for _ in range(30):
         aggregator.handle(("arrive", "north"))
-        for _ in set(aggregator.running):  # each Job took until the next vector was there
+        for _ in set(aggregator.jobs.started):  # each Job took until the next vector was there
             aggregator.handle(("finish", 0))
         aggregator.settle()
         aggregator.handle(("advance", 60))
@@ -127,7 +127,7 @@ def test_uploads_every_minute_do_not_starve_merges():
 def test_repeatedly_failing_job_ends_in_failed_phase():
     aggregator = replay([("arrive", "north")])
     for number in range(3 * MAX_ATTEMPTS):
-        for _ in set(aggregator.running):
+        for _ in set(aggregator.jobs.started):
             aggregator.handle(("kill" if number % 3 else "fail", 0))
         aggregator.settle()
         aggregator.handle(("advance", 600))
@@ -136,4 +136,4 @@ def test_repeatedly_failing_job_ends_in_failed_phase():
         (model_version.status.phase, model_version.status.message) for model_version in aggregator.versions.values()
     }
     assert outcomes == {(Phase.FAILED, "no luck")}
-    assert aggregator.on_disk == set()
+    assert aggregator.files.on_disk == set()

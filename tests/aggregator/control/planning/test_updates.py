@@ -9,6 +9,7 @@ from itertools import pairwise
 
 import pytest
 
+from aggregator.control.planning.planner import update_scope
 from aggregator.control.planning.update_steps import MAX_STALL
 from aggregator.control.status.policy_status import with_policy_status
 from aggregator.store.updates import Stage
@@ -42,7 +43,8 @@ def grow(seed: int, *, plans_updates: bool = True) -> Consortium:
     editions = []
     calm_from = max(aggregator_upgrade, event_week if event else 0)
     for week in range(calm_from + MAX_CONNECTIONS + 3):
-        aggregator.plans_updates = plans_updates and week >= aggregator_upgrade
+        is_upgraded = plans_updates and week >= aggregator_upgrade  # 0.16 takes every input at once
+        aggregator.skipped_scopes = frozenset(() if is_upgraded else [update_scope(consortium.policy.name)])
         if (event, week) == ("move", event_week):
             consortium.move()
         elif (event, week) == ("withdrawal", event_week) and len(minutes) > 2:
