@@ -28,6 +28,7 @@ from aggregator.control.planning.anonymity_cohorts import revealed_hospitals
 from aggregator.control.planning.versions import parse_evaluation
 from aggregator.control.publishing import sign_release
 from aggregator.control.registry import Registry
+from aggregator.control.status.update_progress import UPDATE_ENDED, UPDATE_STARTED, UPDATE_STEP, start_and_end_events
 from aggregator.resources.common import Resource
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
@@ -47,6 +48,7 @@ EventSink = Callable[[Resource, str, str], None]
 # as a warning.
 ROUTINE_REASONS = frozenset(
     {"Created", "Pending", "Ready", "Superseded", "Replaced", "Withdrawn", "Erased", "Restoring"}
+    | {UPDATE_STARTED, UPDATE_STEP, UPDATE_ENDED}
 )
 
 
@@ -94,8 +96,10 @@ def execute_action(
             is_noteworthy = ready.status == "False" or isinstance(resource, ModelVersion)
             if ready.reason and is_noteworthy and not is_silent:
                 on_event(resource, ready.reason, ready.message)
-        case SaveUpdate(policy, update):
-            files.save_update(policy, update)
+        case SaveUpdate(policy, previous, changes):
+            files.save_update(policy.name, changes[-1])
+            for event in start_and_end_events(previous, changes):
+                on_event(policy, *event)
         case RecordReleases(versions):
             files.record_releases(versions)
         case RecordEvaluations(name):

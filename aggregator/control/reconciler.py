@@ -40,6 +40,7 @@ from aggregator.control.status.policy_status import (
     with_policy_error,
     with_policy_status,
 )
+from aggregator.control.status.update_progress import step_events
 from aggregator.resources.common import UNIX_EPOCH, ConditionUpdates, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
@@ -314,6 +315,8 @@ class Reconciler:
             save = SaveStatus(new, is_silent=same_readiness(old, new))
             try:
                 execute_action(save, StoreFiles(self.store), self.registry, self.jobs, self.on_event, utc_now())
+                for event in step_events(old.status.update, new.status.update):
+                    self.on_event(new, *event)
             except ApiConflict:
                 self.wake()
             except DataVectorError as error:

@@ -61,7 +61,7 @@ def next_update(hospital: str, state: PolicyState, now: datetime) -> NextUpdate:
     if update:
         message.number = update.number
         message.new_images_wait = _new_images_wait(hospital, state, now)
-        if paced_until := state.admission.paced_until(now):
+        if paced_until := state.next_start.paced_until(now):
             message.not_before = int(paced_until.timestamp())
     return message
 
@@ -81,8 +81,9 @@ def _new_images_wait(hospital: str, state: PolicyState, now: datetime) -> bool:
         return True
     if admission.stage is Stage.COLLECTING:
         return hospital in admission.uploaders
-    is_idle = admission.stage is Stage.ENDED and admission.paced_until(now) is None
-    return not is_idle and hospital not in admission.unanswered
+    is_idle = admission.stage is Stage.ENDED and state.next_start.paced_until(now) is None
+    has_missed = hospital in admission.unanswered and not (admission.update and admission.update.is_repair)
+    return not (is_idle or has_missed)
 
 
 def _must_retrain_first(hospital: str, state: PolicyState, now: datetime) -> bool:

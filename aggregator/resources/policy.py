@@ -11,6 +11,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 from pydantic import BeforeValidator, Field, StringConstraints, model_validator
 
 from aggregator.resources.common import Condition, FrozenModel, Metadata, Name, Resource
+from aggregator.resources.update import UpdateStatus
 from datavector.card_fields import CardFields
 from datavector.errors import ConfigError
 from datavector.merge import configure_method
@@ -75,8 +76,8 @@ class Trigger(FrozenModel):
     min_interval_seconds: Seconds | None = Field(
         default=None,
         description="The pace: minimum time from the start of one update of the model to the start of the next. "
-        "Running agents then look for new images by themselves. The first model, a joining hospital, a withdrawal and "
-        "a new base model do not wait for it. By default there is none.",
+        "Running agents then look for new images by themselves. Only new data and late work wait for it. "
+        "By default there is none.",
     )
 
     @model_validator(mode="after")
@@ -245,6 +246,7 @@ class PolicyStatus(FrozenModel):
     latest_version: str | None = Field(default=None, description="The version that became Ready most recently.")
     served_version: str | None = Field(default=None, description="The version that is served to clients.")
     waiting_for: str = Field(default="", description="Human-readable summary of what the policy is waiting for.")
+    update: UpdateStatus | None = Field(default=None, description="The running or last update of the model.")
     alone: tuple[Name, ...] = Field(
         default=(), description="Hospitals whose new vector is waiting for a cohort; see spec.trigger.together."
     )

@@ -198,6 +198,11 @@ class ModelVersion(Resource):
         return self.status.phase is Phase.READY and self.condition(SERVED).status != "False"
 
     @property
+    def has_trouble(self) -> bool:
+        """Whether the job of this Pending version has failed, or makes no progress."""
+        return self.condition("Ready").reason not in ("", Phase.PENDING)
+
+    @property
     def has_final_head(self) -> bool:
         """Whether the head is fitted on hospitals' feature statistics."""
         return self.status.head is not None and self.status.head.kind == "hospitals"
@@ -354,6 +359,9 @@ def _upgrade_legacy_version(content: dict[str, Any]) -> dict[str, Any]:
     status["conditions"] = [
         condition for condition in legacy_status.get("conditions", ()) if condition["type"] in ("Ready", "Revoked")
     ]
+    if phase is Phase.PENDING:
+        stuck = {"type": "Ready", "status": "False", "reason": "OlderVersion", "message": status["message"]}
+        status["conditions"] = [{**stuck, "lastTransitionTime": UNIX_EPOCH}]
     return {**content, "spec": {**spec, "body": spec.get("inputsHash")}, "status": status}
 
 

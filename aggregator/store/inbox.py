@@ -54,8 +54,9 @@ class View(FrozenModel):
         return cls.model_validate_json((store / VIEW_FILE).read_bytes(), by_alias=True, by_name=False)
 
     def write(self, store: Path) -> None:
+        newer_fields = {"policies": {"__all__": {"status": {"update"}}}}  # older releases reject a view with these
         with atomic_write(store / VIEW_FILE, mode=0o600) as file:
-            file.write(self.model_dump_json(by_alias=True, exclude_none=True).encode())
+            file.write(self.model_dump_json(by_alias=True, exclude_none=True, exclude=newer_fields).encode())
 
 
 class Withdrawal(FrozenModel):

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Literal, TypeVar
 
 from aggregator.resources.common import UNIX_EPOCH, FrozenModel
+from aggregator.resources.update import Outcome, UpdateReason
 from aggregator.store.files import Store
 from datavector.utils.fs import write_json
 
@@ -30,6 +31,18 @@ class Stage(StrEnum):
     ENDED = "ended"  # none
 
 
+class AdminChoices(FrozenModel):
+    """What administrators have decided about a model's content.
+
+    Attributes:
+        settings: The policy's method, generations and minimum numbers of hospitals, as JSON.
+        accepted: The names of the vectors that were released from quarantine.
+    """
+
+    settings: str
+    accepted: frozenset[str]
+
+
 class Update(FrozenModel):
     """One update of a policy's model, from hospitals' first vectors to a served model.
 
@@ -40,6 +53,10 @@ class Update(FrozenModel):
         first_body: The backbone of generation 0.
         inputs: The names of the vectors, and the digests of the feature statistics, that were taken so far.
         revoked: The versions that were Revoked when it began.
+        reason, choices, outcome: None in a record of DataVector 0.17. `choices` are those at `merged_at`.
+        members: The hospitals that had a first vector at `merged_at`, even a quarantined one.
+        failed_version: The version whose failure has ended it, until that resource expires.
+        lost: The served model's inputs that were already lost when it ended.
     """
 
     format: Literal["datavector-update/1"] = "datavector-update/1"
@@ -52,6 +69,18 @@ class Update(FrozenModel):
     first_body: str = ""
     inputs: frozenset[str] = frozenset()
     revoked: frozenset[str] = frozenset()
+    reason: UpdateReason | None = None
+    choices: AdminChoices | None = None
+    members: frozenset[str] = frozenset()
+    outcome: Outcome | None = None
+    ended_at: datetime = UNIX_EPOCH
+    failed_version: str = ""
+    lost: frozenset[str] = frozenset()
+
+    @property
+    def is_repair(self) -> bool:
+        """Whether it only completes or rebuilds the previous update's model, and so asks for no new images."""
+        return self.reason in (UpdateReason.ADMIN_ACTION, UpdateReason.INPUT_LOST)
 
     @property
     def is_open(self) -> bool:

@@ -371,6 +371,19 @@ groups:
             {{ $value }} DataVectors in namespace {{ $labels.namespace }} have no file: they were created by hand, or the
             volume lost it. They are not merged. Restore the volume, have the hospital upload again, or delete them.
           runbook: docs/troubleshooting.md#aggregator
+      - alert: DataVectorUpdateStuck
+        expr: >-
+          time() - max by (namespace, job, policy, step)
+          (last_over_time(datavector_update_step_since_timestamp_seconds{}[3m])) > 14 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: An update of a model has been at one step for more than two weeks.
+          description: >-
+            The update of policy {{ $labels.policy }} in namespace {{ $labels.namespace }} has been at the step
+            {{ $labels.step }} for {{ $value | humanizeDuration }}. `kubectl -n {{ $labels.namespace }} describe
+            mergepolicy {{ $labels.policy }}` names the hospitals that it waits for: ask them to check their agents.
+          runbook: docs/kubernetes.md#status
       - alert: DataVectorQueueOld
         expr: max by (namespace, job, policy) (last_over_time(datavector_queue_age_seconds{}[3m])) > 7 * 86400
         for: 1h

@@ -42,10 +42,16 @@ class SaveStatus(Action):
 
 @dataclass(frozen=True)
 class SaveUpdate(Action):
-    """Record how far the update of a policy has come."""
+    """Record how far the update of a policy has come.
 
-    policy: str
-    update: Update
+    Attributes:
+        previous: The record that it replaces.
+        changes: Each state that the record has passed through since. The last is saved, and all may cause events.
+    """
+
+    policy: MergePolicy
+    previous: Update | None
+    changes: tuple[Update, ...]
 
 
 @dataclass(frozen=True)

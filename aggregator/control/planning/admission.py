@@ -7,14 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import datetime, timedelta
 from functools import cached_property
 
 from aggregator.control.planning.vector_index import VectorIndex
 from aggregator.resources.common import MAX_CLOCK_SKEW
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
-from aggregator.resources.version import ModelVersion, Phase, newest_served
+from aggregator.resources.version import ModelVersion, Phase, newest_ready, newest_served
 from aggregator.store.updates import AgentStatus, Stage, Update
 
 
@@ -42,9 +41,18 @@ class Admission:
         return self.update.stage
 
     @cached_property
+    def current_model(self) -> ModelVersion | None:
+        """The served version; or while a gate has let none pass, the newest held one, preferably a final one."""
+        versions = self.versions.values()
+        served = newest_served(versions)
+        if served or self.policy.spec.gate is None:
+            return served
+        return newest_ready(version for version in versions if version.has_final_head) or newest_ready(versions)
+
+    @cached_property
     def has_final_model(self) -> bool:
-        served = newest_served(self.versions.values())
-        return served is not None and served.has_final_head and not served.is_chain
+        model = self.current_model
+        return model is not None and model.has_final_head and not model.is_chain
 
     # --- Inputs
 
@@ -58,7 +66,7 @@ class Admission:
             for vector in self.vectors.oldest_first
             if vector.status.stored_at
             and vector.name not in self._taken
-            and (vector.spec.start is None or (self._is_closed and vector.spec.start in self.versions))
+            and (vector.spec.start is None or (self.is_closed and vector.spec.start in self.versions))
         )
 
     @cached_property
@@ -67,10 +75,10 @@ class Admission:
         return VectorIndex(vector for vector in self.vectors if vector.name not in names) if names else self.vectors
 
     def admits_statistics(self, digest: str) -> bool:
-        return not self._is_closed or digest in self._taken
+        return not self.is_closed or digest in self._taken
 
     @cached_property
-    def _is_closed(self) -> bool:
+    def is_closed(self) -> bool:
         """Whether retrained vectors and statistics are deferred too. An unfinished model takes them at any time."""
         return self.has_final_model and self.stage in (Stage.ENDED, Stage.COLLECTING)
 
@@ -87,9 +95,14 @@ class Admission:
 
     @cached_property
     def members(self) -> set[str]:
-        """The hospitals with an admitted first vector that can be merged."""
-        quarantined = {vector.spec.hospital for vector in self.admitted.quarantined}
-        return {vector.spec.hospital for vector in self.admitted.usable if not vector.spec.start} - quarantined
+        """The hospitals with an admitted first vector, even a quarantined one."""
+        vectors = (*self.admitted.usable, *self.admitted.quarantined)
+        recorded = self.update.members if self.update else ()  # a deferred vector erases an unmerged predecessor
+        return {vector.spec.hospital for vector in vectors if not vector.spec.start}.union(recorded)
+
+    @property
+    def joiners(self) -> set[str]:
+        return self.with_new_data - self.members
 
     @cached_property
     def with_new_data(self) -> set[str]:
@@ -126,23 +139,10 @@ class Admission:
 
     @cached_property
     def present(self) -> set[str]:
-        """The hospitals that have connected since the update began."""
+        """The hospitals that have connected since the update began, or since the one that it repairs."""
         number = self.update.number if self.update else 0
-        return self.uploaders | {name for name, agent in self.agents.items() if agent.connected == number}
-
-    # --- The pace
-
-    def paced_until(self, now: datetime) -> datetime | None:
-        """Return when the pace allows the next update, or None if it does now."""
-        seconds = self.policy.spec.trigger.min_interval_seconds
-        if not (seconds and self.update and newest_served(self.versions.values())):
-            return None
-        until = self.update.started_at + timedelta(seconds=seconds)
-        return until if self.update.started_at - MAX_CLOCK_SKEW <= now < until else None
-
-    def is_between_updates(self, now: datetime) -> bool:
-        """Whether a vector that is retrained now would wait for first vectors that may make it stale."""
-        return self._is_closed and (self.stage is Stage.COLLECTING or self.paced_until(now) is not None)
+        numbers = (number, number - 1) if self.update and self.update.is_repair else (number,)
+        return self.uploaders | {name for name, agent in self.agents.items() if agent.connected in numbers}
 
 
 def _data_edition(vector: DataVector) -> tuple[str, int]:

@@ -30,6 +30,7 @@ from aggregator.control.planning.release_gate import ResultsByHospital
 from aggregator.control.planning.revocation import mark_withdrawn, revoke_affected
 from aggregator.control.planning.slot_table import SlotTable, TableRow, last_generation
 from aggregator.control.planning.trainings import TrainingPlan
+from aggregator.control.planning.update_start import UpdateStart, why_begin
 from aggregator.control.planning.vector_index import VectorIndex, replacement_order, sort_by_digest
 from aggregator.resources.common import UNIX_EPOCH, Metadata
 from aggregator.resources.policy import MergePolicy
@@ -163,6 +164,10 @@ class PolicyState:
     def ready(self) -> tuple[ModelVersion, ...]:
         return tuple(version for version in self.versions if version.status.phase is Phase.READY)
 
+    @property
+    def revoked_names(self) -> frozenset[str]:
+        return frozenset(version.name for version in self.versions if version.status.phase is Phase.REVOKED)
+
     @cached_property
     def held_at_gate(self) -> tuple[ModelVersion, ...]:
         """The Ready versions that clients do not get yet (see `release_gate`), and are newer than the served one."""
@@ -199,6 +204,10 @@ class PolicyState:
         return admission.with_new_data | admission.with_late_vector | late
 
     @cached_property
+    def next_start(self) -> UpdateStart:
+        return why_begin(self)
+
+    @cached_property
     def table(self) -> SlotTable:
         return SlotTable(
             self.admission.admitted,
@@ -210,7 +219,7 @@ class PolicyState:
 
     @cached_property
     def training_plan(self) -> TrainingPlan:
-        return TrainingPlan(self.policy, self.table, self.built, self._resting_chain, self.admission)
+        return TrainingPlan(self.policy, self.table, self.built, self._resting_chain, self.admission, self.next_start)
 
     @cached_property
     def _rows(self) -> list[TableRow]:
@@ -221,6 +230,12 @@ class PolicyState:
     def first_body(self) -> str:
         """The backbone of generation 0; empty if it has nothing to merge."""
         return self._merge_version(None, self._rows[0].merged.values()).spec.backbone_id if self._rows else ""
+
+    @property
+    def collected_body(self) -> str:
+        """The same, but empty while one of its vectors lacks a cohort."""
+        row = self.table.generations[0]
+        return "" if row.waiting or row.withheld else self.first_body
 
     @cached_property
     def built(self) -> tuple[ModelVersion, ...]:
@@ -356,7 +371,7 @@ class PolicyState:
 
         The text completes the sentence "each version ...".
         """
-        return "" if self.spec_error else get_method(self._method["name"]).exposure
+        return "" if self.spec_error else get_method(self.method["name"]).exposure
 
     @cached_property
     def vectors_awaiting_cohort(self) -> tuple[DataVector, ...]:
@@ -429,11 +444,12 @@ class PolicyState:
         return self._merge_version(self.start, self.vectors_to_add)
 
     @cached_property
-    def _method(self) -> dict[str, Any]:
+    def method(self) -> dict[str, Any]:
+        """The merge method's name and parameters."""
         return self.policy.spec.method.resolve((self.base.recipe if self.base else CNN_RECIPE).method)
 
     def _has_method(self, version: ModelVersion) -> bool:
-        return version.spec.method.model_dump(include={"name", "parameters"}) == self._method
+        return version.spec.method.model_dump(include={"name", "parameters"}) == self.method
 
     def _merge_version(self, start: ModelVersion | None, vectors: Collection[DataVector]) -> ModelVersion:
         """Return the version that adds one generation's vectors to `start`.
@@ -451,11 +467,11 @@ class PolicyState:
         inputs = sorted(entries.values(), key=lambda entry: (entry["digest"], entry["data_vector"]))
         start_fields = {"start": start.name, "generation": start.spec.generation + 1} if start else {}
         hashed_inputs = [{HASHED_KEYS.get(key, key): value for key, value in entry.items()} for entry in inputs]
-        backbone_id = _hash_json([self.base.digest, self._method, hashed_inputs, *start_fields.values()])
+        backbone_id = _hash_json([self.base.digest, self.method, hashed_inputs, *start_fields.values()])
         spec = {
             "policy_ref": self.policy.name,
             "base_model_ref": self.base.digest,
-            "method": self._method,
+            "method": self.method,
             "inputs": inputs,
             **start_fields,
             "backbone_id": backbone_id,

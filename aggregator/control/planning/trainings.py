@@ -14,10 +14,12 @@ from typing import NamedTuple
 
 from aggregator.control.planning.admission import Admission
 from aggregator.control.planning.slot_table import SlotTable, TableRow
+from aggregator.control.planning.update_start import UpdateStart
 from aggregator.resources.common import MAX_CLOCK_SKEW, UNIX_EPOCH
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion
+from aggregator.store.updates import Stage
 
 
 class Purpose(Enum):
@@ -67,12 +69,13 @@ class TrainingPlan:
     built: Sequence[ModelVersion]
     resting_chain: ModelVersion | None
     admission: Admission
+    next_start: UpdateStart
 
     def requests(self, now: datetime) -> dict[str, TrainingRequest]:
         """Return each hospital's next training, apart from top-ups."""
         requests = {}
         idle = set(self._members) - self.admission.with_late_vector
-        if self.admission.is_between_updates(now):
+        if self._is_between_updates(now):
             idle &= self.unretrained
         for row in self._open_generations(now):
             for hospital in sorted(idle):
@@ -87,7 +90,7 @@ class TrainingPlan:
         row = next((row for row in self._open_generations(now) if row.waiting), None)
         if row is None or row.number in self.waits(now) or self.policy.spec.suspend or self.resting_chain:
             return None
-        if self.admission.is_between_updates(now) or self.admission.with_late_vector:
+        if self._is_between_updates(now) or self.admission.with_late_vector:
             return None
         uploaders = row.spare.union(row.waiting)
         missing = self.table.min_cohort_size - len(uploaders)
@@ -140,6 +143,11 @@ class TrainingPlan:
         return max((vector.spec.sequence for vector in vectors if vector.spec.hospital == hospital), default=0)
 
     # --- Requests
+
+    def _is_between_updates(self, now: datetime) -> bool:
+        """Whether a retraining would be wasted: its vector would be deferred, and outdated by the next update."""
+        admission = self.admission
+        return admission.is_closed and (admission.stage is Stage.COLLECTING or bool(self.next_start.paced_until(now)))
 
     @cached_property
     def _members(self) -> frozenset[str]:

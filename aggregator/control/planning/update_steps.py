@@ -10,23 +10,16 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from datetime import datetime, timedelta
-from enum import StrEnum
 from typing import NamedTuple
 
 from aggregator.control.planning.debounce import discard_future
 from aggregator.control.planning.final_head import MIN_HOSPITALS_FOR_HEAD
 from aggregator.control.planning.policy_state import PolicyState
+from aggregator.resources.update import StepName
 from aggregator.resources.version import ModelVersion, Phase, newest_served
 from aggregator.store.updates import Stage, Update
 
 MAX_STALL = timedelta(days=35)  # long enough for agents that connect once a month
-
-
-class StepName(StrEnum):
-    COLLECTING = "collecting first vectors"
-    RETRAINING = "retraining"
-    HEAD = "fitting the final head"
-    THRESHOLDS = "choosing thresholds"
 
 
 class Step(NamedTuple):
@@ -53,11 +46,16 @@ def current_step(state: PolicyState, now: datetime) -> Step | None:
         return Step(StepName.COLLECTING, admission.unanswered, until) if now < until else None
     if admission.stage is Stage.MERGING:
         return _merging_step(admission.update, state, now)
-    if not (state.agents and state.hospitals):
+    if not (state.hospitals and (state.agents or state.pending)):
         return None
     if state.existing_version and state.existing_version.status.phase is Phase.FAILED:
         return None
-    return next(_finishing_steps(state, now), None)
+    return next((step for step in _finishing_steps(state, now) if step.until is None or now < step.until), None)
+
+
+def has_timed_out(state: PolicyState, now: datetime) -> bool:
+    """Whether a step has given up waiting for its minimum."""
+    return bool(state.hospitals) and any(step.until and step.until <= now for step in _finishing_steps(state, now))
 
 
 def _merging_step(update: Update, state: PolicyState, now: datetime) -> Step:
@@ -71,9 +69,11 @@ def _merging_step(update: Update, state: PolicyState, now: datetime) -> Step:
 def _finishing_steps(state: PolicyState, now: datetime) -> Iterator[Step]:
     desired = state.desired_version
     is_built = state.existing_version in state.ready
+    is_repair = state.update is not None and state.update.is_repair
     for start, row in zip(state.built, state.training_plan.rows[1:], strict=False):
         trainers = state.training_plan.trainers(row.number, now) & state.agents.keys()
-        is_needed = not row.merged and len(trainers | row.hospitals) >= state.min_cohort_size
+        is_incomplete = not row.merged or (is_repair and bool(row.waiting))
+        is_needed = is_incomplete and len(trainers | row.hospitals) >= state.min_cohort_size
         is_needed |= bool((trainers & _hospitals_to_move(state)) - row.hospitals)
         yield from _wait(StepName.RETRAINING, state, trainers, _same_backbone(state, start), now, is_needed=is_needed)
     if state.training_plan.waits(now):
@@ -94,7 +94,7 @@ def _finishing_steps(state: PolicyState, now: datetime) -> Iterator[Step]:
     gate = state.policy.spec.gate
     lacks_results = gate is not None and len(state.evaluators.get(version.name, ())) < gate.min_hospitals
     is_needed = lacks_results or version.name not in state.versions_with_thresholds
-    if is_needed or not version.is_served:
+    if not version.is_served:
         evaluators = _yet_to_evaluate(state, [version]) & {*version.hospitals, *state.admission.present}
         yield from _wait(StepName.THRESHOLDS, state, evaluators, [version], now, is_needed=is_needed)
 
@@ -116,7 +116,7 @@ def _wait(
     *,
     is_needed: bool,
 ) -> Iterator[Step]:
-    """Yield the step if it still waits for these hospitals' work on one of the `versions`."""
+    """Yield the step if it waits for these hospitals' work on one of the `versions`, or has waited in vain."""
     update = state.admission.update
     assert update  # noqa: S101  it has steps
     offered_at = min(version.status.ready_at or now for version in versions)
@@ -125,8 +125,8 @@ def _wait(
     present = hospitals & state.admission.present
     if present and now < since + max_wait:
         yield Step(name, present, since + max_wait, delays_merge=update.replaces_final_model)
-    elif is_needed and hospitals and now < (until := since + max(max_wait, MAX_STALL)):
-        yield Step(name, hospitals, until)
+    elif is_needed and hospitals:
+        yield Step(name, hospitals, since + max(max_wait, MAX_STALL))
 
 
 def _same_backbone(state: PolicyState, version: ModelVersion) -> list[ModelVersion]:

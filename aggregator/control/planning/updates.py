@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from aggregator.control.planning.actions import Action, SaveUpdate
 from aggregator.control.planning.policy_state import PolicyState
-from aggregator.control.planning.update_steps import current_step
+from aggregator.control.planning.update_start import admin_choices, lost_inputs
+from aggregator.control.planning.update_steps import current_step, has_timed_out
 from aggregator.control.planning.versions import plan_gate
+from aggregator.resources.common import MAX_CLOCK_SKEW
+from aggregator.resources.update import Outcome, UpdateReason
 from aggregator.resources.version import ModelVersion, Phase, newest_ready
 from aggregator.store.updates import Stage, Update
 
@@ -18,61 +21,80 @@ def plan_update(state: PolicyState, now: datetime) -> list[Action]:
     if state.base is None or state.spec_error or not state.vectors or now < state.replay_grace_until:
         return []
     recorded = state.update
+    changes = []
     for _ in Stage:
         if (update := _advance(state, now)) is None:
             break
         state = replace(state, update=update)
-    return [SaveUpdate(state.policy.name, state.update)] if state.update and state.update != recorded else []
+        changes.append(update)
+    return [SaveUpdate(state.policy, recorded, tuple(changes))] if state.update != recorded else []
 
 
 def _advance(state: PolicyState, now: datetime) -> Update | None:
     """Return the update in its next stage, or None if it stays as it is."""
     admission = state.admission
     update = admission.update
-    if update is None or _revoked_names(state) - update.revoked:
-        return _begin(state, Stage.MERGING, now)
+    if update and update.failed_version and now >= _expiry(update, state):
+        return update.model_copy(update={"failed_version": ""})
+    start = state.next_start
+    if update is None or start.interrupts:
+        return _begin(state, now)
+    if update.choices is None:
+        return update.model_copy(update={"choices": admin_choices(state)})
+    if update.stage is Stage.ENDED:
+        return _begin(state, now) if start.reason and not start.paced_until(now) else None
     if update.stage is Stage.MERGING:
         return _close(update, state, now)
-    # The first vectors change after a quarantine or a lost file, and their merge with the policy's method.
-    has_changed = _collected_body(state) != update.first_body
-    joiners = admission.with_new_data - admission.members
     reopened = update.model_copy(update={"stage": Stage.MERGING})
+    if state.collected_body != update.first_body:  # after a quarantine or a lost file
+        return reopened
     if update.stage is Stage.COLLECTING:
-        is_over = admission.stage is Stage.MERGING or current_step(state, now) is None
-        return reopened if is_over or has_changed else None
-    if update.stage is Stage.FINISHING:
-        return reopened if has_changed or (joiners and not update.replaces_final_model) else _end(update, state, now)
-    if has_changed:
-        return _begin(state, Stage.MERGING, now)
-    if not (joiners or (state.hospitals_awaiting_update and admission.paced_until(now) is None)):
-        return None
-    asks_members = admission.with_new_data - joiners or state.policy.spec.trigger.min_interval_seconds
-    return _begin(state, Stage.COLLECTING if asks_members and admission.has_final_model else Stage.MERGING, now)
+        return reopened if admission.stage is Stage.MERGING or current_step(state, now) is None else None
+    return reopened if admission.joiners and not update.replaces_final_model else _end(update, state, now)
 
 
-def _begin(state: PolicyState, stage: Stage, now: datetime) -> Update:
+def _expiry(update: Update, state: PolicyState) -> datetime:
+    """Return from when the deletion of an update's failed version may be the retention's, and no administrator's."""
+    return update.ended_at + timedelta(days=state.policy.spec.retention_days) - MAX_CLOCK_SKEW
+
+
+def _begin(state: PolicyState, now: datetime) -> Update:
     assert state.base  # noqa: S101  there are vectors
     previous = state.update
+    admission = state.admission
+    start = state.next_start
+    is_urgent = start.interrupts or start.reason is UpdateReason.INPUT_LOST
+    asks_members = admission.with_new_data - admission.joiners or state.policy.spec.trigger.min_interval_seconds
     return Update(
         number=previous.number + 1 if previous else 1,
         base=state.base.digest,
-        stage=stage,
+        reason=start.reason,
+        choices=admin_choices(state),
+        stage=Stage.COLLECTING if asks_members and admission.has_final_model and not is_urgent else Stage.MERGING,
         started_at=now,
-        replaces_final_model=state.admission.has_final_model,
+        replaces_final_model=admission.has_final_model,
         first_body=previous.first_body if previous else "",
         inputs=previous.inputs if previous else frozenset(),
-        revoked=_revoked_names(state),
+        members=previous.members if previous else frozenset(),
+        revoked=state.revoked_names,
     )
 
 
 def _close(update: Update, state: PolicyState, now: datetime) -> Update | None:
     """Take no further first vectors once their merge has begun."""
-    body = _collected_body(state)
-    if not any(version.spec.backbone_id == body for version in (*state.pending, *state.ready)):
+    body = state.collected_body
+    begun = (version for version in state.table.versions.values() if version.status.phase is not Phase.SUPERSEDED)
+    if not any(version.spec.backbone_id == body for version in begun):
         return None
     inputs = {vector.name for vector in state.vectors if vector.status.stored_at}
     changes = {"stage": Stage.FINISHING, "merged_at": now, "first_body": body, "inputs": frozenset(inputs)}
-    return update.model_copy(update=changes)
+    newest = state.admission.vectors.newest
+    members = frozenset(
+        vector.spec.hospital
+        for vector in newest
+        if not (vector.spec.start or vector.status.erased_at) and vector.has_consent
+    )
+    return update.model_copy(update={**changes, "members": members, "choices": admin_choices(state)})
 
 
 def _end(update: Update, state: PolicyState, now: datetime) -> Update | None:
@@ -83,9 +105,12 @@ def _end(update: Update, state: PolicyState, now: datetime) -> Update | None:
         return None
     inputs = {vector.name for vector in state.admission.admitted if vector.status.stored_at}
     inputs |= {visit.digest for visits in state.visits.values() for visit in visits.values()}
+    outcome = Outcome.SERVED if result else _outcome(update, state, now)
+    failed_version = state.desired_version.name if outcome is Outcome.FAILED else ""
+    changes = {"outcome": outcome, "ended_at": now, "failed_version": failed_version, "lost": lost_inputs(state)}
     # Late work must give no second model. Deferring a late vector can uncover late statistics of the result's backbone.
     while True:
-        ended = update.model_copy(update={"stage": Stage.ENDED, "inputs": update.inputs | inputs})
+        ended = update.model_copy(update={**changes, "stage": Stage.ENDED, "inputs": update.inputs | inputs})
         late = _input_names(replace(state, update=ended).desired_version) - _input_names(result) if result else set()
         if inputs.isdisjoint(late):
             return ended
@@ -97,15 +122,17 @@ def _is_result(version: ModelVersion, update: Update) -> bool:
     return is_new and version.is_served and version.has_final_head
 
 
-def _collected_body(state: PolicyState) -> str:
-    """Return the backbone of generation 0, or an empty string while one of its vectors lacks a cohort."""
-    row = state.table.generations[0]
-    return "" if row.waiting or row.withheld else state.first_body
+def _outcome(update: Update, state: PolicyState, now: datetime) -> Outcome:
+    """Classify an update that has nothing left to wait for."""
+    version = state.existing_version if state.hospitals else None
+    if version and version.status.phase is Phase.FAILED:
+        return Outcome.FAILED
+    if has_timed_out(state, now):
+        return Outcome.TIMED_OUT
+    if version is None or version.status.ready_at is None or version.status.ready_at < update.started_at:
+        return Outcome.UNCHANGED
+    return Outcome.SERVED if version.is_served else Outcome.HELD_BACK
 
 
 def _input_names(version: ModelVersion) -> set[str]:
     return {*version.vector_names, *(visit.digest for visit in version.spec.visits)}
-
-
-def _revoked_names(state: PolicyState) -> frozenset[str]:
-    return frozenset(version.name for version in state.versions if version.status.phase is Phase.REVOKED)

@@ -67,7 +67,7 @@ def _deadlines(state: PolicyState, now: datetime) -> list[Action]:
     """Wake up when a wait for hospitals, or for the pace, is over."""
     step = current_step(state, now)
     waits = (wait.until for wait in state.training_plan.waits(now).values())
-    return [WakeAt(time) for time in (*waits, step.until if step else None, state.admission.paced_until(now)) if time]
+    return [WakeAt(time) for time in (*waits, step.until if step else None, state.next_start.paced_until(now)) if time]
 
 
 def abandon_versions(versions: Iterable[ModelVersion], now: datetime) -> list[Action]:
@@ -104,16 +104,16 @@ def _record_job_problems(state: PolicyState, now: datetime) -> list[Action]:
     """Write into each Pending version's status why its job failed or is stuck, and clear that once it runs again."""
     updated = []
     for version in state.pending:
-        recorded_message = version.status.message
         retry_at = version.status.retry_at
         failure = state.failures.get(version.name)
-        reason, message = state.troubles.get(version.name, (Phase.PENDING.value, ""))
+        trouble = state.troubles.get(version.name)
         if failure and (retry_at is None or retry_at <= failure.at):
             updated.append(apply_job_failure(version, failure))
-        elif message and message != recorded_message:
-            updated.append(version.with_message(reason, message, now=now))
-        elif recorded_message and not message and version.name in state.running and retry_at is None:
-            updated.append(version.with_message(reason, "", now=now))  # the job makes progress again
+        elif trouble:
+            if (stuck := version.with_message(*trouble, now=now)) is not version:
+                updated.append(stuck)
+        elif version.has_trouble and version.name in state.running and retry_at is None:
+            updated.append(version.with_message(Phase.PENDING.value, "", now=now))  # the job makes progress again
     return [SaveStatus(version) for version in updated]
 
 
@@ -163,7 +163,7 @@ def _plan_desired_version(state: PolicyState, now: datetime) -> list[Action]:
     existing = state.existing_version
     if existing is not None and existing.status.phase is not Phase.SUPERSEDED:
         return [*_supersede_other_pending(existing, state, now), *_promote_to_newest(existing, state, now)]
-    has_healthy_build = any(version.name in state.reports or not version.status.message for version in state.pending)
+    has_healthy_build = any(version.name in state.reports or not version.has_trouble for version in state.pending)
     step = current_step(state, now)
     if has_healthy_build or (step and step.delays_merge):
         return []
@@ -330,8 +330,9 @@ def _retire_left_behind(state: PolicyState, now: datetime) -> list[Action]:
 def _enforce_history_limit(state: PolicyState, now: datetime) -> list[Action]:
     """Supersede the Ready versions beyond the policy's `historyLimit`.
 
-    Also kept are the served version, the manually approved one, and those that the next version is built from. With
-    generations, so is the last model that was served before a hospital joined: it outlasts that hospital's withdrawal.
+    Also kept are the served version, the approved one, the newest final one at the gate, and those that the next
+    version is built from. With generations, so is the last model that was served before a hospital joined: it outlasts
+    that hospital's withdrawal.
     """
     newest_first = sorted(state.ready, key=lambda version: (version.status.ready_at or now, version.name), reverse=True)
     limit = state.policy.spec.history_limit
@@ -339,6 +340,8 @@ def _enforce_history_limit(state: PolicyState, now: datetime) -> list[Action]:
         return []
     newest = newest_first[0]
     kept = [newest_served(state.ready), *state.built]
+    if state.policy.spec.gate:  # an interim model of an earlier generation does not replace the one under review
+        kept += current_versions(version for version in state.held_at_gate if version.has_final_head)
     if state.is_only_start_model(newest):
         kept += current_versions(state.table.versions.values())
     protected = {version.spec.start for version in (newest, *state.pending)}

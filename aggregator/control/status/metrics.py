@@ -19,6 +19,7 @@ from aggregator.control.status.policy_status import (
     RESTORED,
 )
 from aggregator.resources.policy import MergePolicy
+from aggregator.resources.update import StepName
 
 # False conditions that need no manual action, and so raise no alert.
 BENIGN_REASONS = (NO_READY_VERSION, AT_GATE, RESTORED)
@@ -49,6 +50,11 @@ class ReconcileMetrics:
         self._waiting_since = policy_gauge(
             "datavector_policy_waiting_since_timestamp_seconds",
             "Unix time since which a policy has had no served version; absent while it has one.",
+        )
+        self._step_since = policy_gauge(
+            "datavector_update_step_since_timestamp_seconds",
+            "Unix time at which a policy's update reached its step; absent between updates and while suspended.",
+            "step",
         )
         self._served = policy_gauge("datavector_policy_served", "1 if a version of the policy is served, otherwise 0.")
         self._at_gate = policy_gauge(
@@ -92,6 +98,7 @@ class ReconcileMetrics:
         self._waiting_since.clear()
         self._policy_trouble.clear()
         self._served.clear()
+        self._step_since.clear()
         for policy in policies:
             self._update_status_gauges(policy)
 
@@ -102,9 +109,8 @@ class ReconcileMetrics:
         waits_for = "person" if gate and not gate.demands else "figures"
         self._at_gate.labels(policy.name, waits_for).set(len(state.held_at_gate))
         for version in state.pending:
-            reason = version.condition("Ready").reason
-            if version.status.message and reason:
-                self._merge_trouble.labels(policy.name, reason).set(1)
+            if version.has_trouble:
+                self._merge_trouble.labels(policy.name, version.condition("Ready").reason).set(1)
         if policy.spec.suspend:
             return
         merged = {name for version in state.ready for name in version.vector_names}
@@ -119,6 +125,9 @@ class ReconcileMetrics:
             self._policy_trouble.labels(policy.name, HOSPITALS_NOT_HEARD).set(1)
         if policy.spec.suspend:
             return
+        update = policy.status.update
+        if update and update.step is not StepName.ENDED:
+            self._step_since.labels(policy.name, update.step.value).set(update.step_started_at.timestamp())
         for condition in policy.status.conditions:
             is_benign = condition.reason in BENIGN_REASONS or condition.type in INFORMATIONAL_CONDITIONS
             if condition.status == "False" and not is_benign:

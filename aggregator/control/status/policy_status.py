@@ -17,6 +17,7 @@ from aggregator.control.planning.input_status import QUARANTINE_REMEDY
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.update_steps import current_step
 from aggregator.control.planning.vector_index import VectorIndex
+from aggregator.control.status.update_progress import update_status
 from aggregator.control.status.update_status import (
     MAX_NAMES_IN_MESSAGE,
     describe_declined_evaluations,
@@ -136,7 +137,7 @@ def _explain_next_version(state: PolicyState, now: datetime) -> WaitReason:
     if state.spec_error:
         return WaitReason(WaitCause.ERROR, state.spec_error)
     if spec.suspend:
-        stuck = [version for version in state.pending if version.status.message]
+        stuck = [version for version in state.pending if version.has_trouble]
         details = [f"{version.name} is Pending: {version.status.message}" for version in stuck]
         return WaitReason(WaitCause.SUSPENDED, _join("suspended: set suspend to false to resume", *details))
     if state.base is None:
@@ -209,7 +210,7 @@ def _explain_existing_version(state: PolicyState, version: ModelVersion) -> Wait
         if version.condition("Ready").reason in RETRY_REASONS:
             trouble = f"the last attempt failed: {trouble}"
         summary = _join(f"{version.name} is {phase.value}", trouble)
-        cause = WaitCause.JOB_TROUBLE if trouble else WaitCause.PENDING
+        cause = WaitCause.JOB_TROUBLE if version.has_trouble else WaitCause.PENDING
     return WaitReason(cause, _join(summary, cohort_notice, quarantine_notice), starts_with_name=True)
 
 
@@ -350,6 +351,7 @@ def with_policy_status(
         waiting_for=waiting_for,
         latest_version=latest.name if latest else None,
         served_version=served.name if served else None,
+        update=update_status(state, now),
         alone=state.hospitals_awaiting_cohort,
         parted=state.hospitals_to_retrain,
     )

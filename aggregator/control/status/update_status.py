@@ -9,10 +9,17 @@ from datetime import datetime
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.trainings import Purpose
 from aggregator.control.planning.update_steps import current_step
+from aggregator.resources.update import StepName
 from datavector.utils.console import format_list
 
 MAX_NAMES_IN_MESSAGE = 20
 TIME_FORMAT = "%Y-%m-%d %H:%M:%SZ"
+STEP_ACTIVITIES = {
+    StepName.COLLECTING: "collecting first vectors",
+    StepName.RETRAINING: "retraining",
+    StepName.HEAD: "fitting the final head",
+    StepName.THRESHOLDS: "choosing thresholds",
+}
 TRAINING_MESSAGES = {
     Purpose.EMPTY_SLOT: "asked to retrain for generation {generation}: {names}",
     Purpose.STALE_START: "asked to repeat generation {generation}: {names}, as their parent models lack newer vectors",
@@ -31,13 +38,14 @@ def describe_update(state: PolicyState, now: datetime) -> list[str]:
     step = current_step(state, now)
     waiting = () if update.is_open else state.hospitals_awaiting_update
     if step and (update.replaces_final_model or waiting):
-        wait = f", and waits until {step.until:{TIME_FORMAT}} for {_names(step.hospitals)}" if step.hospitals else ""
-        clauses.append(f"update {update.number} is {step.name}{wait}")
-    has_joiner = not state.admission.with_new_data <= state.admission.members
-    paced_until = None if has_joiner else state.admission.paced_until(now)
+        wait = (
+            f", and waits until {step.until:{TIME_FORMAT}} for {format_names(step.hospitals)}" if step.hospitals else ""
+        )
+        clauses.append(f"update {update.number} is {STEP_ACTIVITIES[step.name]}{wait}")
+    paced_until = state.next_start.paced_until(now)
     if waiting or paced_until:
         when = f"at {paced_until:{TIME_FORMAT}}" if paced_until else "when this one has ended"
-        inputs = f", with the waiting uploads of {_names(waiting)}" if waiting else ""
+        inputs = f", with the waiting uploads of {format_names(waiting)}" if waiting else ""
         clauses.append(f"the next update can begin {when}{inputs}")
     return clauses
 
@@ -46,7 +54,8 @@ def describe_trainings(state: PolicyState, now: datetime) -> list[str]:
     """Return clauses that say for whom the policy waits, who is asked for which training and why, and who declines."""
     plan = state.training_plan
     clauses = [
-        f"generation {number} waits until {wait.until:{TIME_FORMAT}} for the expected members {_names(wait.hospitals)}"
+        f"generation {number} waits until {wait.until:{TIME_FORMAT}} "
+        f"for the expected members {format_names(wait.hospitals)}"
         for number, wait in plan.waits(now).items()
     ]
     requests = [*plan.requests(now).items()]
@@ -63,8 +72,9 @@ def describe_trainings(state: PolicyState, now: datetime) -> list[str]:
             asked[request.generation, request.purpose].append(hospital)
     revealed = "a withdrawn vector" if state.table.vectors.withdrawn_digests else "a single hospital's vector"
     for (generation, purpose), names in asked.items():
-        clauses.append(TRAINING_MESSAGES[purpose].format(generation=generation, names=_names(names), revealed=revealed))
-    return clauses + [f"declined to train {training}: {_names(names)}" for training, names in declined.items()]
+        template = TRAINING_MESSAGES[purpose]
+        clauses.append(template.format(generation=generation, names=format_names(names), revealed=revealed))
+    return clauses + [f"declined to train {training}: {format_names(names)}" for training, names in declined.items()]
 
 
 def describe_declined_evaluations(state: PolicyState) -> Iterator[str]:
@@ -74,8 +84,8 @@ def describe_declined_evaluations(state: PolicyState) -> Iterator[str]:
         hospitals -= state.evaluators.get(version.name, frozenset())
         refusals = {name: state.agents[name].refusal_to_evaluate(version.name) for name in hospitals}
         if names := [f"{name} ({refusal})" for name, refusal in refusals.items() if refusal]:
-            yield f"declined to evaluate {version.name}: {_names(names)}"
+            yield f"declined to evaluate {version.name}: {format_names(names)}"
 
 
-def _names(hospitals: Iterable[str]) -> str:
+def format_names(hospitals: Iterable[str]) -> str:
     return format_list(sorted(hospitals), MAX_NAMES_IN_MESSAGE)

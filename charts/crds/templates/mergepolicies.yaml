@@ -51,6 +51,10 @@ spec:
       type: boolean
       jsonPath: .spec.suspend
       priority: 1
+    - name: Update
+      type: string
+      jsonPath: .status.update.step
+      description: The step of the running or last update.
     - name: Waiting-For
       type: string
       jsonPath: .status.waitingFor
@@ -149,8 +153,8 @@ spec:
                     default: 3600
                   minIntervalSeconds:
                     description: 'The pace: minimum time from the start of one update of the model to the start
-                      of the next. Running agents then look for new images by themselves. The first model, a joining
-                      hospital, a withdrawal and a new base model do not wait for it. By default there is none.'
+                      of the next. Running agents then look for new images by themselves. Only new data and late
+                      work wait for it. By default there is none.'
                     type: number
                     minimum: 0
                     maximum: 315360000
@@ -520,6 +524,71 @@ spec:
               waitingFor:
                 description: Human-readable summary of what the policy is waiting for.
                 type: string
+              update:
+                description: The running or last update of the model.
+                type: object
+                required:
+                - number
+                - startedAt
+                - step
+                - stepStartedAt
+                - message
+                properties:
+                  number:
+                    description: Number of the update, from 1.
+                    type: integer
+                  reason:
+                    description: Why it began; absent if DataVector 0.17 began it. NewData and LateWork are paced.
+                    type: string
+                    enum:
+                    - FirstModel
+                    - JoiningHospital
+                    - Withdrawal
+                    - NewBaseModel
+                    - AdminAction
+                    - InputLost
+                    - NewData
+                    - LateWork
+                  startedAt:
+                    description: When it began.
+                    type: string
+                    format: date-time
+                  step:
+                    description: Its current step.
+                    type: string
+                    enum:
+                    - Collecting
+                    - Retraining
+                    - FinalHead
+                    - Thresholds
+                    - Ended
+                  stepStartedAt:
+                    description: When it reached that step.
+                    type: string
+                    format: date-time
+                  awaitedHospitals:
+                    description: Hospitals that the step waits for.
+                    type: array
+                    items:
+                      type: string
+                      pattern: ^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$
+                  waitsUntil:
+                    description: When the step goes on without them, if it has enough from others; absent without
+                      a time limit.
+                    type: string
+                    format: date-time
+                  outcome:
+                    description: How it ended; absent while it runs.
+                    type: string
+                    enum:
+                    - Served
+                    - HeldBack
+                    - Unchanged
+                    - TimedOut
+                    - Failed
+                  message:
+                    description: 'Human-readable summary: why it began, what it waits for, and until when.'
+                    type: string
               alone:
                 description: Hospitals whose new vector is waiting for a cohort; see spec.trigger.together.
                 type: array

@@ -56,6 +56,11 @@ class Consortium(VirtualConsortium):
         self.agents[hospital] = replace(self.agents[hospital], starts_at=None, is_running=False, training=None)
         self.aggregator.handle(("withdraw", hospital))
 
+    def edit_policy(self, **fields: object) -> None:
+        content = self.policy.dump()
+        self.policy = MergePolicy.parse({**content, "spec": content["spec"] | fields})
+        self.aggregator.policies = [self.policy]
+
     def move(self) -> None:
         """Give the policy a new base model."""
         base = self.aggregator.base

@@ -14,6 +14,7 @@ from aggregator.control.planning.actions import (
     EraseVersion,
     RunJob,
     SaveStatus,
+    SaveUpdate,
 )
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.retention import expired_resources
@@ -181,7 +182,8 @@ class Aggregator(MemoryAggregator):
         for action in actions[:crash_after]:
             self._check_precondition(action)
             super().apply([action])
-        self.updates |= {update.number: update for update in self.files.updates.values()}
+            if isinstance(action, SaveUpdate):
+                self.updates |= {update.number: update for update in action.changes}
         if crash_after < len(actions):
             self.jobs.started.clear()
 

@@ -429,7 +429,10 @@ def test_kubectl_get_shows_printer_columns(populated_space: CrdNamespace):
     assert rows[1][1:6] == ["north", "1", "100", "Granted", "True"]
     assert VERSION.name in rows[1][6]
     assert rows[3][1:6] == ["west", "1", "100", "Withdrawn", "True"]
-    assert " ".join(policies.splitlines()[0].split()) == "NAME BASE METHOD MIN-HOSPITALS READY LATEST WAITING-FOR AGE"
+    assert (
+        " ".join(policies.splitlines()[0].split())
+        == "NAME BASE METHOD MIN-HOSPITALS READY LATEST UPDATE WAITING-FOR AGE"
+    )
     assert "new vectors" in policies
     assert versions.splitlines()[0].split() == ["NAME", "POLICY", "PHASE", "READY", "AGE"]
     assert versions.splitlines()[1].split()[1:4] == ["brain", "Ready", "True"]

@@ -118,7 +118,7 @@ def test_running_job_finishes_before_a_new_upload_is_merged():
 
 
 def test_version_with_stuck_job_is_superseded_by_newer_one():
-    old = version(policy(), NORTH, SOUTH, message="no node takes it")
+    old = version(policy(), NORTH, SOUTH).with_message("Unschedulable", "no node takes it", now=at(0))
     new = version(policy(), NORTH, SOUTH, EAST)
     stuck = {old.name: ("Unschedulable", "no node takes it")}
     state = PolicyState(policy(), BASE, (NORTH, SOUTH, EAST), (old,), running=frozenset(stuck), troubles=stuck)
