@@ -24,7 +24,8 @@ logger = logging.getLogger(__name__)
 
 CPU = torch.device("cpu")
 GPU_REQUIREMENTS = (
-    "an NVIDIA GPU from 2018 or later (Turing) and driver 580 or newer, or an image built with TORCH_BACKEND=cu126"
+    "an NVIDIA GPU from 2018 or later (Turing) with driver 580 or newer and the default build; or, only for a GPU "
+    "before Blackwell (RTX 50), PyTorch's cu126 build, as in an image built with TORCH_BACKEND=cu126"
 )
 DRIVER_REMEDY = f"check the driver with `nvidia-smi`, and use {GPU_REQUIREMENTS}"
 IDLE_MEMORY_SHARE = 0.8  # With more of its memory free, no other program is using a GPU.
@@ -35,6 +36,11 @@ DEVICE_ERRORS = {
         DataVectorError,
         "training needs more shared memory than /dev/shm has",
         "give the container more: `docker run --shm-size 1g`, or sharedMemory in the chart's values",
+    ),
+    r"CUDNN_STATUS_SUBLIBRARY_(VERSION_MISMATCH|LOADING_FAILED)": (
+        DataVectorError,
+        "PyTorch's cuDNN cannot load its libraries, or has loaded those of another cuDNN on this machine",
+        "take the system's cuDNN out of LD_LIBRARY_PATH or uninstall it, or run the agent's container image",
     ),
     r"out of memory|(CUBLAS|CUDNN)_STATUS_\w*ALLOC\w*_FAILED": (
         GpuBusy,
@@ -146,8 +152,10 @@ def _find_missing_kernels() -> str:
 
 @translate_device_errors()
 def probe_gpu(device: torch.device) -> None:
-    """Run a tiny kernel on the GPU. The CUDA context that this creates holds memory until the process exits."""
-    (torch.ones(1, device=device) + 1).item()
+    """Run a convolution (cuDNN) and a matrix product (cuBLAS). Their context holds memory until the process exits."""
+    images = torch.ones(8, 3, 8, 8, device=device)
+    features = nn.functional.conv2d(images, images).flatten(1)
+    (features @ features).sum().item()
 
 
 def list_gpus(device: torch.device) -> list[str]:

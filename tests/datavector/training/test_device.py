@@ -6,6 +6,7 @@ import ctypes
 import warnings
 from collections.abc import Iterator
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -37,10 +38,10 @@ def _clear_driver_cache() -> Iterator[None]:
 def fake_gpus(monkeypatch: pytest.MonkeyPatch, *names: str, fault: str = "") -> None:
     """Make torch report these GPUs. With a `fault`, computing on them raises it."""
 
-    def compute(*_: object, **__: object) -> torch.Tensor:
+    def compute(*shape: int, **_: object) -> torch.Tensor:
         if fault:
             raise RuntimeError(fault)
-        return torch.zeros(1)
+        return torch.zeros(shape)
 
     monkeypatch.setattr(torch.cuda, "is_available", lambda: bool(names))
     monkeypatch.setattr(torch.cuda, "get_arch_list", list)
@@ -73,6 +74,14 @@ def test_small_batch_uses_one_gpu_unless_processes_is_set(monkeypatch: pytest.Mo
     for requested, expected in ((4, 4), (9, 8)):  # set with training.processes
         settings = TrainSettings(batch_size=16, processes=requested)
         assert device.count_processes(settings, torch.device("cuda")) == expected
+
+
+def test_mixed_cudnn_fails_preflight(monkeypatch: pytest.MonkeyPatch) -> None:
+    fake_gpus(monkeypatch, "NVIDIA T4")
+    error = RuntimeError("cuDNN error: CUDNN_STATUS_SUBLIBRARY_VERSION_MISMATCH")
+    monkeypatch.setattr(torch.nn.functional, "conv2d", Mock(side_effect=error))
+    with pytest.raises(DataVectorError, match="LD_LIBRARY_PATH"):
+        check_device()
 
 
 def test_gpu_without_compatible_kernels_fails_preflight(monkeypatch: pytest.MonkeyPatch) -> None:
