@@ -35,9 +35,11 @@ from datavector.errors import (
 )
 from datavector.pki.certificate import HOSPITAL, READER, CertificateReport, format_utc_minute, parse_certificate
 from datavector.wire.error_status import MAX_TRAILER_CHARS, error_trailers, status_code
+from datavector.wire.v1.exchange_pb2 import UploadRequest, VisitReport
 
 logger = logging.getLogger(__name__)
 
+RAW_REQUESTS = (UploadRequest, VisitReport)  # their handlers get the bytes: to save a copy, and to hash them
 DENY_CHECK_INTERVAL_SECONDS = 1.0
 RATE_WINDOW_SECONDS = 60
 

@@ -30,7 +30,7 @@ from google.protobuf.message import Message
 from pydantic import BaseModel
 
 from aggregator.receiver.access_log import AccessLogEntry
-from aggregator.receiver.auth import WRITTEN_AT_KEY, Call, CallGate, GatedHandler, Handler
+from aggregator.receiver.auth import RAW_REQUESTS, WRITTEN_AT_KEY, Call, CallGate, GatedHandler, Handler
 from aggregator.settings import ReceiverSettings
 from aggregator.store.files import Store
 from datavector.errors import DataVectorError, DiskFull, OtherVersion, ProtocolError, ReleaseError, Replaced, TryAgain
@@ -393,8 +393,7 @@ class _ReplayContext:
         if message is None:
             return grpc.aio.EOF
         request_type = getattr(exchange_pb2, SERVICE.methods_by_name[self.method].input_type.name)
-        # The upload handler parses raw bytes itself.
-        return message if request_type is exchange_pb2.UploadRequest else request_type.FromString(message)
+        return message if request_type in RAW_REQUESTS else request_type.FromString(message)
 
     async def write(self, message: Chunk) -> None:
         await asyncio.sleep(0)

@@ -7,7 +7,6 @@ all versions with the same backbone, whose digest is `spec.backbone_id`.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable
 from datetime import timedelta
 
@@ -72,8 +71,11 @@ class GuestVisits:
         """Return all DP queries that a guest has ever answered for this aggregator."""
         return [exchange_pb2.Look(**query._asdict()) for query in self._guest_store.queries(hospital)]
 
-    def complete(self, hospital: str, version: ModelVersion, base: BaseModel, report: VisitReport) -> str:
+    def complete(self, hospital: str, version: ModelVersion, base: BaseModel, report: VisitReport, sha256: str) -> str:
         """Store a guest's noisy feature statistics. Sending the same report again changes nothing.
+
+        Args:
+            sha256: Of the report's bytes as they arrived. The guest's ledger and its withdrawals name it so.
 
         Returns:
             A receipt for the agent's log, which says how the data is used.
@@ -82,7 +84,6 @@ class GuestVisits:
         if clipping is None:
             raise NotReady(f"guest statistics for {version.name!r} are no longer needed", remedy="try again later")
         statistics = wire.from_guest_message(report.guest, len(one_vs_rest_classes(base.classes)), len(clipping.centre))
-        sha256 = hashlib.sha256(report.SerializeToString(deterministic=True)).hexdigest()
         if self._resources.blocking_withdrawal(hospital, sha256):
             raise AlreadyWithdrawn(
                 "these feature statistics were withdrawn", remedy="to take part again, run `datavector rejoin`"

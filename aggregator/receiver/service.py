@@ -9,21 +9,24 @@ A reader's `call.hospital` is empty.
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
 
 import grpc
 from google.protobuf.descriptor import MethodDescriptor
+from google.protobuf.message import DecodeError
 
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.slot_table import last_generation
 from aggregator.control.planning.trainings import TrainingRequest
 from aggregator.control.status.policy_status import build_deny_list_condition, hold_message
 from aggregator.receiver.access_log import LastSeen
-from aggregator.receiver.auth import Call, CallGate, GatedHandler, Handler, read_only_error
+from aggregator.receiver.auth import RAW_REQUESTS, Call, CallGate, GatedHandler, Handler, read_only_error
 from aggregator.receiver.evaluation_visits import EvaluationVisits
 from aggregator.receiver.metrics import Metrics
 from aggregator.receiver.offline import BundleProcessor
@@ -77,7 +80,6 @@ from datavector.wire.v1.exchange_pb2 import (
     PolicyInfo,
     UploadOpen,
     UploadReply,
-    UploadRequest,
     VectorInfo,
     VisitReply,
     VisitReport,
@@ -451,12 +453,26 @@ class Receiver:
             revoked=self.resources.revoked_among(request.held),
             withdrawn=Withdrawn(vectors=self.resources.withdrawn_vectors(hospital)) if hospital else None,
         )
-        if not hospital or RestoreState.read(self.store).on_hold:
+        with_work = deepcopy(reply)
+        try:
+            await self._offer_work(with_work, hospital, request, is_agent=is_agent)
+        except Exception as error:
+            if not reply.revoked or isinstance(error, TryAgain):
+                raise
+            logger.error("%s is told only what is revoked: %s", hospital, error)
             return reply
+        return with_work
+
+    async def _offer_work(
+        self, reply: BeginVisitReply, hospital: str, request: BeginVisitRequest, *, is_agent: bool
+    ) -> None:
+        """Add to `reply` what a hospital is asked to train and to evaluate."""
+        if not hospital or RestoreState.read(self.store).on_hold:
+            return
         try:
             policy_name = request.policy or self._default_policy_name()
         except NotFound:  # revocations are reported even without a default policy
-            return reply
+            return
         if request.guest:
             await self._offer_dp_query(reply, hospital, newest_ready(self._offered_versions(policy_name)))
         elif state := await self._policy_state(policy_name):
@@ -470,7 +486,6 @@ class Receiver:
                 if answer.training:
                     await self._offer_training(reply, hospital, answer.training, state)
             await self._offer_evaluation(reply, hospital, state)
-        return reply
 
     def _save_agent(self, policy_name: str, hospital: str, status: AgentStatus) -> None:
         with suppress(DataVectorError, OSError):  # on a full disk, the agent must still learn of revocations
@@ -562,11 +577,18 @@ class Receiver:
         logger.debug("asking %s to train generation %d from %s", hospital, request.generation, start)
         (reply.network if request.start_version else reply.anew).CopyFrom(message)
 
-    async def _complete_visit(self, report: VisitReport, call: Call) -> VisitReply:
+    async def _complete_visit(self, content: bytes, call: Call) -> VisitReply:
+        try:
+            report = VisitReport.FromString(content)
+        except DecodeError as error:
+            raise ProtocolError("the report cannot be parsed", remedy="use DataVector's agent") from error
         version = self._require_ready(report.version)
         base = await self._require_base(version.spec.base_model_ref)
-        visits = self._guest_visits if report.HasField("guest") else self._evaluation_visits
-        receipt = visits.complete(call.hospital, version, base, report)
+        if report.HasField("guest"):  # another protobuf library may serialise the same report differently
+            sha256 = hashlib.sha256(content).hexdigest()
+            receipt = self._guest_visits.complete(call.hospital, version, base, report, sha256)
+        else:
+            receipt = self._evaluation_visits.complete(call.hospital, version, base, report)
         policy_name = version.spec.policy_ref
         status = UpdateRecords(self.store, policy_name).agents().get(call.hospital)
         if status and version is newest_ready(self._offered_versions(policy_name)):
@@ -623,7 +645,7 @@ def _rpc_method_handler(method: MethodDescriptor, handler: GatedHandler) -> grpc
     reply_type = getattr(exchange_pb2, method.output_type.name)
     rpc_handler: grpc.RpcMethodHandler = build(
         handler,
-        request_deserializer=None if request_type is UploadRequest else request_type.FromString,
+        request_deserializer=None if request_type in RAW_REQUESTS else request_type.FromString,
         response_serializer=reply_type.SerializeToString,
     )
     return rpc_handler

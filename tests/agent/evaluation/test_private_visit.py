@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
@@ -85,6 +86,16 @@ def publish_new_backbone(aggregator: AggregatorWithVector, number: int) -> None:
 def no_daily_limit(monkeypatch):
     """Make every earlier query look more than a day old."""
     monkeypatch.setattr("agent.transport.disclosure_ledger.is_within_last_day", lambda _: False)
+
+
+def test_guest_report_is_named_by_the_bytes_that_arrived(guest, aggregator, tmp_path):
+    poll_releases(guest, tmp_path)
+    publish_new_backbone(aggregator, 1)
+    report = ParseDict(guest.ledger.entries()[0].payload, VisitReport())
+    reordered = VisitReport(guest=report.guest).SerializeToString() + VisitReport(version="newer-1").SerializeToString()
+    guest.client._get_channel().unary_unary("/datavector.v1.Exchange/CompleteVisit")(reordered)
+    queries = GuestStore(aggregator.receiver.store.root).queries("south")
+    assert queries[-1].sha256 == hashlib.sha256(reordered).hexdigest()
 
 
 def test_guest_uploads_only_noisy_feature_statistics(guest, aggregator, tmp_path):
