@@ -5,7 +5,6 @@ Nothing here reads a file or a clock, so that simulations ask the same code as r
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import datetime
@@ -16,10 +15,8 @@ from aggregator.control.planning.trainings import TrainingRequest
 from aggregator.receiver.training_requests import RetrainingCoordinator
 from aggregator.resources.version import ModelVersion, newest_served
 from aggregator.store.updates import AgentStatus, Stage
+from datavector.wire.causes import read_cause
 from datavector.wire.v1.exchange_pb2 import BeginVisitRequest, NextUpdate
-
-SETTING = re.compile(r"\b(?:data|training|evaluation|privacy|visits)\.[a-z_]{1,40}")
-UNKNOWN_CAUSE = "see its log"
 
 
 class PollAnswer(NamedTuple):
@@ -51,7 +48,7 @@ def version_to_offer(state: PolicyState, is_due: Callable[[ModelVersion], bool])
 
 
 def status_after_visit(status: AgentStatus, version: str, refusal: str = "") -> AgentStatus:
-    return status.model_copy(update={"visited": version, "visit_refusal": _cause(refusal)})
+    return status.model_copy(update={"visited": version, "visit_refusal": read_cause(refusal)})
 
 
 def next_update(hospital: str, state: PolicyState, now: datetime) -> NextUpdate:
@@ -96,18 +93,13 @@ def _must_retrain_first(hospital: str, state: PolicyState, now: datetime) -> boo
 def _status_after_poll(status: AgentStatus, poll: BeginVisitRequest, state: PolicyState) -> AgentStatus:
     limits = poll.limits
     changes: dict[str, object] = {
-        "retraining_refusal": _cause(limits.retraining_refusal) or ("its settings" if poll.only_looks else ""),
+        "retraining_refusal": read_cause(limits.retraining_refusal) or ("its settings" if poll.only_looks else ""),
         "max_generation": limits.max_generation if poll.HasField("limits") else None,
-        "evaluation_refusal": _cause(limits.evaluation_refusal),
+        "evaluation_refusal": read_cause(limits.evaluation_refusal),
+        "failure": read_cause(limits.failure),
     }
     if update := state.admission.update:
         changes["connected"] = update.number
         if update.is_open and (not poll.HasField("images_read_for") or poll.images_read_for == update.number):
             changes["answered"] = update.number
     return status.model_copy(update=changes)
-
-
-def _cause(refusal: str) -> str:
-    """Reduce a refusal to the setting that it names, because every hospital can read the policy's status."""
-    match = SETTING.search(refusal)
-    return match[0] if match else refusal and UNKNOWN_CAUSE

@@ -97,6 +97,7 @@ class AgentStatus(FrozenModel):
         max_generation: None if it does not say.
         visited: The last version on which it reported, even without results.
         visit_refusal: Why it declined that version.
+        failure: The cause of a failed task. The agent tries again, so updates still wait for it.
     """
 
     connected: int = 0
@@ -106,6 +107,7 @@ class AgentStatus(FrozenModel):
     evaluation_refusal: str = ""
     visited: str = ""
     visit_refusal: str = ""
+    failure: str = ""
 
     def refusal_to_train(self, generation: int) -> str:
         is_too_high = self.max_generation is not None and generation > self.max_generation

@@ -19,6 +19,7 @@ from aggregator.receiver.polls import answer_poll, next_update, status_after_vis
 from aggregator.receiver.training_requests import ONLINE_PERIOD, RESPONSE_TIMEOUT, to_message
 from aggregator.resources.version import ModelVersion
 from datavector.simulation.memory_aggregator import MemoryAggregator
+from datavector.wire.causes import Cause
 from datavector.wire.poll_reply import RetrainingRequest
 from datavector.wire.v1.exchange_pb2 import BeginVisitRequest, NextUpdate, VectorInfo
 
@@ -27,7 +28,6 @@ POLL_INTERVAL = timedelta(minutes=1)
 # After the last activity, a poll gets another answer only once a timeout or a daily limit has passed.
 IDLE_POLLS = tuple(POLL_INTERVAL + timeout for timeout in (timedelta(), ONLINE_PERIOD, RESPONSE_TIMEOUT, DAY))
 MAX_STEPS = 100_000
-TOO_FAR = "privacy.max_update_norm_ratio"
 
 
 class Training(NamedTuple):
@@ -61,7 +61,7 @@ class VirtualAgent:
     trained: tuple[str, int] = ("", 0)
     is_running: bool = False
     training: Training | None = None
-    failure: str = ""
+    refusal: str = ""
     watch: ImageWatch = field(default_factory=lambda: ImageWatch(is_enabled=False, update=NextUpdate(), read_at=0))
     trainings: int = 0
     connections: int = 0
@@ -164,7 +164,7 @@ class VirtualConsortium(ABC):
         now = aggregator.now
         request = BeginVisitRequest(only_looks=not agent.settings.accepts_retraining)
         if agent.knows_updates:
-            limits = describe_limits(agent.settings, "", VectorInfo(), agent.failure)
+            limits = describe_limits(agent.settings, "", VectorInfo(), agent.refusal)
             request.MergeFrom(BeginVisitRequest(limits=limits, images_read_for=agent.watch.read_for))
             agent.watch.observe(next_update(agent.name, state, now))
         answer = answer_poll(agent.name, request, state, aggregator.coordinator, now)
@@ -199,7 +199,7 @@ class VirtualConsortium(ABC):
             is_awaited = agent.name in set(version.hospitals).difference(state.visits.get(version.spec.backbone_id, ()))
             self.evaluate(agent, version, with_statistics=is_newest and is_awaited)
         if is_newest:
-            status = status_after_visit(state.agents[agent.name], version.name, "" if is_accepted else TOO_FAR)
+            status = status_after_visit(state.agents[agent.name], version.name, "" if is_accepted else Cause.TOO_FAR)
             self.aggregator.save_agent(agent.name, status)
         return {version.name}
 
@@ -209,8 +209,10 @@ class VirtualConsortium(ABC):
             return False
         if self._count_today(agent.retrained_at) >= limits.max_retrains_per_day:
             return False
-        agent.failure = TOO_FAR if request.start_version and not self.accepts(agent, request.start_version) else ""
-        return not agent.failure
+        agent.refusal = (
+            Cause.TOO_FAR if request.start_version and not self.accepts(agent, request.start_version) else ""
+        )
+        return not agent.refusal
 
     def _count_today(self, times: Iterable[datetime]) -> int:
         since = self.aggregator.now - DAY

@@ -30,7 +30,7 @@ TRAINING_MESSAGES = {
 
 
 def describe_update(state: PolicyState, now: datetime) -> list[str]:
-    """Return clauses on the running update's step, and on the next update. The first model's steps need none."""
+    """Return clauses on the update's step, the next update and failing agents. The first model's steps need none."""
     update = state.admission.update
     if update is None or state.spec_error:
         return []
@@ -47,6 +47,9 @@ def describe_update(state: PolicyState, now: datetime) -> list[str]:
         when = f"at {paced_until:{TIME_FORMAT}}" if paced_until else "when this one has ended"
         inputs = f", with the waiting uploads of {format_names(waiting)}" if waiting else ""
         clauses.append(f"the next update can begin {when}{inputs}")
+    failures = {name: agent.failure for name, agent in state.agents.items() if name in state.admission.members}
+    if failing := [f"{name} ({cause})" for name, cause in failures.items() if cause]:
+        clauses.append(f"trying again after a failure: {format_names(failing)}")
     return clauses
 
 

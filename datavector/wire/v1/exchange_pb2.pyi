@@ -231,16 +231,18 @@ class BeginVisitRequest(_message.Message):
     def __init__(self, policy: _Optional[str] = ..., held: _Optional[_Iterable[str]] = ..., guest: bool = ..., only_looks: bool = ..., repeats_withdrawals: bool = ..., limits: _Optional[_Union[AgentLimits, _Mapping]] = ..., images_read_for: _Optional[int] = ...) -> None: ...
 
 class AgentLimits(_message.Message):
-    __slots__ = ("retraining_refusal", "max_generation", "evaluation_refusal", "digest")
+    __slots__ = ("retraining_refusal", "max_generation", "evaluation_refusal", "digest", "failure")
     RETRAINING_REFUSAL_FIELD_NUMBER: _ClassVar[int]
     MAX_GENERATION_FIELD_NUMBER: _ClassVar[int]
     EVALUATION_REFUSAL_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
+    FAILURE_FIELD_NUMBER: _ClassVar[int]
     retraining_refusal: str
     max_generation: int
     evaluation_refusal: str
     digest: str
-    def __init__(self, retraining_refusal: _Optional[str] = ..., max_generation: _Optional[int] = ..., evaluation_refusal: _Optional[str] = ..., digest: _Optional[str] = ...) -> None: ...
+    failure: str
+    def __init__(self, retraining_refusal: _Optional[str] = ..., max_generation: _Optional[int] = ..., evaluation_refusal: _Optional[str] = ..., digest: _Optional[str] = ..., failure: _Optional[str] = ...) -> None: ...
 
 class BeginVisitReply(_message.Message):
     __slots__ = ("version", "base_digest", "weights", "poll_seconds", "directions", "revoked", "network", "withdrawn", "anew", "frame", "familiar", "alone", "block_detector", "next_update")

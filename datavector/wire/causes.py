@@ -1,0 +1,32 @@
+"""The fixed causes that an agent gives for declined or failed work. An error's message can name a patient's file."""
+
+from __future__ import annotations
+
+import re
+from enum import StrEnum
+
+SETTING = re.compile(r"\b(?:data|training|evaluation|privacy|visits)\.[a-z_]{1,40}")
+
+
+class Cause(StrEnum):
+    """The causes besides the settings that switch work off, which are sent by name. The values are protocol."""
+
+    TOO_FAR = "privacy.max_update_norm_ratio"
+    OTHER_BASE = "another base model"
+    INVALID_REQUEST = "an invalid request"
+    IMAGES = "its images"
+    DISK = "a full or failing disk"
+    GPU = "a busy GPU"
+    AGGREGATOR = "the aggregator's answer"
+    OTHER = "see its log"
+
+
+def read_cause(text: str) -> str:
+    """Return a `Cause`, a setting's name, or "" for none. Agents up to 0.17 send a sentence, which may name a setting.
+
+    No other text passes, because every hospital can read the policy's status.
+    """
+    if not text or text in tuple(Cause):
+        return text
+    match = SETTING.search(text)
+    return match[0] if match else Cause.OTHER.value
