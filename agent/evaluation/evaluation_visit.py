@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
@@ -64,6 +65,7 @@ from datavector.release.inference.heatmap import Heatmap, occlude
 from datavector.release.inference.prevalence import Prevalence
 from datavector.training.activation_cache import compute_shared_activations
 from datavector.training.inference import ModelOutputs, build_on_device, run_inference
+from datavector.wire.causes import Cause
 from datavector.wire.evaluation_visits import to_statistics_message, write_evaluation
 from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import VisitReport
@@ -72,7 +74,11 @@ logger = logging.getLogger(__name__)
 
 
 class VisitDeclined(UsageError):
-    """The hospital declines to evaluate a release; the message gives the reason."""
+    """The hospital declines to evaluate a release; the aggregator learns only the `cause`."""
+
+    def __init__(self, message: str, *, remedy: str, cause: Cause = Cause.INVALID_REQUEST) -> None:
+        super().__init__(message, remedy=remedy)
+        self.cause = cause
 
 
 @dataclass(frozen=True)
@@ -117,8 +123,13 @@ class Visitor:
     def skip_reason(self, poll: PollReply) -> str:
         """Explain why the visit must wait for the daily limit, or return "". Declined visits do not count."""
         # Each report has exactly one ledger entry in the state "sending", and only that entry holds the payload.
-        reports = (entry for entry in self.ledger.recent(EntryKind.VISIT) if entry.state == "sending")
-        visits_today = sum("refusal" not in (entry.payload or {}) for entry in reports)
+        entries = [*self.ledger.recent(EntryKind.VISIT)]
+        sent = {
+            entry.sha256 for entry in entries if entry.state == "sending" and "refusal" not in (entry.payload or {})
+        }
+        # Failed attempts with the same bytes, as while the aggregator's disk is full, disclose nothing more.
+        delivered = Counter(entry.sha256 for entry in entries if entry.state == self.client.SUCCESS_STATE)
+        visits_today = sum(max(1, delivered[sha256]) for sha256 in sent)
         if visits_today < self.max_per_day:
             return ""
         return f"{poll.version} is evaluated later: evaluation.max_per_day allows {self.max_per_day} in 24 hours"
@@ -136,7 +147,7 @@ class Visitor:
             report = self._build_report(poll, folder / "weights.safetensors")
         except VisitDeclined as refusal:
             logger.warning("declined to evaluate %s: %s", poll.version, refusal)
-            reply = send_report(self.client, VisitReport(version=poll.version, refusal=str(refusal)), self.base)
+            reply = send_report(self.client, VisitReport(version=poll.version, refusal=refusal.cause), self.base)
             return f"not evaluated: {refusal}; told the aggregator so ({reply})"
         reply = send_report(self.client, report, self.base)
         if report.HasField("validation"):  # the held-out results, whether from the test or the validation split
@@ -352,7 +363,7 @@ def read_projection(poll: PollReply, base: BaseModel) -> FloatArray:
         VisitDeclined: the release or the projection does not match the base model.
     """
     if poll.base_digest != base.digest:
-        raise VisitDeclined("it is of another base model", remedy="start the agent again")
+        raise VisitDeclined("it is of another base model", remedy="start the agent again", cause=Cause.OTHER_BASE)
     row_bytes = FLOAT.itemsize * base.features
     if poll.projection and (not row_bytes or len(poll.projection) % row_bytes):
         raise VisitDeclined(
@@ -470,4 +481,5 @@ def require_near_base(base: BaseModel, vector: Path, weights: Path, max_ratio: f
                 f"its {group} are {ratio:.3g} times as far from the base model as this hospital's own, and "
                 f"privacy.max_update_norm_ratio allows {max_ratio:g}",
                 remedy="ask the aggregator's team what it released",
+                cause=Cause.TOO_FAR,
             )

@@ -22,6 +22,7 @@ from datavector.evaluation.patient_counts import PatientFlow, evaluate_logits
 from datavector.head.ridge import compute_feature_statistics
 from datavector.release.graph.ood import OodDetector
 from datavector.training.inference import run_inference
+from datavector.wire.causes import Cause
 from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import BeginVisitReply
 from tests.agent.conftest import BACKBONE_ID, VERSION, AggregatorWithVector
@@ -263,8 +264,8 @@ def refusal_reason(aggregator: AggregatorWithVector, message: str) -> str:
     """Check that only a refusal was uploaded, and return its reason."""
     payload = visit_entries(aggregator)[-2].payload
     assert set(payload) == {"version", "refusal"}
-    assert message == f"not evaluated: {payload['refusal']}; told the aggregator so (noted)"
-    return payload["refusal"]
+    assert payload["refusal"] in tuple(Cause)
+    return re.fullmatch(r"not evaluated: (.*); told the aggregator so \(noted\)", message)[1]
 
 
 @pytest.mark.parametrize(
