@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from types import FrameType
+from typing import TYPE_CHECKING
 
 from google.protobuf.json_format import Parse, ParseError
 
@@ -26,6 +27,9 @@ from agent.transport.withdrawal_replay import WithdrawalReplay
 from datavector.errors import TryAgain, UsageError
 from datavector.utils.fs import locked, remove_temporary_files
 from datavector.wire.v1.exchange_pb2 import BeginVisitRequest, PolicyInfo
+
+if TYPE_CHECKING:
+    from datavector.data import ImageDataset
 
 logger = logging.getLogger(__name__)
 
@@ -61,8 +65,9 @@ class Agent:
         can_train: False if those checks found too few images to train on.
         revoked: the downloaded releases that were revoked because a hospital withdrew its data, as last logged.
         withdrawal_replay: schedules the resending of this hospital's own withdrawals.
-        failed_retrainings: names of the requests whose retraining has failed permanently.
-        retraining_failure: what the aggregator is told while it repeats such a request.
+        declined_retraining: the name of the request that the hospital's limits rule out, while it is repeated.
+        must_scan: whether the images must be indexed again, as files are missing or the last attempt has failed.
+        checked_images: the images that were last searched for duplicates.
     """
 
     settings: AgentSettings
@@ -74,8 +79,9 @@ class Agent:
     revoked: set[str] = field(default_factory=set)
     withdrawal_replay: WithdrawalReplay = field(default_factory=WithdrawalReplay)
     status: StatusLog = field(default_factory=StatusLog)
-    failed_retrainings: set[str] = field(default_factory=set)
-    retraining_failure: str = ""
+    declined_retraining: str = ""
+    must_scan: bool = False
+    checked_images: ImageDataset | None = None
 
     @cached_property
     def state(self) -> StateFolder:

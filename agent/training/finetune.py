@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import chain, compress, repeat
+from itertools import compress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -21,8 +21,7 @@ from google.protobuf.json_format import MessageToDict
 from agent.data.training_history import TrainingHistory, has_foreign_vector
 from agent.runtime import Agent
 from agent.state_folder import read_stored
-from agent.training.gpu_wait import PAUSES_SECONDS, retry_while_gpu_busy
-from agent.training.time_window import StopOrWindowEnd, must_wait
+from agent.training.time_window import StopOrWindowEnd
 from agent.transport.disclosure_ledger import Ledger
 from agent.transport.upload import Delivery, upload
 from datavector.artifacts.base_model import BaseModel
@@ -41,15 +40,13 @@ from datavector.evaluation.patient_counts import PatientIndex
 from datavector.labels import MIN_TRAINING_IMAGES, count_labels, keep_classes
 from datavector.training.disk_usage import RESULT_FILE
 from datavector.utils.console import format_count, format_list, progress
-from datavector.utils.fs import write_json
+from datavector.utils.fs import is_readable_file, write_json
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
 if TYPE_CHECKING:
     from datavector.training.trainer import EpochReport
 
 logger = logging.getLogger(__name__)
-
-MINUTE = 60.0
 
 
 @dataclass(frozen=True)
@@ -58,43 +55,36 @@ class TrainingInputs:
 
     Attributes:
         has_waiting_images: whether newer images are left out, because they wait for the next update.
+        file_stamp: the images' `stamp_files` when they were indexed.
     """
 
     policy: PolicyInfo
     base: BaseModel
     images: ImageDataset
     has_waiting_images: bool = False
+    file_stamp: str = ""
 
 
-def contribute(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
-    """Fine-tune from the base model, upload the vector, and return its announcement."""
+def deliver_first_vector(agent: Agent, info: VectorInfo) -> None:
+    """Upload the result of `train_vector`."""
     state = agent.state
-    info = train_vector(agent, inputs)
     delivery = deliver(agent, info, state.vector)
     if delivery and delivery.vector:
         TrainingHistory.read(state).model_copy(update={"delivered": info.sha256}).write(state)
-    return info
 
 
 def train_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
     """Fine-tune from the base model, resuming an interrupted training and reusing a finished one.
 
     Write the vector, its announcement and the training history to the state folder, and return the announcement.
-    Training pauses outside `training.hours`, and for as long as the GPU is busy.
+
+    Raises:
+        Interrupted: the agent is stopped, or there is something to train outside `training.hours`.
     """
     state = agent.state
     base = inputs.base
     previous = read_stored(state.announcement, VectorInfo()) or VectorInfo()
-    attempt = partial(_fine_tune_base_model, agent, inputs, previous.sha256)
-    while True:
-        try:
-            training, sha256 = retry_while_gpu_busy(agent, "training", attempt, chain(PAUSES_SECONDS, repeat(MINUTE)))
-            break
-        except Interrupted:
-            if agent.stop.is_set():
-                raise
-            # Not a stop signal, so the training hours have ended.
-            _wait_for_training_hours(agent, base.digest)
+    training, sha256 = _fine_tune_base_model(agent, inputs, previous.sha256)
     # An unchanged vector keeps its sequence number, which the aggregator knows if the state folder has lost it.
     last = inputs.policy.last_vector
     announced = last if last.sha256 == sha256 and not previous.sha256 else previous
@@ -159,22 +149,6 @@ def _fine_tune_base_model(agent: Agent, inputs: TrainingInputs, previous_sha256:
     return fine_tune(agent, inputs, state.training, state.vector, seed=seed + offset)
 
 
-def _wait_for_training_hours(agent: Agent, base_digest: str) -> None:
-    """Block until `training.hours` begin.
-
-    Raises:
-        AlreadyWithdrawn: the hospital withdraws meanwhile.
-        Interrupted: the agent is stopped.
-    """
-    from datavector.training.device import release_gpu_memory
-
-    while must_wait(agent, "training"):
-        release_gpu_memory()
-        agent.state.ledger.require_consent(base_digest)
-        if agent.stop.wait(MINUTE):
-            raise Interrupted("stopped while waiting for the hours of training", remedy="start it again to go on")
-
-
 def fine_tune(
     agent: Agent, inputs: TrainingInputs, folder: Path, vector: Path, *, seed: int, overwrite: bool = True
 ) -> tuple[DecodedImages, str]:
@@ -200,7 +174,9 @@ def fine_tune(
             f"without the images that cannot be decoded, {describe_training_minimum(base.classes, min_patients)}",
             remedy="repair or remove those images; `datavector check` lists them",
         )
-    _log_dataset_problems(agent, base, [training_images, validation_images])
+    if agent.checked_images is not inputs.images:
+        _log_dataset_problems(agent, base, [training_images, validation_images])
+        agent.checked_images = inputs.images
     labelled_images = without_suppressed_labels(training_images, base, min_patients)
     _log_suppressed_classes(base, training_images, labelled_images, min_patients)
     has_trained = False
@@ -347,12 +323,13 @@ def load_images(agent: Agent, inputs: TrainingInputs, splits: Sequence[str]) -> 
         ):
             logger.warning("left out: %s", remark)
         agent.metrics.corrupt_images.labels(split).set(len(images.corrupt))
+        agent.must_scan |= not all(is_readable_file(failure.path) for failure in images.corrupt)
         datasets.append(images)
     inputs.images.require_few_failures([corrupt for images in datasets for corrupt in images.corrupt], max_corrupt)
     return datasets
 
 
-def is_share_outage(error: DataVectorError) -> bool:
+def is_share_outage(error: Exception) -> bool:
     """Whether images that were indexed cannot be opened now, as when their network share is away."""
     return isinstance(error, DataError) and error.code is DataErrorCode.READ_FAILED
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
+from contextlib import suppress
 from dataclasses import dataclass
 
 from agent.transport.withdrawal_replay import DAY
+from datavector.data import ImageDataset
 from datavector.wire.v1.exchange_pb2 import NextUpdate
 
 
@@ -42,7 +45,17 @@ class ImageWatch:
             return False
         return self.read_for != self.update.number or now >= self.read_at + DAY
 
-    def record_unchanged(self, now: float) -> None:
+    def record_scan(self, now: float) -> None:
         self.read_at = now
         self._read_for = self.update.number
         self.has_waiting_images = False
+
+
+def stamp_files(images: ImageDataset) -> str:
+    """Return a digest of the files' sizes and modification times, by which the image cache detects changes too."""
+    digest = hashlib.sha256()
+    for path in dict.fromkeys(path for path, _ in images.image_refs):
+        with suppress(OSError):
+            status = path.stat()
+            digest.update(f"{status.st_size} {status.st_mtime_ns},".encode())
+    return digest.hexdigest()

@@ -20,6 +20,7 @@ from agent.runtime import policy_name
 from agent.settings import AgentSettings, PrivacySettings
 from agent.state_folder import AGENT, BACKUP_FILES, StateFolder, read_stored
 from agent.training.finetune import TrainingInputs
+from agent.training.image_watch import stamp_files
 from agent.training.time_window import is_within_hours
 from agent.transport.client import Client
 from agent.transport.connection import require_hospital
@@ -353,7 +354,9 @@ def check_data(settings: AgentSettings, base: BaseModel, policy: PolicyInfo) -> 
         date = f"{datetime.fromtimestamp(min(update.not_before, 1 << 33), UTC):%Y-%m-%d %H:%M:%SZ}"
         when = f"which can begin at {date}" if update.not_before else "which follows the running one"
         summary += f" Left for the next update, {when}: {format_count(waiting, f'new {base.classes.unit}')}."
-    return TrainingInputs(policy, base, images, has_waiting_images=bool(waiting)), summary
+    return TrainingInputs(
+        policy, base, images, has_waiting_images=bool(waiting), file_stamp=stamp_files(images)
+    ), summary
 
 
 def _check_images(

@@ -10,33 +10,19 @@ import hashlib
 import logging
 import shutil
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
-from agent.training.finetune import TrainingInputs, deliver, fine_tune, is_share_outage
-from agent.training.gpu_wait import retry_while_gpu_busy
+from agent.training.finetune import TrainingInputs, deliver, fine_tune
 from agent.training.time_window import must_wait
 from agent.transport.disclosure_ledger import EntryKind
-from datavector.errors import (
-    AlreadyWithdrawn,
-    DataVectorError,
-    DiskFull,
-    InternalError,
-    Interrupted,
-    Refused,
-    TryAgain,
-    Unreachable,
-)
 from datavector.wire.poll_reply import RetrainingRequest
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 
 logger = logging.getLogger(__name__)
 
 START_WEIGHTS_FILE = "start.safetensors"
-DISTANCE_LIMIT = "privacy.max_update_norm_ratio"
-TRANSIENT_ERRORS = (DiskFull, InternalError, Refused, TryAgain, Unreachable)  # a later attempt may succeed
 
 
 def retrain(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest | None, announced: VectorInfo) -> str:
@@ -53,13 +39,15 @@ def retrain(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest | Non
         Why the retraining is skipped or postponed; "" if there is nothing to report.
     Raises:
         AlreadyWithdrawn: the hospital has withdrawn.
-        Interrupted: the agent is stopped. The next call resumes.
-        DataError: the images cannot be read at the moment.
+        Interrupted: the agent is stopped, or `training.hours` have ended. The next call resumes.
+        DataVectorError: the retraining has failed. The next call resumes too.
     """
-    if start is None or start.name not in agent.failed_retrainings:
-        agent.retraining_failure = ""
-    if start and (not agent.settings.accepts_retraining or start.name in agent.failed_retrainings):
-        logger.debug("ignoring the request to retrain %s: disabled, or failed before", _describe_start(start))
+    from agent.evaluation.evaluation_visit import VisitDeclined
+
+    if start is None or start.name != agent.declined_retraining:
+        agent.declined_retraining = ""
+    if start and (not agent.settings.accepts_retraining or agent.declined_retraining):
+        logger.debug("ignoring the request to retrain %s: disabled, or declined before", _describe_start(start))
         start = None
     if start is None:
         delete_retraining_files(agent)
@@ -83,21 +71,9 @@ def retrain(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest | Non
         return ""
     logger.info("retraining %s, for generation %d", origin, start.generation)
     try:
-        retry_while_gpu_busy(agent, "retraining", partial(_train, agent, inputs, start, announced, folder))
-    except Interrupted:
-        if agent.stop.is_set():
-            raise
-        return ""  # `training.hours` have ended
-    except AlreadyWithdrawn:
-        raise
-    except TRANSIENT_ERRORS as error:
-        return f"retraining {origin} will be retried: {error}"
-    except DataVectorError as error:  # a retry would fail in the same way
-        if is_share_outage(error):
-            raise
-        agent.failed_retrainings.add(start.name)
-        # The message may name patients' files, so it stays here.
-        agent.retraining_failure = DISTANCE_LIMIT if DISTANCE_LIMIT in error.message else "an error"
+        _train(agent, inputs, start, announced, folder)
+    except VisitDeclined as error:
+        agent.declined_retraining = start.name
         logger.error("not retrained %s: %s", origin, error)
     delete_retraining_files(agent)
     return ""

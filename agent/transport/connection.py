@@ -141,6 +141,7 @@ class Connection:
         self._on_retry = on_retry or (lambda _: None)
         self._on_reconnect = on_reconnect or (lambda _: None)
         self._patience_seconds = patience_seconds
+        self.retries_while_busy = True  # if False, TryAgain is left to the caller
         self._proxy = proxy
         self._stall_seconds = 3 * keepalive_seconds
         self._options = [
@@ -227,6 +228,16 @@ class Connection:
         message = f"the aggregator at {self.address} is not reachable ({reason})"
         return Unreachable(message, remedy=remedy, reason=reason)
 
+    @contextmanager
+    def single_attempts(self) -> Iterator[None]:
+        """Do not wait for an unreachable aggregator within the block."""
+        patience_seconds = self._patience_seconds
+        self._patience_seconds = 0
+        try:
+            yield
+        finally:
+            self._patience_seconds = patience_seconds
+
     def with_retries(self, attempt: Callable[[], Result], sending: Disclosure | None = None) -> Result:
         """Call `attempt` until it succeeds, retrying transient errors with exponential backoff and jitter.
 
@@ -249,6 +260,8 @@ class Connection:
             try:
                 return attempt()
             except (Unreachable, TryAgain) as error:
+                if isinstance(error, TryAgain) and not self.retries_while_busy:
+                    raise
                 if self._has_responded:  # the link worked in between, so this is a new outage
                     outage_start = datetime.now(UTC)
                     delay = MIN_RETRY_DELAY_SECONDS

@@ -11,8 +11,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.main import await_certificate, poll_aggregator, poll_releases, stand_by
 from agent.metrics import Metrics
+from agent.polling import poll_aggregator
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from agent.training.finetune import TrainingInputs
@@ -27,6 +27,7 @@ from datavector.utils.fs import write_json
 from datavector.utils.log import configure_logging
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 from tests.agent.conftest import make_agent_settings
+from tests.agent.loops import poll_releases, stand_by
 
 
 @pytest.fixture
@@ -99,15 +100,17 @@ def test_no_evaluation_is_uploaded_after_withdrawal(aggregator, poll_args):
     assert aggregator.receiver.store.load_evaluations("colours-1") == {}
 
 
-def test_polling_ends_when_policy_changes_base_model(aggregator, poll_args, monkeypatch, capsys):
+def test_agent_starts_over_when_policy_changes_base_model(aggregator, poll_args, monkeypatch, capsys):
     north, inputs, announcement = poll_args
-    monkeypatch.setattr("agent.main.HOUR", -1)
+    monkeypatch.setattr("agent.participant.HOUR", -1)
     policy = PolicyInfo(name=aggregator.base.name, base_digest=aggregator.base.digest)
     monkeypatch.setattr(north.stop, "wait", lambda _: True)
     with pytest.raises(Interrupted):
         poll_releases(north, replace(inputs, policy=policy), announcement, once=False)
+    assert "has another base model now" not in capsys.readouterr().out
     policy.base_digest = f"sha256:{'0' * 64}"
-    poll_releases(north, replace(inputs, policy=policy), announcement, once=False)
+    with pytest.raises(Interrupted):
+        poll_releases(north, replace(inputs, policy=policy), announcement, once=False)
     assert "has another base model now" in capsys.readouterr().out
 
 
@@ -203,9 +206,12 @@ def test_agent_warns_of_expiring_certificate_and_resumes_after_renewal(
             time.sleep(0.05)
         with pytest.raises(CertificateError, match="certificate expired on"):
             client.describe()
-        waits = iter((lambda: None, lambda: issue_hospital(folder, "north")))
-        monkeypatch.setattr(north.stop, "wait", lambda _: next(waits)() and False)
-        await_certificate(north)
+        waits = iter((lambda: False, lambda: issue_hospital(folder, "north") and False, lambda: True))
+        monkeypatch.setattr(north.stop, "wait", lambda _: next(waits)())
+        with pytest.raises(Interrupted):
+            poll_releases(north, *poll_args[1:], once=False)
+        assert visit_outcomes(north) == {"failed": 2, "none": 1}
+        assert "waiting for another certificate" in capsys.readouterr().out
         poll_aggregator(north, "")
         assert "expire" not in capsys.readouterr().out
 

@@ -12,13 +12,13 @@ import torch
 
 from agent.data.dataset_check import run_check
 from agent.evaluation.evaluate import evaluate
-from agent.main import poll_releases
+from agent.main import Loop
 from agent.metrics import Metrics
+from agent.participant import Participant
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from agent.training import finetune
-from agent.training.finetune import TrainingInputs, contribute
-from agent.training.gpu_wait import PAUSES_SECONDS
+from agent.training.finetune import TrainingInputs
 from agent.training.preflight import check_base_model
 from agent.transport.disclosure_ledger import EntryKind
 from aggregator.receiver import private_visits
@@ -31,6 +31,7 @@ from datavector.head.private_statistics import ClippingFrame
 from datavector.training.trainer import CHECKPOINT_FILE
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 from tests.agent.conftest import make_agent_settings
+from tests.agent.loops import poll_releases
 from tests.conftest import build_once
 from tests.datavector.training.dinov2 import small_base
 from tests.graph_cache import write_graph_cached
@@ -56,7 +57,9 @@ class Hospital:
     vector: VectorInfo
 
     def contribute(self) -> None:
-        self.vector = contribute(self.agent, self.inputs)
+        participant = Participant(self.agent, inputs=self.inputs)
+        Loop(participant, once=True).run()
+        self.vector = participant.vector
 
     def poll(self, *, trains: bool = True) -> None:
         poll_releases(self.agent, self.inputs, self.vector, once=True, trains=trains)
@@ -79,7 +82,7 @@ def base(request, tmp_path_factory):
 
 @pytest.fixture
 def receiver(start_receiver, base):
-    return start_receiver(base)
+    return start_receiver(base, poll_seconds=60)
 
 
 @pytest.fixture
@@ -175,7 +178,7 @@ def test_stop_signal_interrupts_wait_for_gpu(gpu, hospital, monkeypatch):
 def test_retraining_keeps_checkpoint_until_gpu_is_free(gpu, north, monkeypatch, caplog):
     epochs = fill_gpu_after_first_epoch(gpu, monkeypatch)
     north.poll()
-    assert north.pauses == list(PAUSES_SECONDS)
+    assert north.pauses == [1, 5, 15, 60]
     assert "will be retried: the GPU is out of memory" in gpu_warnings(caplog)[-1]
     assert len(list(north.agent.state.retrainings.rglob(CHECKPOINT_FILE))) == 1
     gpu.failures = 0

@@ -13,12 +13,11 @@ from PIL import Image
 
 from agent.data.training_history import TrainingHistory
 from agent.downloads.releases import fetch_release
-from agent.main import poll_aggregator, poll_releases
 from agent.metrics import Metrics
+from agent.polling import poll_aggregator
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from agent.training.finetune import TrainingInputs, deliver, train_vector
-from agent.training.finetune import contribute as contribute_as_usual
 from agent.training.preflight import check_consent
 from agent.training.retraining import retrain
 from datavector import load_release
@@ -34,6 +33,8 @@ from datavector.training.inference import run_inference
 from datavector.wire.poll_reply import RetrainingRequest
 from datavector.wire.v1.exchange_pb2 import Network, PolicyInfo, VectorInfo
 from tests.agent.conftest import make_agent_settings
+from tests.agent.loops import contribute as contribute_as_usual
+from tests.agent.loops import poll_releases
 from tests.conftest import build_once
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.datavector.training.samples import CLASSES, COLOURS
@@ -235,7 +236,7 @@ def test_outage_of_the_image_share_only_delays_the_agent(receiver, contribute, m
             raise Interrupted("stopped", remedy="")
         unmounted.rename(tmp_path / "north")
 
-    monkeypatch.setattr("agent.main._wait", mount_or_stop)
+    monkeypatch.setattr(north[0].stop, "wait", mount_or_stop)
     with pytest.raises(Interrupted):
         poll_releases(*north, once=False)
     assert "waiting for the images" in capsys.readouterr().out

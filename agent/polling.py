@@ -1,0 +1,70 @@
+"""One poll of the aggregator, and what an agent does about revocations and withdrawals whatever else fails."""
+
+from __future__ import annotations
+
+import logging
+
+from agent.downloads.releases import delete_local_heads, fetched_releases, log_revoked
+from agent.identity import Identity
+from agent.retries import RETRYABLE_ERRORS
+from agent.runtime import (
+    Agent,
+)
+from datavector.wire.poll_reply import PollReply
+from datavector.wire.v1.exchange_pb2 import AgentLimits
+
+logger = logging.getLogger(__name__)
+
+
+def poll_aggregator(
+    agent: Agent, policy: str, limits: AgentLimits | None = None, images_read_for: int | None = None
+) -> PollReply:
+    """Poll the aggregator once, and return its reply, which names the release to evaluate if there is a new one.
+
+    Also log newly revoked releases, record the vectors that the aggregator has withdrawn, and schedule a replay of
+    withdrawals that the aggregator lacks, as it may after a restore from backup.
+    """
+    fetched = fetched_releases(agent.state)
+    settings = agent.settings
+    agent.status.update("certificate", agent.client.expiry_warning(), logging.WARNING)
+    trains = settings.accepts_retraining and agent.can_train
+    versions = {*fetched}
+    # Older aggregators take a poll that names versions without `trains` for `release fetch`, which confirms no restore.
+    # In offline bundles, further versions could crowd out the fetched ones.
+    if trains and not settings.offline_dir:
+        versions |= agent.state.local_head_versions()
+    message = agent.client.begin_visit(
+        policy,
+        sorted(versions),
+        as_guest=settings.privacy.as_guest,
+        trains=trains,
+        repeats_withdrawals=not settings.offline_dir,
+        limits=None if settings.offline_dir else limits,
+        images_read_for=None if settings.offline_dir else images_read_for,
+    )
+    poll = PollReply.from_message(message)
+    agent.metrics.last_poll.set_to_current_time()
+    logger.debug("release to evaluate: %s; revoked: %s", poll.version or "none", ", ".join(poll.revoked) or "none")
+    delete_local_heads(agent.state, set(poll.revoked) - agent.revoked)
+    revoked_releases = fetched.keys() & poll.revoked
+    if revoked_releases != agent.revoked:
+        agent.revoked = revoked_releases
+        agent.metrics.revoked_releases.set(len(revoked_releases))
+        log_revoked(sorted(revoked_releases), fetched)
+    ledger = agent.client.ledger
+    if ledger and poll.withdrawn_vectors is not None:
+        for sha256 in ledger.record_aggregator_withdrawals(poll.withdrawn_vectors):
+            logger.warning("the aggregator has withdrawn vector %s of this hospital", sha256[:16])
+        unconfirmed = set(ledger.vectors(withdrawn=True)) - poll.withdrawn_vectors
+        agent.withdrawal_replay.update(is_missing=bool(unconfirmed - Identity.read(agent.state).former_vectors))
+    return poll
+
+
+def repeat_withdrawals(agent: Agent) -> None:
+    """Send earlier withdrawals again if that is due, as the aggregator may have lost them. Log a changed outcome."""
+    try:
+        if agent.withdrawal_replay.replay_if_due(agent.client):
+            agent.status.update("withdrawal", "the aggregator has confirmed this hospital's withdrawal")
+    except (*RETRYABLE_ERRORS, OSError) as error:
+        message = f"the aggregator did not accept this hospital's withdrawal, which will be sent again: {error}"
+        agent.status.update("withdrawal", message, logging.WARNING)

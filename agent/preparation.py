@@ -1,0 +1,106 @@
+"""The preflight checks in their order, from this machine to the indexed images."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+
+from google.protobuf.json_format import MessageToDict
+
+from agent.data.training_history import has_foreign_vector
+from agent.runtime import (
+    Agent,
+    connect,
+    last_policy,
+)
+from agent.settings import AgentSettings
+from agent.training import preflight
+from agent.training.finetune import TrainingInputs
+from agent.training.time_window import unknown_zone
+from datavector.errors import (
+    TryAgain,
+    Unreachable,
+)
+from datavector.release.inference.prevalence import Prevalence
+from datavector.utils.fs import write_json
+from datavector.wire.v1.exchange_pb2 import PolicyInfo
+
+logger = logging.getLogger(__name__)
+
+FOREIGN_VECTOR = (
+    "the aggregator has a vector of this hospital that this state folder has no record of; a new one replaces it, and "
+    "results are marked as possibly overlapping training. Restore its backup, and run one agent per certificate"
+)
+
+
+def check_this_machine(settings: AgentSettings, report: preflight.CheckReporter) -> None:
+    """Run the checks that need no aggregator. The device comes last: its check imports torch, which takes seconds."""
+    if zone := unknown_zone():
+        logger.warning("this machine knows no time zone %s (TZ), so training.hours are in UTC", zone)
+    checks = preflight.Preflight(report)
+    checks.check("certificate", partial(preflight.check_certificate, settings))
+    checks.check("state", partial(preflight.check_state, settings))
+    checks.check("about", partial(preflight.check_about, settings))
+    checks.raise_first_error()
+    checks.check("device", partial(preflight.check_device, settings))
+    checks.raise_first_error()
+
+
+def prepare(
+    agent: Agent, find_policy: Callable[[], tuple[PolicyInfo, str]], report: preflight.CheckReporter
+) -> TrainingInputs:
+    """Run the remaining checks, download the base model, and index the images.
+
+    Also save the policy and the hospital's class counts in the state folder.
+
+    Args:
+        find_policy: returns the policy to take part in, and the text of its check line.
+        report: prints or logs a check line.
+    """
+    settings = agent.settings
+    ledger = agent.state.ledger
+    checks = preflight.Preflight(report)
+    base = None
+    inputs = None
+    policy = checks.check_and_get("aggregator", find_policy)
+    if policy is not None:
+        checks.check("consent", partial(preflight.check_consent, ledger, policy.base_digest))
+        if settings.privacy.as_guest or preflight.was_guest(ledger, policy):
+            checks.check("guarantee", partial(preflight.check_guarantee, settings.privacy, ledger, policy))
+    if policy is not None and checks.check("disk", partial(preflight.check_disk, settings, policy)):
+        # Older agents reject these two keys, which would be out of date at the next start anyway.
+        stored = {key: value for key, value in MessageToDict(policy).items() if key not in ("nextUpdate", "lastVector")}
+        write_json(agent.state.policy, stored)
+        base = checks.check_and_get("base model", partial(preflight.check_base_model, settings, agent.client, policy))
+    if policy is not None and base is not None:
+        if has_foreign_vector(agent.state, policy):
+            logger.warning(FOREIGN_VECTOR)
+        inputs = checks.check_and_get("data", partial(preflight.check_data, settings, base, policy))
+    checks.raise_first_error()
+    assert inputs is not None  # noqa: S101  otherwise a check has failed
+    base = inputs.base
+    counts = Prevalence.count(inputs.images.records, base.classes, agent.client.hospital, base.digest)
+    counts.write(agent.state.frequencies)
+    return inputs
+
+
+def find_current_policy(agent: Agent) -> tuple[PolicyInfo, str]:
+    """Return the aggregator's policy, and the text of its check line.
+
+    If the aggregator is unreachable, fall back on the policy of the last start, since training needs no connection.
+    A guest waits instead: it needs the aggregator's record of earlier DP queries. So does a restored state folder,
+    which needs the size of its last vector.
+    """
+    settings = agent.settings
+    is_restored = agent.state.training_history.is_file() and not agent.state.training.is_dir()
+    if settings.privacy.as_guest or is_restored:
+        return preflight.check_aggregator(settings, agent.client)
+    try:
+        with connect(settings, patience_seconds=0) as single_try_client:
+            return preflight.check_aggregator(settings, single_try_client)
+    except (TryAgain, Unreachable) as error:
+        cached = last_policy(settings)
+        if cached is not None:
+            return cached, f"{error.message}; continuing with the policy of the last start"
+        return preflight.check_aggregator(settings, agent.client)

@@ -1,0 +1,270 @@
+"""A running agent keeps polling whatever fails, and contributes again once the cause is gone."""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from unittest.mock import Mock
+
+import pytest
+
+from agent.main import Loop
+from agent.metrics import Metrics
+from agent.participant import Participant
+from agent.runtime import Agent
+from agent.settings import AgentSettings
+from agent.state_folder import StateFolder
+from agent.training import finetune
+from aggregator.store.updates import UpdateRecords
+from datavector.artifacts.base_model import BaseModel
+from datavector.backbones.factory import build_model
+from datavector.errors import DataError, DiskFull, Interrupted
+from datavector.release import DESCRIPTION_FILE
+from datavector.utils.fs import write_json
+from datavector.wire.causes import Cause
+from tests.conftest import build_once
+from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
+from tests.graph_cache import write_graph_cached
+from tests.integration.conftest import CLASSES, draw_images
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def receiver(start_receiver, tmp_path_factory, monkeypatch):
+    def make(folder):
+        model = small_base(folder, CLASSES)
+        write_graph_cached(model, build_model(model))
+
+    register_tiny_dinov2(monkeypatch)
+    monkeypatch.setattr("agent.training.image_watch.DAY", 0)
+    return start_receiver(BaseModel.load(build_once("recovery", tmp_path_factory, make)), poll_seconds=60)
+
+
+class Hospital:
+    """A running agent whose pauses take no time. The test acts while it sleeps."""
+
+    def __init__(self, agent: Agent, receiver) -> None:
+        self.agent = agent
+        self.folder = agent.settings.data.path
+        self._receiver = receiver
+        self._loop = Loop(Participant(agent), once=False)
+
+    def run(self, polls: int = 3) -> None:
+        self.agent.stop.wait = Mock(side_effect=[*(polls - 1) * [False], True])
+        with pytest.raises(Interrupted):
+            self._loop.run()
+
+    @property
+    def files(self):
+        return sorted(path for path in self.folder.rglob("*") if path.is_file())
+
+    @property
+    def first_vectors(self) -> int:
+        specs = (vector.spec for vector in self._receiver.records.vectors())
+        return sum(spec.hospital == self.agent.client.hospital and not (spec.start or spec.top_up_of) for spec in specs)
+
+    @property
+    def status(self):
+        return UpdateRecords(self._receiver.store, "small").agents()[self.agent.client.hospital]
+
+    def relabel(self, count: int = 4) -> None:
+        for file in self.files[:count]:
+            file.rename(self.files[-1].with_name(f"corrected-{file.name}"))
+
+
+@pytest.fixture
+def hospital(receiver, connect, authority, tmp_path):
+    def make(name: str, *, watch: bool = True) -> Hospital:
+        draw_images(tmp_path / name, seed=ord(name[0]), images=48)
+        settings = AgentSettings(
+            aggregator=receiver.address,
+            state=tmp_path / f"{name}-state",
+            tls={
+                "certificate": authority / f"{name}.crt",
+                "key": authority / f"{name}.key",
+                "ca": authority / "ca.crt",
+            },
+            data={"path": tmp_path / name, "watch": watch},
+            training={"epochs": 1, "device": "cpu"},
+        )
+        settings.state.mkdir()
+        client = connect(receiver.address, name, ledger=StateFolder(settings.state).ledger)
+        return Hospital(Agent(settings, client, Metrics()), receiver)
+
+    return make
+
+
+@pytest.fixture
+def release(hospital, receiver, caplog):
+    """A function that gives a hospital a fetched release. It returns one that revokes it, and expects the alarm."""
+
+    def publish(north: Hospital):
+        south = hospital("south")
+        south.run(1)
+        fetched = north.agent.state.root / "model"
+        write_json(fetched / DESCRIPTION_FILE, {"version": receiver.release().name})
+        write_json(north.agent.state.releases, [str(fetched)])
+
+        def revoke():
+            south.agent.client.withdraw()
+            receiver.reconcile()
+            north.run(1)
+            assert [record.levelno for record in caplog.records if "STOP USING" in record.message] == [logging.CRITICAL]
+
+        return revoke
+
+    return publish
+
+
+def test_agent_goes_on_without_damaged_new_images_until_they_are_repaired(hospital, release, receiver):
+    north = hospital("north")
+    north.run(1)
+    added = {file.with_stem(f"new-{file.stem}"): file.read_bytes() for file in north.files[:10]}
+    for file, content in added.items():
+        file.write_bytes(content[:100])
+    north.run()
+    revoke = release(north)
+    north.run()
+    assert (north.status.failure, north.status.retraining_refusal) == (Cause.IMAGES, "")
+    assert "trying again after a failure: north (its images)" in waiting_for(receiver)
+    assert any(vector.spec.start for vector in receiver.records.vectors()), "it retrains on the earlier images"
+    revoke()
+    assert north.first_vectors == 1
+    for file, content in added.items():
+        file.write_bytes(content)
+    north.run()
+    assert (north.first_vectors, north.status.failure) == (2, "")
+
+
+def waiting_for(receiver) -> str:
+    receiver.reconcile()
+    return receiver.registry.policies()[0].status.waiting_for
+
+
+@pytest.mark.parametrize(("watch", "count"), [(True, 6), (False, 6), (False, 1)])
+def test_moved_images_are_indexed_again_during_an_update(hospital, release, watch, count):
+    north = hospital("north", watch=watch)
+    north.run(1)
+    revoke = release(north)
+    north.relabel(count)
+    north.run()
+    assert (north.first_vectors, north.status.failure) == (2, "")
+    revoke()
+
+
+def test_empty_mount_point_replaces_no_vector(hospital, release, tmp_path):
+    north = hospital("north")
+    north.run(1)
+    revoke = release(north)
+    share = north.folder.rename(tmp_path / "away")
+    north.folder.mkdir()
+    north.run()
+    assert north.status.failure == Cause.IMAGES
+    revoke()
+    share.replace(north.folder)
+    north.run(6)
+    assert (north.first_vectors, north.status.failure) == (1, "")
+
+
+def test_watch_notices_other_pixels_under_the_same_names(hospital):
+    north = hospital("north")
+    north.run(1)
+    north.files[0].touch()
+    north.run()
+    assert north.first_vectors == 1
+    for file in north.files[:4]:
+        shutil.copyfile(north.files[5], file)
+    north.run()
+    assert north.first_vectors == 2
+
+
+@pytest.mark.parametrize("disk", ["aggregator", "agent"])
+def test_full_disk_only_delays_the_new_vector(hospital, release, monkeypatch, disk):
+    north = hospital("north")
+    north.run(1)
+    revoke = release(north)
+    north.relabel()
+    usage = shutil.disk_usage
+
+    def full(path):
+        is_full = (path == north.agent.state.root) == (disk == "agent")
+        return usage(path)._replace(free=0) if is_full else usage(path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(shutil, "disk_usage", full)
+        revoke()
+        north.run(4)
+        assert (north.first_vectors, north.status.failure) == (1, Cause.DISK)
+        assert [call.args[0] for call in north.agent.stop.wait.call_args_list] == [1, 5, 15, 60]
+    north.run()
+    assert (north.first_vectors, north.status.failure) == (2, "")
+
+
+def test_refused_reports_do_not_use_up_the_daily_limit(hospital, release, receiver, monkeypatch):
+    north = hospital("north")
+    settings = north.agent.settings
+    evaluation = settings.evaluation.model_copy(update={"max_per_day": 2})
+    north.agent.settings = settings.model_copy(update={"evaluation": evaluation})
+    north.run(1)
+    release(north)
+    with monkeypatch.context() as patch:
+        patch.setattr(receiver.receiver._evaluation_visits, "complete", Mock(side_effect=DiskFull(receiver.store.root)))
+        north.run(2)
+    north.run(2)
+    assert north.status.visited
+
+
+def test_agent_polls_while_training_waits_for_its_hours(hospital, release, monkeypatch):
+    north = hospital("north")
+    north.run(1)
+    revoke = release(north)
+    north.relabel()
+    with monkeypatch.context() as patch:
+        patch.setattr("agent.training.time_window.is_within_hours", lambda _: False)
+        north.run()
+        revoke()
+        assert north.first_vectors == 1
+    north.run(1)
+    assert north.first_vectors == 2
+
+
+def test_revocation_arrives_although_the_store_is_damaged(hospital, release, receiver):
+    north = hospital("north")
+    north.run(1)
+    revoke = release(north)
+    record = receiver.store.root / "updates" / "small.json"
+    record.unlink()
+    record.mkdir()
+    revoke()
+
+
+def test_retraining_beyond_the_hospitals_limit_is_declined_once(hospital, release, caplog):
+    north = hospital("north")
+    north.run(1)
+    release(north)
+    settings = north.agent.settings
+    privacy = settings.privacy.model_copy(update={"max_update_norm_ratio": 0.01})
+    north.agent.settings = settings.model_copy(update={"privacy": privacy})
+    north.run()
+    assert (north.status.retraining_refusal, north.status.failure) == (Cause.TOO_FAR, "")
+    assert caplog.text.count("not retrained from") == 1
+
+
+def test_retraining_does_not_repeat_the_duplicate_search(hospital, release, receiver, monkeypatch):
+    north = hospital("north")
+    north.run(1)
+    release(north)
+    search = Mock(wraps=finetune.check_decoded_images)
+    monkeypatch.setattr(finetune, "check_decoded_images", search)
+    north.run(1)
+    assert any(vector.spec.start for vector in receiver.records.vectors())
+    assert not search.called
+
+
+def test_damaged_images_end_the_first_start(hospital):
+    north = hospital("north")
+    for file in north.files[:10]:
+        file.write_bytes(file.read_bytes()[:100])
+    with pytest.raises(DataError, match="cannot be decoded"):
+        north.run()
