@@ -373,17 +373,17 @@ groups:
           runbook: docs/troubleshooting.md#aggregator
       - alert: DataVectorUpdateStuck
         expr: >-
-          time() - max by (namespace, job, policy, step)
+          time() - max by (namespace, job, policy)
           (last_over_time(datavector_update_step_since_timestamp_seconds{}[3m])) > 14 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
           summary: An update of a model has been at one step for more than two weeks.
           description: >-
-            The update of policy {{ $labels.policy }} in namespace {{ $labels.namespace }} has been at the step
-            {{ $labels.step }} for {{ $value | humanizeDuration }}. `kubectl -n {{ $labels.namespace }} describe
+            The update of policy {{ $labels.policy }} in namespace {{ $labels.namespace }} has been at one step
+            for {{ $value | humanizeDuration }}. `kubectl -n {{ $labels.namespace }} describe
             mergepolicy {{ $labels.policy }}` names the hospitals that it waits for: ask them to check their agents.
-          runbook: docs/kubernetes.md#status
+          runbook: docs/kubernetes.md#updates
       - alert: DataVectorQueueOld
         expr: max by (namespace, job, policy) (last_over_time(datavector_queue_age_seconds{}[3m])) > 7 * 86400
         for: 1h

@@ -4,6 +4,7 @@ With TWO_YEARS=1, the story of tests/integration/two_years.py goes on to its end
 """
 
 import os
+import re
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -40,6 +41,14 @@ def test_late_joiner_gets_the_weight_of_the_founders(cluster, shell_environment,
     def apply_secrets():
         platform.type(f"datavector certs secret --server --namespace {NAMESPACE} | kubectl apply -f -")
 
+    def describe_waiting_update():
+        description = platform.type(f"{KUBECTL} describe mergepolicy")
+        print(description)
+        for field in (r"Awaited Hospitals:\s+west", r"Reason:\s+JoiningHospital", r"Waits Until:\s+20\d\d-"):
+            assert re.search(field, description), field
+        assert re.search(r"Normal\s+UpdateStarted .* because a hospital joined", description)
+        assert " Retraining " in platform.type(f"{KUBECTL} get mergepolicies")
+
     with ExitStack() as running:
         story = TwoYears(platform.folder, running)
         apply_secrets()
@@ -54,7 +63,7 @@ def test_late_joiner_gets_the_weight_of_the_founders(cluster, shell_environment,
         story.use_base = use_base
         story.load_certificate = apply_secrets
         story.begin()
-        story.join_late()
+        story.join_late(describe_waiting_update)
         if os.environ.get("TWO_YEARS"):
             story.keep_growing()
             story.live_on()

@@ -69,8 +69,15 @@ class TwoYears:
         self.url = f"http://{server.wait_for('listening on http://').split()[0]}"
         self.check()
 
-    def join_late(self) -> None:
-        self._join("west", 365)
+    def join_late(self, while_waiting: Callable[[], None] = lambda: None) -> None:
+        """West uploads and disconnects, so the update waits until it is back."""
+        self._command("certs", "issue", "--hospital", "west")
+        self._add_patients("west", *self.classes)
+        self.consortium.agent("west", self.address, "--once").succeed()
+        awaited = re.compile("is retraining, and waits until [^;]* for west(;|$)")
+        until(partial(self._status_matches, awaited), "the update to wait for west")
+        while_waiting()
+        self._restart("west")
         self.check()
 
     def keep_growing(self) -> None:

@@ -541,6 +541,26 @@ tests:
       - expr: count_over_time(ALERTS{alertname="DataVectorQueueOld", alertstate="firing"}[4h])
         eval_time: 61m
         exp_samples: []
+  - name: step that has lasted 15 days - fires UpdateStuck
+    interval: 1m
+    input_series:
+      - series: 'datavector_update_step_since_timestamp_seconds{step="Retraining", namespace="dv", job="datavector-operator", instance="o", policy="brain-mri"}'
+        values: -1296000+0x90
+    promql_expr_test:
+      - expr: ALERTS{alertname="DataVectorUpdateStuck", alertstate="firing"}
+        eval_time: 61m
+        exp_samples:
+          - labels: 'ALERTS{alertname="DataVectorUpdateStuck", alertstate="firing", severity="warning", job="datavector-operator", namespace="dv", policy="brain-mri"}'
+            value: 1
+  - name: step that has lasted 8 days - does not fire UpdateStuck
+    interval: 1m
+    input_series:
+      - series: 'datavector_update_step_since_timestamp_seconds{step="Retraining", namespace="dv", job="datavector-operator", instance="o", policy="brain-mri"}'
+        values: -691200+0x90
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertname="DataVectorUpdateStuck", alertstate="firing"}[4h])
+        eval_time: 61m
+        exp_samples: []
   - name: deny list with an invalid line - fires DenyListUnclear
     interval: 1m
     input_series:

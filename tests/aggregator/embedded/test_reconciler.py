@@ -14,12 +14,15 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
+from prometheus_client import CollectorRegistry
 
 from aggregator.control.executor import StoreFiles, execute_action, log_event
 from aggregator.control.planning.actions import RunJob
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.reconciler import Reconciler
+from aggregator.control.status.metrics import ReconcileMetrics
 from aggregator.embedded.jobs import SubprocessJobRunner
+from aggregator.embedded.main import print_status
 from aggregator.embedded.registry import SqliteRegistry
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.resources.common import UNIX_EPOCH, utc_now
@@ -36,6 +39,7 @@ from datavector.wire.v1.exchange_pb2 import WithdrawRequest
 from tests.aggregator.reconciling import reconciling, wait_for_merge
 from tests.aggregator.samples import policy, vector, version
 from tests.integration.processes import children, command_line
+from tests.serving import InProcessJobRunner
 
 pytestmark = pytest.mark.slow
 
@@ -86,6 +90,30 @@ async def test_uploads_are_merged_into_a_verified_release(store, registry, arriv
         assert running.waiting == {"brain": f"{version.name} is Ready"}
         assert version.status.weights_sha256 == sha256_file(store.weights(version.name))
         assert verify_release(store.release(version.name)).ok
+
+
+def test_update_shows_in_status_log_and_metric(store, registry, arrive, small_base, caplog, capsys):
+    caplog.set_level(logging.INFO, logger="aggregator")
+    metrics = CollectorRegistry()
+    gauge = ("datavector_update_step_since_timestamp_seconds", {"policy": "brain", "step": "Collecting"})
+    reconciler = Reconciler(store, registry, InProcessJobRunner(store.root), metrics=ReconcileMetrics(metrics))
+    registry.set_policies([policy(base="small", quiet=0)])
+    arrive(small_base, "north")
+    reconciler.reconcile()
+    update = registry.policies()[0].status.update
+    reconciler.reconcile()
+    assert (update.number, update.reason, update.step, update.outcome) == (1, "FirstModel", "Collecting", None)
+    assert metrics.get_sample_value(*gauge) == update.step_started_at.timestamp()
+    assert View.read(store.root).policies[0].status.update is None, "older releases could not read the view"
+    print_status(store.root)
+    assert update.message in " ".join(capsys.readouterr().out.split())
+
+    arrive(small_base, "south")
+    reconciler.reconcile()
+    assert registry.policies()[0].status.update.outcome == "Served"
+    assert metrics.get_sample_value(*gauge) is None
+    events = [message.split()[1] for message in caplog.messages if message.startswith("brain: Update")]
+    assert events == ["UpdateStarted", "UpdateStep", "UpdateEnded"]
 
 
 async def test_lost_files_are_detected_and_version_is_rebuilt_after_reupload(store, registry, arrive, small_base):
