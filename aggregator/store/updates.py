@@ -54,6 +54,7 @@ class Update(FrozenModel):
         inputs: The names of the vectors, and the digests of the feature statistics, that were taken so far.
         revoked: The versions that were Revoked when it began.
         reason, choices, outcome: None in a record of DataVector 0.17. `choices` are those at `merged_at`.
+        follows: If it began without notice, as after a withdrawal or a remedy, the last update that did not.
         members: The hospitals that had a first vector at `merged_at`, even a quarantined one.
         failed_version: The version whose failure has ended it, until that resource expires.
         lost: The served model's inputs that were already lost when it ended.
@@ -71,6 +72,7 @@ class Update(FrozenModel):
     revoked: frozenset[str] = frozenset()
     reason: UpdateReason | None = None
     choices: AdminChoices | None = None
+    follows: int | None = None
     members: frozenset[str] = frozenset()
     outcome: Outcome | None = None
     ended_at: datetime = UNIX_EPOCH

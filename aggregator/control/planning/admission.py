@@ -141,8 +141,8 @@ class Admission:
     def present(self) -> set[str]:
         """The hospitals that have connected since the update began, or since the one that it repairs."""
         number = self.update.number if self.update else 0
-        numbers = (number, number - 1) if self.update and self.update.is_repair else (number,)
-        return self.uploaders | {name for name, agent in self.agents.items() if agent.connected in numbers}
+        first = (self.update.follows or number) if self.update and self.update.is_repair else number
+        return self.uploaders | {name for name, agent in self.agents.items() if first <= agent.connected <= number}
 
 
 def _data_edition(vector: DataVector) -> tuple[str, int]:

@@ -69,6 +69,7 @@ def _begin(state: PolicyState, now: datetime) -> Update:
         number=previous.number + 1 if previous else 1,
         base=state.base.digest,
         reason=start.reason,
+        follows=(previous.follows or previous.number) if previous and is_urgent else None,
         choices=admin_choices(state),
         stage=Stage.COLLECTING if asks_members and admission.has_final_model and not is_urgent else Stage.MERGING,
         started_at=now,

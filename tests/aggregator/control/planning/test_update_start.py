@@ -130,7 +130,7 @@ class BadDays(Consortium):
                 assert (later.started_at, later.reason) in self.excuses
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", [*SEEDS, pytest.param(328, id="a hospital trains through two updates")])
 def test_history_with_faults_and_remedies_keeps_every_promise(seed):
     history = BadDays(seed)
     rng = history.rng
