@@ -14,12 +14,7 @@ from agent.participant import NotTrained, Participant
 from agent.polling import poll_aggregator, repeat_withdrawals
 from agent.preparation import check_this_machine, prepare
 from agent.retries import RETRYABLE_ERRORS, TRANSIENT_ERRORS, Activity, Retry, Task
-from agent.runtime import (
-    exit_on_signal,
-    lock_state_folder,
-    open_agent,
-    require_connection,
-)
+from agent.runtime import exit_on_signal, lock_state_folder, open_agent, require_connection
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from agent.training import preflight

@@ -18,19 +18,10 @@ from agent.downloads.releases import fetched_releases
 from agent.identity import Identity, record_hospital
 from agent.preparation import find_current_policy, prepare
 from agent.retries import Activity, Task
-from agent.runtime import (
-    Agent,
-    policy_name,
-)
+from agent.runtime import Agent, policy_name
 from agent.state_folder import read_stored
 from agent.training import preflight
-from agent.training.finetune import (
-    TrainingInputs,
-    deliver_first_vector,
-    load_images,
-    report_progress,
-    train_vector,
-)
+from agent.training.finetune import TrainingInputs, deliver_first_vector, load_images, report_progress, train_vector
 from agent.training.image_watch import ImageWatch
 from agent.training.limits import describe_limits
 from agent.training.retraining import delete_retraining_files, retrain
@@ -39,10 +30,7 @@ from agent.transport.privacy_budget import PrivacyBudget
 from agent.transport.withdrawal_replay import DAY, HOUR
 from datavector.card_fields import read_about
 from datavector.data import describe_training_minimum
-from datavector.errors import (
-    ReleaseError,
-    UsageError,
-)
+from datavector.errors import ReleaseError, UsageError
 from datavector.wire.causes import Cause
 from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import AgentLimits, NextUpdate, PolicyInfo, VectorInfo

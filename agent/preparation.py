@@ -9,19 +9,12 @@ from functools import partial
 from google.protobuf.json_format import MessageToDict
 
 from agent.data.training_history import has_foreign_vector
-from agent.runtime import (
-    Agent,
-    connect,
-    last_policy,
-)
+from agent.runtime import Agent, connect, last_policy
 from agent.settings import AgentSettings
 from agent.training import preflight
 from agent.training.finetune import TrainingInputs
 from agent.training.time_window import unknown_zone
-from datavector.errors import (
-    TryAgain,
-    Unreachable,
-)
+from datavector.errors import TryAgain, Unreachable
 from datavector.release.inference.prevalence import Prevalence
 from datavector.utils.fs import write_json
 from datavector.wire.v1.exchange_pb2 import PolicyInfo

@@ -354,9 +354,8 @@ def check_data(settings: AgentSettings, base: BaseModel, policy: PolicyInfo) -> 
         date = f"{datetime.fromtimestamp(min(update.not_before, 1 << 33), UTC):%Y-%m-%d %H:%M:%SZ}"
         when = f"which can begin at {date}" if update.not_before else "which follows the running one"
         summary += f" Left for the next update, {when}: {format_count(waiting, f'new {base.classes.unit}')}."
-    return TrainingInputs(
-        policy, base, images, has_waiting_images=bool(waiting), file_stamp=stamp_files(images)
-    ), summary
+    inputs = TrainingInputs(policy, base, images, has_waiting_images=bool(waiting), file_stamp=stamp_files(images))
+    return inputs, summary
 
 
 def _check_images(

@@ -8,14 +8,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 
 from aggregator.control.job_runner import MAX_ATTEMPTS, JobFailure
-from aggregator.control.planning.actions import (
-    Action,
-    EraseBlob,
-    EraseVersion,
-    RunJob,
-    SaveStatus,
-    SaveUpdate,
-)
+from aggregator.control.planning.actions import Action, EraseBlob, EraseVersion, RunJob, SaveStatus, SaveUpdate
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.retention import expired_resources
 from aggregator.control.planning.trainings import TrainingRequest
