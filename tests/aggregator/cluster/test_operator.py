@@ -26,6 +26,7 @@ def test_uploads_become_ready_version_and_withdrawal_falls_back_to_earlier_versi
     space.apply(manifest(policy(base="small", quiet=0, min_hospitals=3, together=1)))
     arrive(small_base, "north", "south")
     space.until(lambda: waiting_for(space) == "2 of 3 hospitals; waiting for one more", why=operator.tail)
+    assert " Collecting " in space.kubectl("get", "mergepolicies")
     arrive(small_base, "west")
     first = space.until(lambda: in_phase(space, "Ready"), why=operator.tail)[0]
     space.until_condition(f"modelversions/{first}", "Ready", why=operator.tail)
@@ -34,6 +35,9 @@ def test_uploads_become_ready_version_and_withdrawal_falls_back_to_earlier_versi
         lambda: all(data_vector["status"].get("mergedIn") == [first] for data_vector in space.items("datavectors"))
     )
     assert "Ready" in space.kubectl("describe", f"modelversions/{first}").partition("Events:")[2]
+    space.until(lambda: space.get("mergepolicies/brain")["status"]["update"].get("outcome") == "Served")
+    events = {event["reason"] for event in space.items("events") if event["type"] == "Normal"}
+    assert events >= {"UpdateStarted", "UpdateStep", "UpdateEnded"}
     space.until(lambda: 'objects{kind="ModelVersion",state="Ready"} 1.0' in page(metrics, "metrics"), why=operator.tail)
     assert float(json.loads(page(liveness, "healthz"))["secondsSinceReconciled"]) < 60
     arrive(small_base, "east")
