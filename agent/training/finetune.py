@@ -44,6 +44,7 @@ from datavector.utils.fs import is_readable_file, write_json
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
 if TYPE_CHECKING:
+    from datavector.training.lr_schedule import BatchSchedule
     from datavector.training.trainer import EpochReport
 
 logger = logging.getLogger(__name__)
@@ -181,6 +182,9 @@ def fine_tune(
     _log_suppressed_classes(base, training_images, labelled_images, min_patients)
     has_trained = False
 
+    def on_start(schedule: BatchSchedule) -> None:
+        logger.info("this training has %d steps, in batches of %d", schedule.total_steps, schedule.batch_size)
+
     def on_epoch(report: EpochReport) -> None:
         nonlocal has_trained
         has_trained = True
@@ -202,6 +206,7 @@ def fine_tune(
             settings.model_copy(update={"seed": seed}),
             folder,
             overwrite=overwrite,
+            on_start=on_start,
             on_epoch=on_epoch,
             on_step=on_step,
             stop=StopOrWindowEnd(agent.stop, settings.hours),
