@@ -202,7 +202,7 @@ class Loop:
             delete_retraining_files(agent)
             if self._once:
                 raise
-            logger.warning("idle after withdrawal: %s", error)
+            logger.warning("standing by: idle after withdrawal: %s", error)
             self._is_first_start = False
             self._retries.clear()
             self._participant.stand_by()

@@ -21,6 +21,7 @@ FROZEN_TEXTS = {
         "not reachable",
         "reachable again",
         "shows a certificate that is not to be trusted",
+        "standing by",
         "waits for the GPU",
         "withdrawn:",
     ),
