@@ -77,6 +77,11 @@ def translate_device_errors() -> Iterator[None]:
         raise
 
 
+def is_out_of_host_memory(error: BaseException) -> bool:
+    """Whether an allocation on the CPU has failed, which torch reports as a plain RuntimeError."""
+    return "can't allocate memory" in str(error)
+
+
 def choose_device(setting: DeviceName) -> torch.device:
     """Resolve the setting `training.device`. With "auto", a GPU that torch cannot use means the CPU, and a warning.
 

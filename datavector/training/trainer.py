@@ -37,7 +37,7 @@ from datavector.labels import UNKNOWN, count_labels, keep_classes
 from datavector.training.augment import augment_batch, derive_seed, sample_augmentation_params
 from datavector.training.cpu_allocator import reuse_freed_memory
 from datavector.training.determinism import deterministic_kernels, forked_generators, seed_generators
-from datavector.training.device import move_model, to_device, translate_device_errors
+from datavector.training.device import is_out_of_host_memory, move_model, to_device, translate_device_errors
 from datavector.training.inference import run_inference
 from datavector.training.lr_schedule import Batch, BatchSchedule, parameter_groups
 from datavector.training.precision import autocast, training_dtype
@@ -651,7 +651,7 @@ def _load_checkpoint(run: TrainingRun, checkpoint_key: str) -> dict[str, Any] | 
     except (OSError, MemoryError):
         raise
     except Exception as error:  # Unpickling corrupt data can raise almost any exception.
-        if "can't allocate memory" in str(error):  # torch reports this as a plain RuntimeError.
+        if is_out_of_host_memory(error):
             raise
         logger.warning("training starts from the beginning: the checkpoint %s is corrupt (%r)", path, error)
         return None
