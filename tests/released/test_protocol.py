@@ -42,6 +42,8 @@ def upload_evaluate_and_withdraw(checkout: Path, name: str, deployment: Deployme
     def has_evaluated() -> bool:
         if "no task waits" in deployment.visit(checkout, name, aggregator.address):  # the first release cannot
             return True
+        # If the served model is of generation 1, the joiner must retrain before one with its vector is evaluated.
+        deployment.run_hospital(checkout, name, aggregator.address, "agent", "--once").succeed()
         versions = (version for version in aggregator.versions().values() if name in version.hospitals)
         return any(version.status.evaluation and name in version.status.evaluation.hospitals for version in versions)
 
