@@ -42,6 +42,9 @@ RENAMED = {
     "datavector.artifacts.networks": "datavector.backbones.factory",
     "datavector.identity": "datavector.pki",
     "datavector.identity.certificate": "datavector.pki.certificate",
+    "datavector.release.predict": "datavector.release.inference.predict",
+    "tests.datavector.release.test_predict": "tests.datavector.release.inference.test_predict",
+    "tests.datavector.release.test_results": "tests.datavector.release.inference.test_results",
 }
 MOVED = {
     "aggregator.policy_file": {"load_policies": load_policies},
