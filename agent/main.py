@@ -10,6 +10,7 @@ import logging
 from contextlib import nullcontext, suppress
 from functools import partial
 
+from agent.downloads.releases import fetched_releases
 from agent.participant import NotTrained, Participant
 from agent.polling import poll_aggregator, repeat_withdrawals
 from agent.preparation import check_this_machine, prepare
@@ -28,6 +29,7 @@ from datavector.errors import (
     GpuBusy,
     Interrupted,
     NotFound,
+    TryAgain,
 )
 from datavector.utils.console import print_line
 from datavector.utils.log import configure_logging
@@ -132,7 +134,7 @@ class Loop:
         participant = self._participant
         if agent.settings.offline_dir and participant.visitor is None:  # a bundle's poll must follow its vector
             return
-        causes = (retry.cause for activity, retry in self._retries.items() if activity is not Activity.POLL)
+        causes = (retry.cause for activity, retry in reversed(self._retries.items()) if activity is not Activity.POLL)
         limits = participant.limits(failure=next(causes, ""))
         agent.client.retries_while_busy = self._once
         is_about_to_train = participant.vector is None and not participant.is_idle  # that needs no connection
@@ -218,9 +220,11 @@ class Loop:
         name, preface = activity.value
         if isinstance(error, GpuBusy):
             error = self._diagnose_gpu(name, retry, error)
-        if self._is_fatal(activity, error):
-            raise error
         retry.record(error)
+        if self._is_fatal(activity, error):
+            if activity is Activity.CONTRIBUTION:
+                self._poll_before_exit()
+            raise error
         if activity in (Activity.POLL, Activity.EVALUATION):
             self._participant.outcome = "failed"
         elif activity is Activity.CONTRIBUTION and not isinstance(error, GpuBusy):
@@ -241,12 +245,19 @@ class Loop:
         message = f"{error.message}: {error.remedy}" if isinstance(error, NotTrained) else f"{preface}: {error}"
         self._agent.status.update(activity.name, message, level)
 
+    def _poll_before_exit(self) -> None:
+        """Ask what is revoked, which an agent that fails at every start would otherwise never learn."""
+        with suppress(DataVectorError, OSError), self._agent.client.single_attempts():
+            if fetched_releases(self._agent.state):
+                self._poll()
+
     def _is_fatal(self, activity: Activity, error: Exception) -> bool:
         """Whether an error ends the agent, because somebody waits to see it: with `once`, or at the first start."""
         if isinstance(error, GpuBusy | NotTrained):
             return False
         if not self._once:
-            may_pass = self._agent.prepared and (is_share_outage(error) or isinstance(error, CertificateError))
+            is_transient = is_share_outage(error) or isinstance(error, CertificateError | TryAgain)
+            may_pass = self._agent.prepared and is_transient
             return self._is_first_start and activity is Activity.CONTRIBUTION and not may_pass
         if activity is Activity.RETRAINING:
             return is_share_outage(error) or isinstance(error, OSError)

@@ -18,7 +18,7 @@ from agent.training import finetune
 from aggregator.store.updates import UpdateRecords
 from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.factory import build_model
-from datavector.errors import DataError, DiskFull, Interrupted
+from datavector.errors import DataError, DiskFull, Interrupted, TryAgain
 from datavector.release import DESCRIPTION_FILE
 from datavector.utils.fs import write_json
 from datavector.wire.causes import Cause
@@ -135,6 +135,30 @@ def test_agent_goes_on_without_damaged_new_images_until_they_are_repaired(hospit
         file.write_bytes(content)
     north.run()
     assert (north.first_vectors, north.status.failure) == (2, "")
+
+
+def test_agent_that_fails_at_its_start_still_reports_a_revocation(hospital, release):
+    north = hospital("north")
+    north.run(1)
+    revoke = release(north)
+    for file in north.files[:20]:
+        file.write_bytes(file.read_bytes()[:100])
+
+    def restart(_polls):
+        with pytest.raises(DataError):
+            Loop(Participant(north.agent), once=False).run()
+
+    north.run = restart
+    revoke()
+
+
+def test_busy_aggregator_only_delays_the_first_upload(hospital, monkeypatch):
+    north = hospital("north")
+    with monkeypatch.context() as patch:
+        patch.setattr(finetune, "upload", Mock(side_effect=TryAgain("busy", remedy="try again")))
+        north.run(1)
+    north.run()
+    assert north.first_vectors == 1
 
 
 def waiting_for(receiver) -> str:
