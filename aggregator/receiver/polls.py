@@ -74,6 +74,8 @@ def _new_images_wait(hospital: str, state: PolicyState, now: datetime) -> bool:
         return is_paced and hospital in state.table.generations[0].waiting
     if hospital not in admission.members | admission.with_new_data:
         return False
+    if admission.update and admission.update.failed_version:  # the remedy may be a corrected vector
+        return hospital in admission.with_new_data
     if _must_retrain_first(hospital, state, now):
         return True
     if admission.stage is Stage.COLLECTING:

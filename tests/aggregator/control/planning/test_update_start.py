@@ -282,3 +282,15 @@ def test_status_names_what_is_awaited_and_then_the_timeout():
     consortium.run(MAX_STALL)
     status = update_status(aggregator.state, aggregator.now)
     assert (status.step, status.outcome, status.waits_until) == ("Ended", "TimedOut", None)
+
+
+def test_corrected_vector_after_a_failed_merge_does_not_wait_for_the_pace():
+    consortium = Consortium(dict.fromkeys("abc", 10), **PACED)
+    aggregator = consortium.aggregator
+    aggregator.fails = lambda version: ("a", 2) in map(consortium.data.get, version.added_vectors)
+    for hospitals, time in (("abc", PACE + DAY), ("abc", DAY), ("a", DAY)):
+        consortium.send_new_data(*hospitals)
+        consortium.run(time)
+    aggregator.delete(aggregator.versions[aggregator.state.update.failed_version])
+    consortium.run(DAY)
+    assert consortium.editions_in(consortium.served) == {"a": 3, "b": 2, "c": 2}
