@@ -150,6 +150,8 @@ def gate_caveat(
     labels = {criterion.label for criterion in gate.demands if criterion.measure == "auroc"}
     results = results_by_version.get(version.name, {}).values()
     patients = [result.scores[:, 1].sum(axis=1) for result in results if result.scores is not None]
+    if not patients:
+        return ""
     pairs = [pair for pair in find_unranked_pairs(base.classes, patients) if labels.intersection(pair)]
     return f"the gate's AUROC {describe_unranked_pairs(pairs)}" if pairs else ""
 
