@@ -59,12 +59,13 @@ def update_status(state: PolicyState, now: datetime) -> UpdateStatus | None:
     else:  # the planner is paused, or has yet to record the next stage
         return previous
     is_same_step = previous is not None and (previous.number, previous.step) == (update.number, step.name)
+    first_seen_at = previous.step_started_at if previous and is_same_step else now
     return UpdateStatus(
         number=update.number,
         reason=update.reason,
         started_at=update.started_at,
         step=step.name,
-        step_started_at=previous.step_started_at if previous and is_same_step else now,
+        step_started_at=update.ended_at if update.outcome else first_seen_at,
         awaited_hospitals=tuple(sorted(step.hospitals)) or None,
         waits_until=step.until,
         outcome=update.outcome,
