@@ -17,11 +17,13 @@ FROZEN_TEXTS = {
         "MAY STILL ANSWER",
         "MAY STILL SERVE",
         "STOP USING",
+        "going on without new images",
         "idle after withdrawal",
         "not reachable",
         "reachable again",
         "shows a certificate that is not to be trusted",
         "standing by",
+        "waiting for the images",
         "waits for the GPU",
         "withdrawn:",
     ),
@@ -32,6 +34,7 @@ FROZEN_TEXTS = {
         "listening on",
         "not served",
         "the store is full",
+        "trying again after a failure",
         "waiting for a cohort",
     ),
     "datavector/data": ("passed with warnings",),
@@ -44,7 +47,7 @@ FROZEN_TEXTS = {
         "rejects the association",
     ),
     "datavector/release/graph": ("runs on ...", "CUDAExecutionProvider"),
-    "datavector/training": ("computing on the CPU, as ...", "training diverged"),
+    "datavector/training": ("another cuDNN on this machine", "computing on the CPU, as ...", "training diverged"),
 }
 # These are put together at run time, so their parts are above, or a test that provokes the message checks it.
 COMPOSED_TEXTS = (
