@@ -22,10 +22,6 @@ class UpdateReason(StrEnum):
     NEW_DATA = "NewData"
     LATE_WORK = "LateWork"
 
-    @property
-    def waits_for_pace(self) -> bool:
-        return self in (UpdateReason.NEW_DATA, UpdateReason.LATE_WORK)
-
 
 class StepName(StrEnum):
     """How far an update has come."""

@@ -120,7 +120,7 @@ class BadDays(Consortium):
         for earlier, later in pairwise(self.aggregator.updates.values()):
             if later.started_at - earlier.started_at >= PACE:
                 continue
-            assert not later.reason.waits_for_pace
+            assert later.reason in {*UpdateReason} - {UpdateReason.NEW_DATA, UpdateReason.LATE_WORK}
             if later.reason is UpdateReason.FIRST_MODEL:
                 assert not later.replaces_final_model
             elif later.reason is UpdateReason.JOINING_HOSPITAL:
