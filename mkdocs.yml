@@ -8,6 +8,7 @@ hooks: [docs/site/hook.py]
 exclude_docs: |
   /site/hook.py
   __pycache__/
+not_in_nav: /old-names.md
 extra_css: [site/style.css]
 watch: [README.md, CHANGELOG.md]
 
@@ -68,6 +69,7 @@ nav:
   - Reference:
       - Installation: installation.md
       - Commands and settings: reference.md
+      - Custom resources: resources.md
       - Simulation: simulation.md
       - Agent chart: charts/agent.md
       - Aggregator chart: charts/aggregator.md

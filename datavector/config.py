@@ -138,7 +138,7 @@ def _split_off_old_names(
             (remaining[group] if group else remaining).pop(key, None)
     for group in {old.partition(".")[0] for old in kind.OLD_NAMES.values()} - kind.model_fields.keys():
         if isinstance(remaining.get(group), dict) and (unknown := remaining.pop(group)):
-            remedy = f"see docs/reference.md#old-names for the settings that were under {group!r}"
+            remedy = f"see docs/old-names.md for the settings that were under {group!r}"
             raise ConfigError(f"{source}: unknown setting {min(unknown)!r}", remedy=remedy)
     return remaining, renamed
 

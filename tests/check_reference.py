@@ -1,4 +1,4 @@
-"""Generate the tables of docs/reference.md from the code. Without --write, only compare.
+"""Generate the tables of the manual's reference pages from the code. Without --write, only compare.
 
 Each table stands between `<!-- make reference: NAME -->` and `<!-- end -->`; the text around it is edited in the page.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import re
 import sys
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -22,7 +22,7 @@ from agent.metrics import Metrics as AgentMetrics
 from agent.settings import AgentSettings
 from aggregator.cluster.metrics import OperatorMetrics
 from aggregator.receiver.metrics import Metrics as ReceiverMetrics
-from aggregator.resources.policy import IGNORED_DESCRIPTION, PolicySpec
+from aggregator.resources.policy import IGNORED_DESCRIPTION
 from aggregator.settings import AggregatorSettings
 from datavector.commands.main import command_line
 from datavector.commands.old_names import OLD_COMMANDS, OLD_FLAGS, OLD_VALUES
@@ -31,13 +31,14 @@ from datavector.pacs.settings import PACS_ENV_PREFIX, ArchiveSettings
 from datavector.serving.metrics import METRICS as SERVING_METRICS
 from datavector.simulation.old_names import OLD_KEYWORDS
 from tests.charts.check_values import fields, format_markdown, value_name
+from tests.check_crds import Json, definitions
 from tests.documented_commands import OLD_EXTRAS
+from tests.resource_fields import field_rows
 
 Row = Sequence[str]
 
-PAGE = Path(__file__).parent.parent / "docs" / "reference.md"
+DOCS = Path(__file__).parent.parent / "docs"
 GENERATED_PART = re.compile(r"(<!-- make reference: ([a-z ]+) -->\n).*?(<!-- end -->\n)", re.DOTALL)
-KUBERNETES_TYPES = ("job.resources", "job.tolerations")  # policy fields that are listed without their subfields
 
 
 def command_rows(command: Any, name: str = "") -> Iterator[Row]:
@@ -65,16 +66,13 @@ def format_flag(option: Any) -> str:
     return f"**{flag}**" if option.required else flag
 
 
-def setting_rows(schema: type[BaseModel], whole: Collection[str] = ()) -> Iterator[Row]:
+def setting_rows(schema: type[BaseModel]) -> Iterator[Row]:
     """Yield the name, default and description of every setting, sections last.
-
-    Args:
-        whole: sections that are listed as one setting.
 
     Raises:
         SystemExit: a setting has no description.
     """
-    all_fields = dict(fields(schema, whole=whole))
+    all_fields = dict(fields(schema))
     for name in sorted(all_fields, key=lambda name: "." in name):
         field = all_fields[name]
         if not field.description:
@@ -158,15 +156,22 @@ def format_old_names() -> str:
 def format_table(headings: Row, rows: Iterable[Row]) -> str:
     lines = [f"| {' | '.join(headings)} |", "|---" * len(headings) + "|"]
     lines += [f"| {' | '.join(row)} |" for row in rows]
-    return format_markdown("\n".join(lines) + "\n", PAGE)
+    return format_markdown("\n".join(lines) + "\n", DOCS / "reference.md")
 
 
-def expected_text() -> str:
-    """Return the page with current tables.
+def format_resource(crd: Json) -> str:
+    """Return the tables of a CRD's spec and status."""
+    kind = crd["spec"]["names"]["kind"]
+    (version,) = crd["spec"]["versions"]
+    parts = version["schema"]["openAPIV3Schema"]["properties"]
+    spec = format_table(("Field", "Type", "Default", "Description"), field_rows(parts["spec"]))
+    status_rows = [(row.name, row.type, row.description) for row in field_rows(parts["status"])]
+    status = format_table(("Field", "Type", "Description"), status_rows)
+    return f"### {kind} spec\n\n{spec}\n### {kind} status\n\n{status}"
 
-    Raises:
-        SystemExit: the page lacks the markers of a table.
-    """
+
+def tables_by_page() -> dict[str, dict[str, str]]:
+    """Return each page's tables, by the name in their marker."""
     setting_headings = "Setting", "Default", "Description"
     commands = command_rows(typer.main.get_command(command_line()))
     tables = {
@@ -174,25 +179,39 @@ def expected_text() -> str:
         "agent settings": format_table(setting_headings, setting_rows(AgentSettings)),
         "aggregator settings": format_table(setting_headings, setting_rows(AggregatorSettings)),
         "listener settings": format_table(setting_headings, setting_rows(ArchiveSettings)),
-        "policy fields": format_table(("Field", "Default", "Description"), setting_rows(PolicySpec, KUBERNETES_TYPES)),
         "merge methods": format_table(("Method", "Parameters", "Cohorts", "Description"), method_rows()),
         "metrics": format_table(("Metric", "Type", "Labels", "Description"), metric_rows()),
-        "old names": format_old_names(),
     }
-    text = GENERATED_PART.sub(lambda match: f"{match[1]}\n{tables.pop(match[2])}\n{match[3]}", PAGE.read_text("utf-8"))
-    if tables:
-        sys.exit(f"docs/reference.md has no markers for: {', '.join(tables)}")
+    return {
+        "reference.md": tables,
+        "resources.md": {plural: format_resource(crd) for plural, crd in definitions().items()},
+        "old-names.md": {"old names": format_old_names()},
+    }
+
+
+def expected_text(page: Path, tables: dict[str, str]) -> str:
+    """Return a page with current tables.
+
+    Raises:
+        SystemExit: the page lacks the markers of a table.
+    """
+    unused = dict(tables)
+    text = GENERATED_PART.sub(lambda match: f"{match[1]}\n{unused.pop(match[2])}\n{match[3]}", page.read_text("utf-8"))
+    if unused:
+        sys.exit(f"docs/{page.name} has no markers for: {', '.join(unused)}")
     return text
 
 
 def main() -> None:
-    text = expected_text()
-    if "--write" in sys.argv:
-        PAGE.write_text(text, encoding="utf-8")
-    elif PAGE.read_text("utf-8") != text:
-        sys.exit("not current: docs/reference.md; run `make reference`")
-    else:
-        print("docs/reference.md is current")
+    for name, tables in tables_by_page().items():
+        page = DOCS / name
+        text = expected_text(page, tables)
+        if "--write" in sys.argv:
+            page.write_text(text, encoding="utf-8")
+        elif page.read_text("utf-8") != text:
+            sys.exit(f"not current: docs/{name}; run `make reference`")
+        else:
+            print(f"docs/{name} is current")
 
 
 if __name__ == "__main__":

@@ -25,12 +25,17 @@ from aggregator.settings import AggregatorSettings
 from datavector.pacs.settings import ArchiveSettings
 from datavector.serving.metrics import METRICS as SERVING_METRICS
 from tests.charts.check_values import CHARTS, WITH_VALUES, fields, sentences
+from tests.check_crds import SHORT_NAMES
 from tests.check_reference import old_name_rows
 from tests.documented_commands import CODE_BLOCK, EXTRAS, OLD_EXTRAS, find_commands, missing_extras, parse_command
+from tests.e2e.pages import section
+from tests.resource_fields import field_rows
 
 ROOT = Path(__file__).parent.parent
 DOCS = ROOT / "docs"
 REFERENCE = DOCS / "reference.md"
+RESOURCES = DOCS / "resources.md"
+OLD_NAMES = DOCS / "old-names.md"
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted(DOCS.glob("*.md")), *sorted(ROOT.glob("*/README.md"))]
 PAGES += sorted((ROOT / "charts").glob("*/README.md"))
 CURRENT_PAGES = [page for page in PAGES if page.name != "CHANGELOG.md"]  # the changelog also names removed things
@@ -165,17 +170,17 @@ def test_image_tags_and_chart_versions_match_project_version():
         ("Agent settings", AgentSettings),
         ("Aggregator settings", AggregatorSettings),
         ("DICOM listener settings", ArchiveSettings),
-        ("Policy fields", PolicySpec),
+        ("MergePolicy spec", PolicySpec),
     ],
 )
 def test_reference_lists_every_field_with_its_default(heading: str, schema: type[Schema]):
-    text = reference_section(heading)
-    listed = {name: default.strip("`") for name, default in re.findall(r"^\| `(.+?)` \| (.*?) \|", text, re.MULTILINE)}
+    listed = listed_policy_defaults(heading) if schema is PolicySpec else listed_defaults(heading)
     declared = dict(fields(schema, whole={"job.resources", "job.tolerations"}))
     ignored = {name for name, field in declared.items() if field.description == IGNORED_DESCRIPTION}
-    assert [name for name in ignored if f"`{name}`" not in text] == []
+    assert [name for name in ignored if f"`{name}`" not in OLD_NAMES.read_text()] == []
     assert listed.keys() == declared.keys() - ignored
-    for name, field in declared.items():
+    for name in listed:
+        field = declared[name]
         default = field.get_default(call_default_factory=True)
         if field.is_required():
             assert listed[name].startswith("required"), name
@@ -183,6 +188,30 @@ def test_reference_lists_every_field_with_its_default(heading: str, schema: type
             assert float(listed[name]) == default, name
         elif isinstance(default, bool | str):
             assert listed[name].lower() == str(default).lower(), name
+
+
+def listed_defaults(heading: str) -> dict[str, str]:
+    return dict(re.findall(r"(?m)^\| `(.+?)` \| `?(.*?)`? \|", reference_section(heading)))
+
+
+def listed_policy_defaults(heading: str) -> dict[str, str]:
+    """Return the documented default of each policy field that has no subfields."""
+    text = section(RESOURCES.read_text(), heading).replace("[].", ".")
+    defaults = dict(re.findall(r"(?m)^\| `(.+?)` \| .+? \| `?(.*?)`? \|", text))
+    parents = {name.rpartition(".")[0] for name in defaults}
+    return {name: default for name, default in defaults.items() if name not in parents}
+
+
+def test_resources_page_introduces_every_kind_with_its_short_name():
+    listed = re.findall(r"(?m)^\| \[(\w+)\].+\| `(\w+)` \|$", RESOURCES.read_text())
+    assert dict(listed) == {kind.kind_name: name for kind, name in SHORT_NAMES.items()}
+
+
+def test_resource_field_without_description_is_rejected():
+    item = {"type": "object", "properties": {"digest": {"type": "string"}}}
+    schema = {"properties": {"inputs": {"description": "The vectors.", "items": item}}}
+    with pytest.raises(SystemExit, match=r"inputs\[\]\.digest has no description"):
+        list(field_rows(schema))
 
 
 @pytest.mark.parametrize("page", CURRENT_PAGES, ids=page_id)
@@ -195,11 +224,13 @@ def test_documented_settings_exist(page: Path):
     known |= set(field_paths(PolicySpec))  # with its groups, such as gate.demands
     known |= {name for chart in WITH_VALUES for name in sentences((CHARTS / chart / "values.yaml").read_text())}
     known |= {f"bench.{module.stem}" for module in (ROOT / "bench").glob("*.py")}
+    if page == RESOURCES:
+        known |= {path.partition(".")[2] for kind in SHORT_NAMES for path in field_paths(kind)}
     assert documented - known == set()
 
 
 def without_old_names(page: Path) -> str:
-    return page.read_text().partition("\n## Old names\n")[0]
+    return "" if page == OLD_NAMES else page.read_text()
 
 
 def test_manual_and_examples_use_no_old_name():

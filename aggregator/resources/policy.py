@@ -75,7 +75,7 @@ class Trigger(FrozenModel):
     )
     min_interval_seconds: Seconds | None = Field(
         default=None,
-        description="The pace: minimum time from the start of one update of the model to the start of the next. "
+        description="Minimum time from the start of one update of the model to the start of the next. "
         "Running agents then look for new images by themselves. Only new data and late work wait for it. "
         "By default there is none.",
     )
@@ -245,7 +245,12 @@ class PolicyStatus(FrozenModel):
     )
     latest_version: str | None = Field(default=None, description="The version that became Ready most recently.")
     served_version: str | None = Field(default=None, description="The version that is served to clients.")
-    waiting_for: str = Field(default="", description="Human-readable summary of what the policy is waiting for.")
+    waiting_for: str = Field(
+        default="",
+        description="The policy's progress in words, even if it waits for nothing. A count at the start is of the "
+        'hospitals that have contributed: "3 hospitals; merging now" means that three have sent a vector, not that '
+        "three are missing.",
+    )
     update: UpdateStatus | None = Field(default=None, description="The running or last update of the model.")
     alone: tuple[Name, ...] = Field(
         default=(), description="Hospitals whose new vector is waiting for a cohort; see spec.trigger.together."

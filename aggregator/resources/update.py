@@ -46,7 +46,8 @@ class Outcome(StrEnum):
 class UpdateStatus(FrozenModel):
     number: int = Field(description="Number of the update, from 1.")
     reason: UpdateReason | None = Field(
-        default=None, description="Why it began; absent if DataVector 0.17 began it. NewData and LateWork are paced."
+        default=None,
+        description="Why it began, if that is known. NewData and LateWork wait for trigger.minIntervalSeconds.",
     )
     started_at: datetime = Field(description="When it began.")
     step: StepName = Field(description="Its current step.")

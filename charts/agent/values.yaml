@@ -114,7 +114,7 @@ training:
   weightDecay: 0.01
   # Seed for the data order, augmentation and validation split.
   seed: 0
-  # No longer has any effect: training uses no data loader workers.
+  # Deprecated and ignored.
   workers: 0
   # Device for training and evaluation. auto uses a GPU if PyTorch supports it, otherwise the CPU. cuda requires an
   # NVIDIA GPU, and mps Apple silicon.

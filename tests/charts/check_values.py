@@ -26,7 +26,7 @@ from pydantic.fields import FieldInfo
 
 from agent.settings import PREFIX, AgentSettings, Data, EvaluationSettings, PrivacySettings, Training
 from aggregator.resources.base_model import BaseModelResource
-from aggregator.resources.policy import MergePolicy
+from aggregator.resources.policy import IGNORED_DESCRIPTION, MergePolicy
 from aggregator.settings import Limits, OperatorSettings
 from datavector.errors import ClusterError, DataError, DataVectorError, Interrupted, ReleaseError, UsageError
 from tests.check_crds import schema as definition
@@ -206,6 +206,8 @@ def page_with_table(page: Path, rows: Iterable[tuple[str, str, str]]) -> str:
     for name, default, description in rows:
         if not description:
             sys.exit(f"{name} has no description")
+        if description == IGNORED_DESCRIPTION:
+            continue
         table += f"| `{name}` | {default} | {description} |\n"
     return replace_generated_part(page, format_markdown(table, page))
 

@@ -152,9 +152,9 @@ spec:
                     maximum: 315360000
                     default: 3600
                   minIntervalSeconds:
-                    description: 'The pace: minimum time from the start of one update of the model to the start
-                      of the next. Running agents then look for new images by themselves. Only new data and late
-                      work wait for it. By default there is none.'
+                    description: Minimum time from the start of one update of the model to the start of the next.
+                      Running agents then look for new images by themselves. Only new data and late work wait for
+                      it. By default there is none.
                     type: number
                     minimum: 0
                     maximum: 315360000
@@ -522,7 +522,9 @@ spec:
                 description: The version that is served to clients.
                 type: string
               waitingFor:
-                description: Human-readable summary of what the policy is waiting for.
+                description: 'The policy''s progress in words, even if it waits for nothing. A count at the start
+                  is of the hospitals that have contributed: "3 hospitals; merging now" means that three have sent
+                  a vector, not that three are missing.'
                 type: string
               update:
                 description: The running or last update of the model.
@@ -538,7 +540,7 @@ spec:
                     description: Number of the update, from 1.
                     type: integer
                   reason:
-                    description: Why it began; absent if DataVector 0.17 began it. NewData and LateWork are paced.
+                    description: Why it began, if that is known. NewData and LateWork wait for trigger.minIntervalSeconds.
                     type: string
                     enum:
                     - FirstModel
