@@ -17,7 +17,7 @@ datasheet: null
 # Log format: text, or json (one object per line) for log collectors.
 logFormat: text
 
-# Lowest level that is logged: debug, info, warning or error. Any but info needs an agent image of 0.14.0 or newer.
+# Lowest level that is logged: debug, info, warning or error.
 logLevel: info
 
 # The images: exactly one of hostPath, nfs and existingClaim. They are mounted read-only.

@@ -163,8 +163,7 @@ podSecurityContext:
 # Log format of the receiver and the operator: text, or json with one object per line.
 logFormat: text
 
-# Lowest level that the receiver and the operator log: debug, info, warning or error. Any level but info needs an image
-# of 0.14.0 or later.
+# Lowest level that the receiver and the operator log: debug, info, warning or error.
 logLevel: info
 
 # The gRPC endpoint for hospitals. It has one replica, because it owns the partial uploads.

@@ -282,7 +282,7 @@ def test_hospital_withdraws_rejoins_upgrades_and_uninstalls(
     assert "takes part again" in output_of(printed, "datavector rejoin")
     for name in names:
         aggregator.wait(f"datavectors/{name}", "jsonpath={.spec.consent}=Withdrawn")
-    hospital.follow(section(doc, "Upgrade and rollback"))
+    hospital.follow(section(page("docs/upgrading.md"), "Agent in Kubernetes"))
     hospital.type("kubectl -n north rollout status deployment/north")
     hospital.follow(section(doc, "Uninstall"))
     assert '"what": "withdrawal"' in (hospital.folder / "north-ledger.jsonl").read_text()
@@ -292,7 +292,7 @@ def test_hospital_withdraws_rejoins_upgrades_and_uninstalls(
 def test_aggregator_data_survives_upgrade_and_uninstall(platform: Terminal, aggregator: Space):
     doc = page("docs/kubernetes.md", TEST_HOSTS)
     platform.type(inline_command(doc, "kubectl config set-context"))
-    printed = platform.follow(section(doc, "Upgrade and rollback"))
+    printed = platform.follow(section(page("docs/upgrading.md"), "Aggregator in Kubernetes"))
     assert "deployed" in output_of(printed, "helm history aggregator")
     platform.follow(section(doc, "Certificate renewal"))
     platform.follow(section(doc, "Uninstall"))
