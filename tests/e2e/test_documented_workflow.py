@@ -25,10 +25,8 @@ from tests.integration.conftest import draw_images
 from tests.ports import free_port
 
 AGGREGATOR_NAMESPACE, HOSPITAL_NAMESPACE = "datavector", "north"  # the namespaces, as the pages name them
-TEST_HOSTS = {
-    "registry.example.org/": f"{AGENT.tag.partition('/')[0]}/",
-    "merge.example.org": "aggregator-receiver.datavector.svc",
-}
+TEST_REGISTRY = {"registry.example.org/": f"{AGENT.tag.partition('/')[0]}/"}
+TEST_HOSTS = {**TEST_REGISTRY, "merge.example.org": "aggregator-receiver.datavector.svc"}
 IMAGE = "melanoma/00.png"
 BACKUP_CLAIM = "backup.existingClaim=copies"
 POLICY = "mergepolicies/brain-mri"
@@ -433,7 +431,7 @@ def hospital_page(replacements: dict[str, str] | None = None) -> str:
 def sign_request(platform: Terminal, hospital: Terminal, *, fingerprint: str) -> None:
     """Sign a hospital's certificate request at the aggregator. Only public files are exchanged."""
     shutil.copy(hospital.folder / "certs" / "north.csr", platform.folder)
-    doc = page("docs/kubernetes.md", {**TEST_HOSTS, "FINGERPRINT": fingerprint})
+    doc = page("docs/consortium.md", {**TEST_REGISTRY, "FINGERPRINT": fingerprint})
     ((_, command),) = blocks(section(doc, "Add a hospital"))
     platform.type(command)
     for name in ("north.crt", "north.yaml", "ca.crt"):
