@@ -116,7 +116,7 @@ class Data(Section):
     watch: bool = Field(
         default=False,
         description="Let a running agent look for new images daily, within training.hours, and train on them. Under a "
-        "policy with a pace it does so anyway, once for each update.",
+        "policy with a minimum interval it does so anyway, once for each update.",
     )
 
     @property

@@ -63,7 +63,7 @@ def accept(
     vector: Annotated[str, typer.Argument(help="Name of the vector, as `datavector status` shows it.")],
     store: Annotated[Path, typer.Option(help="The aggregator's store.")],
 ) -> None:
-    """Release a vector from quarantine, so that it is merged. In a cluster, patch the DataVector instead."""
+    """Accept a quarantined vector, so that it is merged. In a cluster, patch the DataVector instead."""
     from aggregator.embedded.registry import accept as accept_vector
 
     typer.echo(accept_vector(store, vector))

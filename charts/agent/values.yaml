@@ -68,8 +68,8 @@ data:
   # Train even if a class, or a fifth of the images, has disappeared since the last vector. Otherwise the agent stops,
   # because a drive may be unmounted.
   allowFewerImages: false
-  # Let a running agent look for new images daily, within training.hours, and train on them. Under a policy with a pace
-  # it does so anyway, once for each update.
+  # Let a running agent look for new images daily, within training.hours, and train on them. Under a policy with a
+  # minimum interval it does so anyway, once for each update.
   watch: false
 
 # The hospital's certificate: at most one of secret and certManager.issuerRef.name.
