@@ -409,8 +409,8 @@ class Comparison:
             title = f"Restricted to your {remaining}: {title[0].lower()}{title[1:]}"
             text = (
                 f"As shipped, the release has a balanced accuracy of {self._format_score(RELEASE)}, and your own model "
-                f"{self._format_score(LOCAL)}. Your own model was not trained on {format_list(untrained)}, or on too "
-                f"few patients. If it may predict only the other {remaining}, the release has "
+                f"{self._format_score(LOCAL)}. Your model had too few patients to learn {format_list(untrained)}. "
+                f"Limited to your {remaining}, the release has "
                 f"{self._format_score(self._restricted_release)}: {format_points(gain, 'balanced accuracy')}."
             )
         if box_style(self.adjusted.gain()) == "bad":

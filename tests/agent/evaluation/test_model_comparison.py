@@ -132,10 +132,7 @@ def test_local_model_is_compared_only_on_classes_it_was_trained_on():
     local_logits[:, 2] = 20
     comparison = replace(make_comparison(release=confident_logits(90), local=local_logits), training_counts=(30, 30, 0))
     assert comparison.gain() == (0, pytest.approx(0.045, abs=0.01))
-    assert (
-        "not trained on bright, or on too few patients. If it may predict only the other 2 classes"
-        in comparison.verdict().text
-    )
+    assert "too few patients to learn bright. Limited to your 2 classes" in comparison.verdict().text
     assert [(name, score["balancedAccuracy"], score["classes"]) for name, score in comparison.scores()] == [
         (RELEASE, 1, 3),
         (f"{RELEASE}, restricted to your classes", 1, 2),
