@@ -271,7 +271,7 @@ podLabels: {}
 # More environment variables, as a list of {name: ..., value: ...}.
 extraEnv: []
 
-# Seconds that the agent has to stop at a safe point. An agent that is killed loses at most one epoch.
+# Seconds that the agent has to stop at a safe point. A killed agent resumes from its last checkpoint.
 terminationGracePeriodSeconds: 60
 
 # The Pod of `helm test`.

@@ -252,8 +252,8 @@ serving:
     resource: nvidia.com/gpu
     # RuntimeClass of Pods with a GPU, such as nvidia, where the cluster needs one.
     runtimeClassName: ""
-  # CPU and memory. The default model needs 745 MiB while one version replaces another, plus 230 MiB for each further
-  # policy, or 950 MiB for each ViT-B policy. Images in requests need memory too.
+  # CPU and memory; see docs/kubernetes.md#sizing. Add about 230 MiB for each further policy, or 950 MiB for each ViT-B
+  # policy. Images in requests need memory too.
   resources:
     requests:
       cpu: 100m
