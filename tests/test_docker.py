@@ -1,4 +1,4 @@
-"""The Docker commands in docs/hospital.md match the agent's CLI and the settings on that page."""
+"""The manual's Docker commands match the agent's CLI and the settings beside them."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from tests.documented_commands import parse_command
 from tests.e2e.pages import blocks, page, section
 
 IMAGE = " registry.example.org/datavector-agent:"  # and a version
+SECTIONS = section(page("docs/join-as-a-hospital.md"), "With Docker") + section(page("docs/hospital.md"), "Docker")
 
 
 def test_documented_docker_run_mounts_paths_from_settings():
-    code_blocks = blocks(section(page("docs/hospital.md"), "Docker"))
+    code_blocks = blocks(SECTIONS)
     (settings,) = (tomllib.loads(text) for language, text in code_blocks if language == "toml")
     (run,) = (line for line in docker_commands() if "--detach" in line)
     mounted = {match[1]: match[2] for match in re.finditer(r"--volume \S+?:([\w/]+)(:ro)?", run)}
@@ -32,8 +33,8 @@ def test_documented_container_commands_are_valid_cli_commands():
 
 
 def docker_commands() -> list[str]:
-    """Return the section's `docker` commands, each on one line."""
-    code_blocks = blocks(section(page("docs/hospital.md"), "Docker"))
+    """Return the sections' `docker` commands, each on one line."""
+    code_blocks = blocks(SECTIONS)
     text = "".join(content for language, content in code_blocks if language == "sh").replace("\\\n", " ")
     lines = [" ".join(shlex.split(line, comments=True)) for line in text.splitlines()]
     return [line for line in lines if line.startswith("docker ")]

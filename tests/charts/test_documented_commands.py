@@ -19,6 +19,7 @@ PAGES = (
     "docs/kubernetes.md",
     "docs/upgrading.md",
     "docs/hospital.md",
+    "docs/join-as-a-hospital.md",
     "README.md",
     *(f"charts/{chart}/README.md" for chart in ("agent", "aggregator", "crds")),
 )

@@ -425,7 +425,7 @@ def serving_section(platform: Terminal) -> Iterator[str]:
 
 
 def hospital_page(replacements: dict[str, str] | None = None) -> str:
-    return page("docs/hospital.md", {**TEST_HOSTS, " --follow\n": "\n", **(replacements or {})})
+    return page("docs/hospital.md", {**TEST_REGISTRY, " --follow\n": "\n", **(replacements or {})})
 
 
 def sign_request(platform: Terminal, hospital: Terminal, *, fingerprint: str) -> None:
