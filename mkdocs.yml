@@ -36,8 +36,9 @@ markdown_extensions:
 
 nav:
   - Overview: index.md
+  - Installation: installation.md
   - Guides:
-      - Try it: quickstart.md
+      - Try the demo: quickstart.md
       - Tutorial: tutorial.md
       - Simulate your images: simulate-your-images.md
       - Join as a hospital: join-as-a-hospital.md
@@ -47,13 +48,13 @@ nav:
       - Architecture: architecture.md
       - Benchmarks: benchmarks.md
   - Hospitals:
-      - Agent: hospital.md
+      - Operate the agent: hospital.md
       - Prepare the data: data.md
   - Aggregator teams:
-      - Base model: base-model.md
-      - Aggregator: aggregator.md
-      - Running a consortium: consortium.md
-      - Kubernetes: kubernetes.md
+      - Create a base model: base-model.md
+      - Configure the aggregator: aggregator.md
+      - Coordinate hospitals: consortium.md
+      - Operate on Kubernetes: kubernetes.md
   - Model users:
       - Inference: inference.md
       - PACS integration: pacs.md
@@ -67,12 +68,11 @@ nav:
       - Security: security.md
       - Compliance: compliance.md
   - Reference:
-      - Installation: installation.md
       - Commands and settings: reference.md
       - Custom resources: resources.md
       - Simulation: simulation.md
-      - Agent chart: charts/agent.md
-      - Aggregator chart: charts/aggregator.md
+      - Agent chart values: charts/agent.md
+      - Aggregator chart values: charts/aggregator.md
       - CRD chart: charts/crds.md
       - Changelog: changelog.md
   - Contributors:
