@@ -17,7 +17,7 @@ from pathlib import Path
 import numpy as np
 
 from bench.cli import create_parser
-from bench.recorded import load_models
+from bench.recorded import Recording
 from bench.tables import print_table
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, evaluate_logits, softmax
@@ -33,9 +33,12 @@ Outcome = tuple[str, Sequence[float], float]  # a figure's name, its estimate, a
 def main() -> None:
     parser = create_parser(__doc__)
     parser.add_argument("data", type=Path, help="a data set's folder")
+    parser.add_argument("--recipe", default="224px-200-steps", help="see bench.recorded")
     parser.add_argument("--draws", type=int, default=400)
     arguments = parser.parse_args()
-    population, models = load_models(arguments.data)
+    recording = Recording.load(arguments.data, arguments.recipe)
+    population = recording.test
+    models = [*recording.models.values()]
     size = len(population.labels)
     errors = defaultdict(list)
     for seed in range(arguments.draws):

@@ -1,60 +1,114 @@
-"""Keep the test probabilities of long simulations in bench/results/, and compare them without training.
+"""Keep the test probabilities of long simulations in bench/results/SET/RECIPE, and show them without training.
 
-    python -m bench.recorded DATA/skin-sites-224 --add out/skin     # a simulation's rows, from its predictions.csv
-    python -m bench.recorded DATA/skin-sites-224                    # the matrix, the verdict and the other tables
+    python -m bench.recorded DATA/knee --add out/knee              # a simulation's rows, from its predictions.csv
+    python -m bench.recorded DATA/knee --recipe 126px-800-steps    # the matrix, the verdict and the other tables
 
-Rows may come from separate runs. The files hold no labels; those are read from the data set, which must be
-single-label and name its test images' hospitals.
+Rows may come from separate runs. The files hold no labels; those are read from the data set.
 """
 
 from __future__ import annotations
 
 import csv
+import re
 from collections import defaultdict
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
 
 from bench.cli import create_parser
+from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data.predictions_csv import PREDICTIONS_FILE
 from datavector.evaluation.patient_ids import PatientIds
-from datavector.simulation.experiment import POOLED_TRAINING, alone_name, merged_name
-from datavector.simulation.options import RowKind
-from datavector.simulation.report.chart import draw_chart
+from datavector.simulation.experiment import PLAIN_SUM, POOLED_TRAINING, ZERO_VECTORS, alone_name, merged_name
+from datavector.simulation.options import FedAvgOptions, RowKind
 from datavector.simulation.report.cross_site import LOCAL_HEADS, CrossSite, ModelLogits
 from datavector.simulation.report.results import Row, SimulationResult
 from datavector.simulation.report.verdict import write_verdict
 from datavector.simulation.report.within_hospitals import StratifiedSamples
 
 RESULTS = Path(__file__).with_name("results")
+FEDAVG = FedAvgOptions(rounds=10, learning_rate=2.5e-5).title
+FULL_HEAD = "Head in all dimensions"  # see bench.full_head
 SHARED_MODELS = {
+    ZERO_VECTORS: RowKind.ZERO,
+    PLAIN_SUM: RowKind.SUM,
     merged_name(0): RowKind.MERGED,
     merged_name(1): RowKind.MERGED,
     LOCAL_HEADS: None,
+    FULL_HEAD: RowKind.FED3R,
+    FEDAVG: RowKind.FEDAVG,
     POOLED_TRAINING: RowKind.POOLED,
 }
+FINDING_SEPARATOR = "|"
+
+
+@dataclass(frozen=True)
+class Recording:
+    """The recorded models of one data set and recipe, by name."""
+
+    test: StratifiedSamples
+    models: Mapping[str, ModelLogits]
+
+    @property
+    def alone(self) -> dict[str, FloatArray]:
+        """The logits of the hospitals' own models, by hospital."""
+        return {model.hospital: model.logits for model in self.models.values() if model.hospital}
+
+    @property
+    def shared(self) -> dict[str, FloatArray]:
+        """The logits of all other models."""
+        return {name: model.logits for name, model in self.models.items() if not model.hospital}
+
+    @classmethod
+    def load(cls, data: Path, recipe: str) -> Recording:
+        rows = _read(data / "manifest.csv")
+        samples = [row for row in rows if row["split"] == "test"]
+        is_multilabel = any(FINDING_SEPARATOR in row["label"] for row in rows)
+        owners = {alone_name(name): name for name in sorted({row["hospital"] for row in rows} - {""})}
+        models = {}
+        for model, kind in (dict.fromkeys(owners, RowKind.ALONE) | SHARED_MODELS).items():
+            path = RESULTS / data.name / recipe / _file_name(model)
+            if not path.is_file():
+                continue
+            by_image = {row.pop("image"): row for row in _read(path)}
+            classes = [*next(iter(by_image.values()))]
+            probabilities = np.array([[*by_image[Path(row["file"]).name].values()] for row in samples], dtype=float)
+            if is_multilabel:  # each finding has a softmax of two classes
+                probabilities = np.stack([1 - probabilities, probabilities], axis=2).reshape(len(samples), -1)
+            models[model] = ModelLogits(model, kind, np.log(probabilities), owners.get(model, ""))
+        if not models:
+            recipes = ", ".join(sorted(path.name for path in (RESULTS / data.name).glob("*"))) or "none"
+            raise SystemExit(f"{RESULTS / data.name} has no results of the recipe {recipe}; it has: {recipes}")
+        return cls(_test_set(samples, classes, is_multilabel=is_multilabel), models)
 
 
 def main() -> None:
     parser = create_parser(__doc__)
     parser.add_argument("data", type=Path, help="a data set's folder")
-    parser.add_argument("--add", type=Path, help="the output folder of a simulation")
-    parser.add_argument("--chart", type=Path, help="a PNG file to write")
+    action = parser.add_mutually_exclusive_group(required=True)
+    action.add_argument("--add", type=Path, help="the output folder of a simulation")
+    action.add_argument("--recipe", help="the one to show")
     arguments = parser.parse_args()
     if arguments.add:
-        add_models(arguments.add / PREDICTIONS_FILE, RESULTS / arguments.data.name)
-    test, models = load_models(arguments.data)
+        add_models(arguments.add / PREDICTIONS_FILE, arguments.data, BaseModel.load(arguments.add / "work/base"))
+    else:
+        print_tables(Recording.load(arguments.data, arguments.recipe))
+
+
+def print_tables(recording: Recording) -> None:
+    test = recording.test
+    models = [*recording.models.values()]
     rows = [Row(model.kind, model.model, test.bootstrap_all_metrics(model.logits)) for model in models if model.kind]
-    matrix = CrossSite.compute(test, models, {})
+    matrix = CrossSite.compute(test, models, {}) if test.ranked_classes else None
     patients = len(set(test.patients))
     result = SimulationResult(rows, len(test.labels), patients, patient_ids=PatientIds.ALL, cross_site=matrix)
     print(replace(result, verdict=write_verdict(result)))
-    if arguments.chart:
-        draw_chart(result, arguments.chart)
 
 
-def add_models(predictions: Path, folder: Path) -> None:
+def add_models(predictions: Path, data: Path, base: BaseModel) -> None:
     """Write a file for each model. Images are named and sorted without their folder, which is their label."""
     samples = {Path(row["file"]).name: row for row in _read(predictions)}
     labels_by_model = defaultdict(list)
@@ -62,6 +116,9 @@ def add_models(predictions: Path, folder: Path) -> None:
         model, _, label = column.rpartition(": ")
         if model:
             labels_by_model[model].append(label)
+    if merged_name(1) not in labels_by_model:  # the recorded local heads are those of generation 1
+        labels_by_model.pop(LOCAL_HEADS, None)
+    folder = RESULTS / data.name / f"{base.input.size}px-{base.recipe.min_steps}-steps"
     folder.mkdir(parents=True, exist_ok=True)
     for model, labels in labels_by_model.items():
         with (folder / _file_name(model)).open("w", encoding="utf-8", newline="") as file:
@@ -69,27 +126,22 @@ def add_models(predictions: Path, folder: Path) -> None:
             writer.writerow(["image", *labels])
             for image, row in sorted(samples.items()):
                 writer.writerow([image, *(f"{float(row[f'{model}: {label}']):.7g}" for label in labels)])
+        print(f"recorded {folder / _file_name(model)}")
 
 
-def load_models(data: Path) -> tuple[StratifiedSamples, list[ModelLogits]]:
-    samples = [row for row in _read(data / "manifest.csv") if row["split"] == "test"]
-    classes, labels = np.unique([row["label"] for row in samples], return_inverse=True)
-    test = StratifiedSamples(labels, [row["patient"] for row in samples], [row["hospital"] for row in samples])
-    owners = {alone_name(name): name for name in test.hospital_names}
-    models = []
-    for model, kind in (dict.fromkeys(owners, RowKind.ALONE) | SHARED_MODELS).items():
-        path = RESULTS / data.name / _file_name(model)
-        if path.is_file():
-            by_image = {row["image"]: [float(row[label]) for label in classes] for row in _read(path)}
-            logits = np.log([by_image[Path(row["file"]).name] for row in samples])
-            models.append(ModelLogits(model, kind, logits, owners.get(model, "")))
-    if not models:
-        raise SystemExit(f"{RESULTS / data.name} has no results; add some with --add")
-    return test, models
+def _test_set(
+    samples: Sequence[Mapping[str, str]], classes: Sequence[str], *, is_multilabel: bool
+) -> StratifiedSamples:
+    if is_multilabel:
+        findings = [row["label"].split(FINDING_SEPARATOR) for row in samples]
+        labels = np.array([[name in present for name in classes] for present in findings], dtype=np.int64)
+    else:
+        labels = np.array([classes.index(row["label"]) for row in samples])
+    return StratifiedSamples(labels, [row["patient"] for row in samples], [row["hospital"] for row in samples])
 
 
 def _file_name(model: str) -> str:
-    return f"{'-'.join(model.lower().replace(',', '').replace(':', '').split())}.csv"
+    return "-".join(re.findall(r"[\w.-]+", model.lower())) + ".csv"
 
 
 def _read(path: Path) -> list[dict[str, str]]:

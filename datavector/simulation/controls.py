@@ -68,19 +68,24 @@ def fed3r(federation: Federation) -> Path:
 
     One upload of feature statistics would give it, but in all dimensions, which reveals who was a patient.
     """
+    path = federation.folder / "fed3r.safetensors"
+    write_with_pooled_head(federation, federation.base.path / BASE_WEIGHTS_FILE, path)
+    return path
+
+
+def write_with_pooled_head(federation: Federation, backbone: Path, path: Path) -> None:
+    """Copy a network's weights to `path`, with a ridge head on all dimensions of all hospitals' features."""
     base = federation.base
     if not base.head:
         raise NoModel("the model has no single linear head", remedy="leave the row out")
     parts = [hospital.train for hospital in federation.hospitals.values()]
-    features = [federation.evaluator.outputs(base.path / BASE_WEIGHTS_FILE, part).features.numpy() for part in parts]
+    features = [federation.evaluator.outputs(backbone, part).features.numpy() for part in parts]
     labels = np.concatenate([part.labels.numpy() for part in parts])
     case_sizes = [size for part in parts for size in part.case_sizes]
     head = LinearHead.zeros(base).fit(np.concatenate(features), labels, case_sizes, penalty=RIDGE_PENALTY)
-    path = federation.folder / "fed3r.safetensors"
-    with base.open() as file:
+    with base.open_weights(backbone) as file:
         weights = {spec.name: file.read(spec.name) for spec in base.trainable_layout.tensors} | head.tensors(base)
     write_tensors(path, base.trainable_layout, weights.values())
-    return path
 
 
 def _untrained_weights(federation: Federation, name: str) -> dict[str, FloatArray]:

@@ -20,16 +20,18 @@ from tests.graph_cache import write_graph_cached
 pytestmark = pytest.mark.slow
 
 RUNS = "{data} knee-0 --output {data}/results --size 42 --epochs 1"
+RECORDED = "{data}/skin-sites-224 --recipe 224px-200-steps"
 TINY = {"architecture": "dinov2_small", "size": 42}
 # By benchmark: its arguments, the constants to reduce, and a part of its table.
 SMALLEST = {
+    "accuracy": (RECORDED, {}, "minus each row"),
     "archive": ("--images 40 --tasks evaluate", {}, "Peak anonymous memory"),
     "averaging": ("{data}/knee --updates 1", {"EPOCHS": 1}, "Best combination"),
     "case_training": ("cost 2", {}, "MiB"),
     "cpu": ("", {"STEPS": 4}, "Ratio"),
     "gpu": ("", {"NETWORKS": {"all": TINY, "last": TINY | {"blocks": 2}}, "GPU_ONLY_NETWORKS": {}}, "images/s"),
     "guarantee": ("--draws 20", {}, "0.7"),
-    "guards": (RUNS, {}, "distances"),
+    "guards": (RUNS, {}, "sign-flip"),
     "heatmaps": ("{release} --images 2", {}, "Random weights"),
     "histograms": (RUNS, {"DRAWS": 2}, "AUROC error"),
     "intervals": ("{data}/skin-sites-224 --draws 2", {}, "Coverage"),
@@ -45,7 +47,7 @@ SMALLEST = {
     "operator": ("20", {"POLICIES": 4, "LATE_VECTORS": 1, "REST_SECONDS": 1, "IDLE_SECONDS": 1}, "requests each"),
     "privacy": (f"{RUNS} --hospitals north --attacks pool", {}, "north"),
     "recipes": (f"{RUNS} --recipes default", {}, "default"),
-    "recorded": ("{data}/skin-sites-224", {}, "Verdict"),
+    "recorded": (RECORDED, {}, "Verdict"),
     "runtimes": ("{release} {image}", {"SIZES": [(60, 40)]}, "largest difference"),
     "serving": ("{release} {image}", {"ROUNDS": 1, "CLIENT_COUNTS": [1]}, "gRPC"),
     "studies": ("{data}/studies --studies 1", {}, "diagnoses.csv"),
@@ -58,7 +60,7 @@ SMALLEST = {
 def data(tmp_path_factory):
     folder = tmp_path_factory.mktemp("data")
     synthesise(folder / "knee", hospitals=2, images=400, test_images=50, size=42)
-    images = [row[0] for row in csv.reader(next(RESULTS.glob("*/*.csv")).read_text().splitlines())][1:]
+    images = [row[0] for row in csv.reader(next(RESULTS.glob("skin-sites-224/*/*.csv")).read_text().splitlines())][1:]
     rows = [f"{image},{('mel', 'nv')[index % 2]},test,{index},rosendahl" for index, image in enumerate(images)]
     (folder / "skin-sites-224").mkdir()
     (folder / "skin-sites-224/manifest.csv").write_text("\n".join(["file,label,split,patient,hospital", *rows]))
@@ -67,7 +69,7 @@ def data(tmp_path_factory):
 
 def test_every_benchmark_has_a_smallest_run():
     programs = {path.stem for path in Path(bench.__file__).parent.glob("*.py") if "\ndef main(" in path.read_text()}
-    assert programs == SMALLEST.keys()
+    assert programs == SMALLEST.keys() | {"full_head"}  # see test_recorded.py
 
 
 @pytest.mark.parametrize(

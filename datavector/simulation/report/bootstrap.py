@@ -83,6 +83,17 @@ class Bootstrap:
         )
 
     @classmethod
+    def mean(cls, parts: Sequence[Bootstrap]) -> Bootstrap:
+        """Average results of the same resamples. They share patients, so the added variances do not shrink."""
+        return cls(
+            np.mean([part.samples for part in parts], axis=0),
+            np.mean([part.unseen_variance for part in parts], axis=0),
+            np.mean([part.unseen_paired_variance for part in parts], axis=0),
+            parts[0].lowest,
+            parts[0].metrics,
+        )
+
+    @classmethod
     def from_scores(cls, metric: str, scores: Array, patient_counts: Array) -> Bootstrap:
         """Average the scores of classes into one metric.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple
 
@@ -132,11 +132,17 @@ def _compute_gains(test: StratifiedSamples, models: Sequence[ModelLogits]) -> di
     return gains
 
 
-def _gain_at_home(test: StratifiedSamples, logits: FloatArray, alone: Mapping[str, FloatArray]) -> Gain:
-    """Compare a model with each hospital's own on its own patients, counting the pairs of all hospitals together."""
-    home_logits = np.zeros_like(logits)
+def logits_at_home(test: StratifiedSamples, alone: Mapping[str, FloatArray]) -> FloatArray:
+    """Give each sample the logits of its hospital's own model, or zeros if that hospital has none."""
+    home_logits = np.zeros_like(next(iter(alone.values())))
     for name, own_logits in alone.items():
         home_logits = np.where(test.is_at(name)[:, None], own_logits, home_logits)
+    return home_logits
+
+
+def _gain_at_home(test: StratifiedSamples, logits: FloatArray, alone: Mapping[str, FloatArray]) -> Gain:
+    """Compare a model with each hospital's own on its own patients, counting the pairs of all hospitals together."""
+    home_logits = logits_at_home(test, alone)
     by_hospital = {name: _difference(test.at({name}), logits, home_logits) for name in alone}
     return _to_gain(_difference(test.at(alone), logits, home_logits), by_hospital)
 
@@ -146,12 +152,7 @@ def _gain_elsewhere(test: StratifiedSamples, logits: FloatArray, alone: Mapping[
     others = {name: test.at(set(test.hospital_names) - {name}) for name in alone}
     by_hospital = {name: _difference(others[name], logits, alone[name]) for name in alone}
     defined = [by_hospital[name] for name in alone if others[name].ranked_classes] or [*by_hospital.values()]
-    mean = replace(
-        defined[0],
-        samples=np.mean([difference.samples for difference in defined], axis=0),
-        unseen_variance=np.mean([difference.unseen_variance for difference in defined], axis=0),
-    )
-    return _to_gain(mean, by_hospital)
+    return _to_gain(Bootstrap.mean(defined), by_hospital)
 
 
 def _difference(test: StratifiedSamples, logits: FloatArray, baseline: FloatArray) -> Bootstrap:

@@ -1,0 +1,33 @@
+"""Recorded probabilities give the figures of the simulation that they are from."""
+
+import sys
+
+import pytest
+
+from bench import accuracy, full_head, recorded
+from datavector import simulate
+from datavector.backbones.dinov2 import DINOV2_CONFIGS
+from datavector.demo.images.synthetic import synthesise
+from datavector.simulation.experiment import merged_name
+from datavector.simulation.report.bootstrap import AUROC_WITHIN
+from datavector.simulation.report.cross_site import Question
+from tests.datavector.training.dinov2 import ARCHITECTURE, TINY_SHAPE
+
+
+@pytest.mark.slow
+def test_table_of_results_has_the_simulations_gains(tmp_path, monkeypatch):
+    monkeypatch.setitem(DINOV2_CONFIGS, ARCHITECTURE, TINY_SHAPE)
+    data = tmp_path / "lesions"
+    output = tmp_path / "out"
+    manifest = synthesise(data, hospitals=2, images=150, test_images=100, size=42)
+    result = simulate(manifest, output=output, rows="alone,merged", architecture=ARCHITECTURE, size=42, min_steps=10)
+    monkeypatch.setattr(recorded, "RESULTS", tmp_path / "results")
+    for program, arguments in ((recorded, [data, "--add", output]), (full_head, [data, output])):
+        monkeypatch.setattr(sys, "argv", ["bench", *map(str, arguments)])
+        program.main()
+
+    columns = accuracy.score([data], "42px-10-steps")
+    for title, question in (("lesions", Question.HOME), ("lesions, elsewhere", Question.ELSEWHERE)):
+        gain = columns[title][merged_name(1)] - columns[title][accuracy.ALONE]
+        assert gain.estimate(AUROC_WITHIN) == pytest.approx(result.cross_site.gains[question].overall, abs=1e-3)
+    assert columns["lesions"][recorded.FULL_HEAD].estimate(AUROC_WITHIN).low > 0.5
