@@ -108,4 +108,7 @@ CONSORTIA = {
     "knee": KNEE,
     "skin": SKIN,
     "knee-sizes": replace(KNEE, sizes={"large": 758, "medium": 254, "small": 122}),
+    "skin-uneven": replace(
+        SKIN, sizes={"large": 2560, "small-1": 48, "small-2": 48}, agent_settings={"data.test": 0, "data.validation": 0}
+    ),
 }

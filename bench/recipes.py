@@ -87,6 +87,7 @@ RECIPES: Mapping[str, Variant] = {
     "shared-head": Variant(keep_shared_head),
     "shared-head-retraining": Variant(keep_shared_head, keeps_first_vectors=True),
     "half-rate": Variant(rate_factor=0.5),
+    "200-steps": Variant(min_steps=200),
     "800-steps": Variant(min_steps=800),
     "2000-steps": Variant(min_steps=2000),
     "two-retrainings": Variant(retrainings=2),
@@ -130,14 +131,17 @@ def evaluate(run: Run, recipe: str, generation: int | None) -> Bootstrap:
 def main() -> None:
     parser = create_runs_parser(__doc__)
     parser.add_argument("--recipes", nargs="+", choices=RECIPES, required=True)
+    parser.add_argument("--against", choices=RECIPES, default="default", help="the recipe that is subtracted")
     parser.add_argument("--generation", type=int, help="the one to compare; by default each recipe's last")
     arguments = parser.parse_args()
     for run in open_runs(arguments):
-        default = evaluate(run, "default", arguments.generation)
-        rows = {"default": [format_estimate(default.estimate(metric)) for metric in METRICS]}
+        baseline = evaluate(run, arguments.against, arguments.generation)
+        rows = {arguments.against: [format_estimate(baseline.estimate(metric)) for metric in METRICS]}
         for recipe in arguments.recipes:
-            difference = evaluate(run, recipe, arguments.generation) - default
-            rows[f"{recipe} minus default"] = [format_difference(difference.estimate(metric)) for metric in METRICS]
+            difference = evaluate(run, recipe, arguments.generation) - baseline
+            rows[f"{recipe} minus {arguments.against}"] = [
+                format_difference(difference.estimate(metric)) for metric in METRICS
+            ]
         print_table(f"{run.name}: {len(run.validation_images())} held-out images", [*METRICS], rows)
 
 
