@@ -20,7 +20,8 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from tests.cluster.node import Node
+from tests.cluster.node import CTR
+from tests.cluster.setup_commands import run
 
 PROJECT = Path(__file__).parents[2]
 PACKAGES = "python3,python3-venv,ca-certificates,coreutils,dash,findutils,grep,libstdc++6,mawk,sed,tar"
@@ -36,10 +37,6 @@ export UV_PROGRAM={HOST_MOUNT}/uv UV_CACHE_DIR={HOST_MOUNT}/packages UV_LINK_MOD
 # This machine's package client settings, which are mounted into the build and never copied into an image.
 _CLIENT_SETTINGS = ("/etc/ssl/certs", "/usr/local/share/ca-certificates", "/etc/pip.conf")
 _INDEXES = {"PACKAGE_INDEX": ("UV_DEFAULT_INDEX", "PIP_INDEX_URL"), "TORCH_INDEX": ("TORCH_INDEX",)}
-
-
-class BuildFailed(Exception):
-    """Building or loading an image failed. This fails the run instead of skipping tests."""
 
 
 @dataclass(frozen=True)
@@ -65,24 +62,17 @@ def docker_runs() -> bool:
     return bool(shutil.which("docker")) and subprocess.run(["docker", "info"], capture_output=True).returncode == 0
 
 
-def build_for_kind(name: str) -> None:
-    """Build the images with Docker, and load them into a kind cluster.
-
-    Raises:
-        BuildFailed: a build failed.
-    """
+def build_with_docker() -> None:
+    """Build the images for a cluster without GPUs. Behind a package mirror, PyTorch's own index may be out of reach."""
+    indexes = _package_indexes()
+    torch_backend = "" if indexes else "cpu"
+    environment = {**indexes, "DOCKER_BUILDKIT": "1"}
     for image in IMAGES:
-        _run("docker", "build", *_arguments(image), environment={"DOCKER_BUILDKIT": "1"})
-    for image in IMAGES:  # one at a time, because kind writes them to a temporary archive first
-        _run("kind", "load", "docker-image", "--name", name, image.tag)
+        run("docker", "build", *_arguments(image, torch_backend), environment=environment, capture=False)
 
 
 def build_for_node(folder: Path) -> list[Path]:
-    """Build the images with buildah in parallel, and return their archives in `folder`.
-
-    Raises:
-        BuildFailed: a build failed.
-    """
+    """Build the images with buildah in parallel, and return their archives in `folder`."""
     mounted = folder / "lent"
     mounted.mkdir()
     (mounted / "environment").write_text(_INSTALLER)
@@ -90,13 +80,15 @@ def build_for_node(folder: Path) -> list[Path]:
     volumes = {mounted: HOST_MOUNT, _packages(): HOST_MOUNT / "packages"}
     volumes |= {path: path for path in map(Path, _CLIENT_SETTINGS) if path.exists()}
     volume_flags = [f"--volume={path}:{inside}" for path, inside in volumes.items()]
+    _, _, torch_backend = version("torch").partition("+")  # must match .venv, whose packages are mounted
+    indexes = _package_indexes()
 
     def build(image: Image) -> Path:
         archive = folder / f"{image.name}.tar"
         options = ["--isolation=chroot", "--network=host", "--layers=false", f"--build-arg=PYTHON={BASE}"]
-        _run("buildah", "build", *options, *volume_flags, *_arguments(image))
-        _run("buildah", "push", "--quiet", image.tag, f"docker-archive:{archive}:{image.tag}")
-        _run("buildah", "rmi", image.tag)
+        run("buildah", "build", *options, *volume_flags, *_arguments(image, torch_backend), environment=indexes)
+        run("buildah", "push", "--quiet", image.tag, f"docker-archive:{archive}:{image.tag}")
+        run("buildah", "rmi", image.tag)
         return archive
 
     _make_base()
@@ -104,10 +96,10 @@ def build_for_node(folder: Path) -> list[Path]:
         return list(pool.map(build, IMAGES))
 
 
-def load_into_node(node: Node, archives: list[Path]) -> None:
-    """Import buildah's image archives into a node."""
+def load_into_node(archives: list[Path]) -> None:
+    """Import buildah's image archives into the local node."""
     for archive in archives:
-        node.ctr("images", "import", str(archive))
+        run(*CTR, "images", "import", str(archive))
 
 
 def container_mounts(folder: Path) -> list[dict[str, Any]]:
@@ -141,14 +133,19 @@ def _packages() -> Path:
     return folder
 
 
-def _arguments(image: Image) -> list[str]:
-    arguments = ["--file", str(PROJECT / image.dockerfile), "--target", image.target, "--tag", image.tag]
+def _package_indexes() -> dict[str, str]:
+    """Return this machine's mirrors by build argument. A URL may hold a password, so no command line shows it."""
+    indexes = {}
     for name, variables in _INDEXES.items():
         if value := next((os.environ[variable] for variable in variables if os.environ.get(variable)), ""):
-            arguments += ["--build-arg", f"{name}={value}"]
-    _, _, build = version("torch").partition("+")  # must match .venv, whose packages are mounted
-    arguments += ["--build-arg", f"TORCH_BACKEND={build}"]
-    return [*arguments, str(PROJECT)]
+            indexes[name] = value
+    return indexes
+
+
+def _arguments(image: Image, torch_backend: str) -> list[str]:
+    arguments = ["--file", str(PROJECT / image.dockerfile), "--target", image.target, "--tag", image.tag]
+    arguments += [f"--build-arg={name}" for name in _package_indexes()]  # with the environment's value
+    return [*arguments, f"--build-arg=TORCH_BACKEND={torch_backend}", str(PROJECT)]
 
 
 def _make_base() -> None:
@@ -156,30 +153,20 @@ def _make_base() -> None:
     if subprocess.run(["buildah", "inspect", "--type=image", BASE], capture_output=True).returncode == 0:
         return
     with _mounted() as (container, root):
-        _run("mmdebstrap", "--variant=extract", f"--include={PACKAGES}", "bookworm", root)
+        run("mmdebstrap", "--variant=extract", f"--include={PACKAGES}", "bookworm", root)
         (Path(root) / "usr/bin/python").symlink_to("python3")
         (Path(root) / "usr/bin/awk").symlink_to("mawk")
         certificates = sorted(Path(root).glob("usr/share/ca-certificates/mozilla/*.crt"))
         (Path(root) / CA_BUNDLE).write_bytes(b"".join(path.read_bytes() for path in certificates))
-        _run("buildah", "config", "--env", "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", container)
-        _run("buildah", "commit", "--quiet", container, BASE)
+        run("buildah", "config", "--env", "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", container)
+        run("buildah", "commit", "--quiet", container, BASE)
 
 
 @contextmanager
 def _mounted() -> Iterator[tuple[str, str]]:
     """Create an empty container, and yield its name and its mounted root."""
-    container = _run("buildah", "from", "scratch").strip()
+    container = run("buildah", "from", "scratch").strip()
     try:
-        yield container, _run("buildah", "mount", container).strip()
+        yield container, run("buildah", "mount", container).strip()
     finally:
-        _run("buildah", "rm", container)
-
-
-def _run(*command: str, environment: dict[str, str] | None = None) -> str:
-    result = subprocess.run(
-        command, env={**os.environ, **(environment or {})}, stdin=subprocess.DEVNULL, capture_output=True, text=True
-    )
-    if result.returncode:
-        log_tail = "\n".join((result.stderr or result.stdout).strip().splitlines()[-12:])
-        raise BuildFailed(f"{' '.join(command[:2])} failed:\n{log_tail}")
-    return result.stdout
+        run("buildah", "rm", container)

@@ -39,7 +39,7 @@ NAME = "node"
 FOREIGN = "foreign-network-namespaces"  # file that lists those which existed before this node
 COMPONENTS = ("etcd", "kube", "containerd", "coredns")
 
-_CTR = ("--address", str(SOCKET), "--namespace", "k8s.io")
+CTR = ("ctr", "--address", str(SOCKET), "--namespace", "k8s.io")
 
 _KUBELET = """
 apiVersion: kubelet.config.k8s.io/v1beta1
@@ -145,10 +145,6 @@ class Node(ControlPlane):
     def controller_flags(self) -> tuple[str, ...]:
         return ()
 
-    def ctr(self, *args: str) -> str:
-        """Run containerd's `ctr` client against the node, and return its output."""
-        return _ctr(*args)
-
     def close(self) -> None:
         if self._volumes:
             self._volumes.close()
@@ -190,6 +186,9 @@ class Node(ControlPlane):
         self.kubectl("wait", "--for=condition=Ready", f"node/{NAME}", "--timeout=15m")
 
     def _start_containerd(self) -> None:
+        # The images have many small files. On a disk that discards freed blocks, removing those takes minutes.
+        (RUN / "images").mkdir()
+        _command("mount", "--types", "tmpfs", "tmpfs", str(RUN / "images"))
         container = json.loads(_command("ctr", "oci", "spec"))
         container["mounts"] += self._mounts
         container["process"] = {"cwd": "/", "user": {"uid": 0, "gid": 0}, "env": [*self._environment]}
@@ -230,7 +229,7 @@ class Node(ControlPlane):
     def _import_pause(self) -> None:
         archive = RUN / "pause.tar"
         archive.write_bytes(_pause_image())
-        self.ctr("images", "import", str(archive))
+        _ctr("images", "import", str(archive))
 
 
 def remove_leftovers() -> None:
@@ -296,7 +295,7 @@ def _is_containerd_up() -> bool:
 
 
 def _ctr(*args: str, check: bool = True) -> str:
-    return _command("ctr", *_CTR, *args, check=check)
+    return _command(*CTR, *args, check=check)
 
 
 def _command(*args: str, check: bool = True) -> str:

@@ -62,6 +62,15 @@ def find_helm() -> Path:
     return Path(on_path) if on_path else install() / "helm"
 
 
+def link_programs(folder: Path, *, kubectl: str | Path, helm: str | Path) -> None:
+    """Link `kubectl`, `helm` and this environment's `datavector` into a folder, to be put on PATH."""
+    folder.mkdir(exist_ok=True)
+    for name, program in {"kubectl": kubectl, "helm": helm, "datavector": Path(sys.prefix, "bin/datavector")}.items():
+        path = shutil.which(program)
+        assert path, f"there is no {program}"
+        (folder / name).symlink_to(Path(path).absolute())
+
+
 def cache() -> Path:
     """Return the cache folder, which persists between runs."""
     folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "datavector" / "cluster"

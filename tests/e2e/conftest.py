@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -18,19 +16,13 @@ from pathlib import Path
 
 import pytest
 
-from datavector.utils.fs import locked
 from tests.cluster.client import Cluster
-from tests.cluster.images import (
-    BYTECODE,
-    BuildFailed,
-    build_for_kind,
-    build_for_node,
-    container_mounts,
-    docker_runs,
-    load_into_node,
-)
+from tests.cluster.images import BYTECODE, build_for_node, container_mounts, docker_runs, load_into_node
+from tests.cluster.kind import Kind, delete_kind_cluster
 from tests.cluster.node import Node, require_node
-from tests.cluster.programs import NoCluster, cache, find_helm, install
+from tests.cluster.node_lock import DEMO_HAS_NODE, demo_owner, node_folder
+from tests.cluster.programs import NoCluster, find_helm, install, link_programs
+from tests.cluster.setup_commands import SetupFailed
 from tests.e2e.pages import Terminal
 from tests.integration.processes import ENVIRONMENT
 
@@ -42,33 +34,19 @@ _cluster_or_reason: Cluster | str = "no test asked for a cluster"
 _cleanup = ExitStack()
 
 
-class Kind(Cluster):
-    """A kind cluster, made for this run."""
-
-    is_disposable = True
-
-    def __init__(self, folder: Path) -> None:
-        kubeconfig = folder / "kubeconfig"
-        image = [f"--image={os.environ['KIND_NODE_IMAGE']}"] if os.environ.get("KIND_NODE_IMAGE") else []
-        create = ["kind", "create", "cluster", f"--name={KIND}", f"--kubeconfig={kubeconfig}", "--wait=180s", *image]
-        subprocess.run(create, check=True)
-        super().__init__(kubeconfig, folder)
-
-    def close(self) -> None:
-        subprocess.run(["kind", "delete", "cluster", f"--name={KIND}"], check=True)
-
-
 def pytest_collection_finish(session: pytest.Session) -> None:
     global _cluster_or_reason
     needs_cluster = any("cluster" in getattr(item, "fixturenames", ()) for item in session.items)
     if not needs_cluster or session.config.option.collectonly:
         return
+    if demo_owner():
+        pytest.exit(DEMO_HAS_NODE, returncode=1)
     with session.config.pluginmanager.getplugin("capturemanager").global_and_fixture_disabled():
         try:
             _cluster_or_reason = _prepare()
         except NoCluster as error:
             _cluster_or_reason = str(error)
-        except BuildFailed as error:
+        except SetupFailed as error:
             pytest.exit(str(error), returncode=1)
 
 
@@ -114,10 +92,7 @@ def helm(cluster: Cluster) -> Path:
 def shell_environment(cluster: Cluster, helm: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     """The shells' environment: `kubectl`, `helm` and `datavector` on PATH, and a kubeconfig."""
     folder = tmp_path_factory.mktemp("bin")
-    cli = Path(sys.prefix) / "bin" / "datavector"
-    for name, program in {"kubectl": shutil.which(cluster.program), "helm": helm, "datavector": cli}.items():
-        assert program, f"there is no {name}"
-        (folder / name).symlink_to(Path(program).absolute())
+    link_programs(folder, kubectl=cluster.program, helm=helm)
     kubeconfig = shutil.copy(cluster.kubeconfig, folder / "kubeconfig")  # a copy, because the commands modify it
     return {**ENVIRONMENT, "PATH": f"{folder}{os.pathsep}{os.environ['PATH']}", "KUBECONFIG": str(kubeconfig)}
 
@@ -168,21 +143,14 @@ def _prepare() -> Cluster:
     """
     shutil.rmtree(LOGS, ignore_errors=True)
     LOGS.mkdir()
-    folder = cache() / "running"
-    _cleanup.enter_context(locked(folder.with_suffix(".lock")))
-    shutil.rmtree(folder, ignore_errors=True)  # left by a killed run
-    folder.mkdir()
-    _cleanup.callback(shutil.rmtree, folder)
+    folder = _cleanup.enter_context(node_folder())
     kubeconfig = Path(os.environ.get("KUBECONFIG", ""))
     if kubeconfig.is_file():
         return Cluster(kubeconfig, folder)
     if shutil.which("kind") and docker_runs():
-        with stage("kind cluster up"):
-            kind = Kind(folder)
-            _cleanup.callback(kind.close)
-        with stage("images built and loaded"):
-            build_for_kind(KIND)
-        return kind
+        _cleanup.callback(delete_kind_cluster, KIND, folder)
+        with stage("images built, and kind cluster up"):
+            return Kind(KIND, folder)
     require_node()
     with stage("Kubernetes and helm installed"):
         programs = install()
@@ -195,5 +163,5 @@ def _prepare() -> Cluster:
         with stage("images built, from then on"):
             archives = images.result()
     with stage("images loaded"):
-        load_into_node(node, archives)
+        load_into_node(archives)
     return node

@@ -15,6 +15,10 @@ HEADING = re.compile(r"^(#+) (.+)$", re.MULTILINE)
 FILE = re.compile(r"# (\S+\.yaml)\n")
 
 
+class CommandFailed(AssertionError):
+    """The message has the command, and what it printed."""
+
+
 def page(name: str, replacements: Mapping[str, str] | None = None) -> str:
     """Return a page's text with replacements, such as other names and smaller workloads.
 
@@ -68,7 +72,7 @@ def without_numbers(line: str) -> str:
 
 def typed(block: str) -> list[str]:
     """Return the commands that follow the prompts of a console block."""
-    return [line[2:] for line in block.replace("\\\n", " ").splitlines() if line.startswith("$ ")]
+    return [line[2:] for line in re.sub(r" *\\\n *", " ", block).splitlines() if line.startswith("$ ")]
 
 
 def steps(text: str) -> Iterator[tuple[str, str]]:
@@ -108,15 +112,18 @@ class Terminal:
         """Run the steps in `text`, and return the output of each command.
 
         Raises:
-            AssertionError: a command failed; the message is what it printed.
+            CommandFailed: a command failed.
         """
         outputs = {}
         for name, content in steps(text):
             if name:
-                (self.folder / name).write_text(content)
+                self.save(name, content)
             else:
                 outputs[content] = self.type(content)
         return outputs
+
+    def save(self, name: str, content: str) -> None:
+        (self.folder / name).write_text(content)
 
     def type(self, line: str) -> str:
         """Run a command, and return its stdout and stderr. A command that ends with `&` runs until `close`."""
@@ -131,5 +138,6 @@ class Terminal:
         )  # fmt: skip
         with self.transcript.open("a") as file:
             file.write(f"$ {line}\n{result.stdout}\n")
-        assert result.returncode == 0, f"$ {line}\n{result.stdout}"
+        if result.returncode:
+            raise CommandFailed(f"$ {line}\n{result.stdout}")
         return result.stdout

@@ -1,0 +1,54 @@
+"""Who may use the local node. Test runs take turns, but none waits for the demo cluster, which stays up for long.
+
+`python -m tests.cluster.node_lock` fails while the demo cluster has the node.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from datavector.utils.fs import locked
+from tests.cluster.programs import cache
+
+DEMO_HAS_NODE = "The demo cluster has this machine's node. Remove it first: make demo-cluster-down"
+
+
+@contextmanager
+def node_folder(busy_error: Exception | None = None) -> Iterator[Path]:
+    """Lock the node, and yield an empty working folder. Without `busy_error`, wait for the lock."""
+    folder = cache() / "running"
+    with locked(folder.with_suffix(".lock"), busy_error):
+        shutil.rmtree(folder, ignore_errors=True)  # left by a killed run
+        folder.mkdir()
+        try:
+            yield folder
+        finally:
+            shutil.rmtree(folder)
+
+
+@contextmanager
+def as_demo_owner() -> Iterator[None]:
+    """Make this process the one that `demo_owner` returns."""
+    (cache() / "demo-owner.pid").write_text(str(os.getpid()))
+    with locked(cache() / "demo-owner.lock"):
+        yield
+
+
+def demo_owner() -> int | None:
+    """Return the ID of the process that owns the demo's node. The lock proves that this process is still running."""
+    with (cache() / "demo-owner.lock").open("w") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)  # shared, or two callers could take each other for it
+        except BlockingIOError:
+            return int((cache() / "demo-owner.pid").read_text())
+    return None
+
+
+if __name__ == "__main__":
+    sys.exit(DEMO_HAS_NODE if demo_owner() else 0)
