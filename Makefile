@@ -26,10 +26,19 @@ endif
 # A worker for each core, and one for the time that others wait.
 test test-core test-all test-oldest test-recorded test-released record e2e-api: export OMP_NUM_THREADS := 1
 
-.PHONY: install demo test test-core test-all test-oldest test-recorded test-released record e2e e2e-api e2e-node e2e-smoke check docs reference bench bench-gpu stubs crds values lock format clean
+.PHONY: install demo demo-cluster demo-cluster-empty demo-cluster-down node-is-free e2e-demo test test-core test-all test-oldest test-recorded test-released record e2e e2e-api e2e-node e2e-smoke check docs reference bench bench-gpu stubs crds values lock format clean
 
 demo: $(USABLE)         ## from images to one merged ONNX model, in minutes
 	@$(BIN)/datavector demo --output $(OUT)
+
+demo-cluster: $(READY)  ## the same in Kubernetes, with both charts: on kind, or with CLUSTER=here on this machine
+	@$(BIN)/python -m demo.cluster up
+
+demo-cluster-empty: $(READY) ## only that cluster with the container images, to follow docs/run-on-kubernetes.md by hand
+	@$(BIN)/python -m demo.cluster empty
+
+demo-cluster-down: $(READY)
+	@$(BIN)/python -m demo.cluster down
 
 install: $(READY)       ## only .venv, which the other targets set up too
 
@@ -65,7 +74,10 @@ record: $(READY)        ## what a release writes, for test-released: make record
 	$(BIN)/$(TESTS) tests/released/record.py
 	@rm -rf .tests-$@
 
-e2e: e2e-api e2e-node   ## with Kubernetes: KUBECONFIG's, or kind; CLUSTER=here runs one on this machine
+e2e: node-is-free e2e-api e2e-node ## with Kubernetes: KUBECONFIG's, or kind; CLUSTER=here runs one on this machine
+
+node-is-free: $(READY)
+	@$(BIN)/python -m tests.cluster.node_lock
 
 e2e-api: $(READY)
 	$(BIN)/$(TESTS) -m kubernetes
@@ -75,6 +87,9 @@ e2e-node: $(READY)
 
 e2e-smoke: $(READY)     ## the beginning of e2e-node: install, upload, Job and serve
 	$(BIN)/pytest tests/e2e -m smoke
+
+e2e-demo: node-is-free  ## make demo-cluster, the rest of its guide, and make demo-cluster-down
+	$(BIN)/pytest tests/e2e/demo_cluster.py
 
 check: docs             ## style, types, architecture, generated files, charts, the manual
 	$(BIN)/ruff format --check .
@@ -91,7 +106,7 @@ check: docs             ## style, types, architecture, generated files, charts, 
 docs: $(READY)          ## the manual as a searchable site in build/site; fails on a broken link or anchor
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
-reference: $(READY)     ## the tables of docs/reference.md, from commands, settings, policy fields, methods and metrics
+reference: $(READY)     ## the tables of the manual's reference pages, from commands, settings, CRDs, methods and metrics
 	$(BIN)/python -m tests.check_reference --write
 
 bench: $(READY)         ## tables of measured speed; asserts nothing

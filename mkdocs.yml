@@ -39,6 +39,7 @@ nav:
   - Installation: installation.md
   - Guides:
       - Try the demo: quickstart.md
+      - Run on Kubernetes: run-on-kubernetes.md
       - Tutorial: tutorial.md
       - Simulate your images: simulate-your-images.md
       - Join as a hospital: join-as-a-hospital.md

@@ -1,1 +1,1 @@
-"""Makes `python -m demo` work in a checkout. The demo itself is `datavector.demo`."""
+"""The demos of a checkout: `python -m demo`, which is `datavector.demo`, and `python -m demo.cluster`."""

@@ -87,6 +87,7 @@ jobs:
       - name: Free disk space  # the job needs about 16 GB, and a runner guarantees 14
         run: sudo rm -rf /usr/share/dotnet /usr/local/lib/android /opt/ghc && df -h /
       - run: make e2e CLUSTER=here  # a control plane for most tests, kind for those that want nodes
+      - run: make e2e-demo  # on kind
       - if: failure()
         uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f  # v6
         with:

@@ -77,15 +77,11 @@ def test_documented_agent_upgrades_render(helm: Path, tmp_path: Path):
 
 
 def test_steps_yields_files_and_commands_of_install_section():
-    text = section(page("docs/kubernetes.md", {"base create": "base create --size 42"}), "Install")
-    parsed_steps = list(steps(text))
-    files = [name for name, _ in parsed_steps if name]
-    assert files == ["aggregator.yaml"]
-    lines = [line for name, line in parsed_steps if not name]
-    assert lines[0] == f"datavector certs init --server-name merge.example.org --server-name {SERVICE_NAME}"
-    assert len(lines) == 5
-    assert any("--size 42" in line for line in lines)
-    assert not any(line.startswith("docker") for line in lines), "images are built beforehand"
+    text = section(page("docs/run-on-kubernetes.md", {"--wait": "--atomic"}), "Install the aggregator")
+    files, lines = zip(*steps(text), strict=True)
+    assert files == ("", "", "aggregator.yaml", "", "")
+    assert lines[0] == f"datavector certs init --server-name {SERVICE_NAME}"
+    assert "--atomic" in lines[3]
 
 
 def test_documented_certificate_and_gateway_match_receiver_service(helm: Path):

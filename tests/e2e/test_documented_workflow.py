@@ -1,4 +1,4 @@
-"""Runs docs/kubernetes.md and docs/hospital.md on a real node, from installation to removal.
+"""Runs the manual's pages on operations on a real node, from installation to removal.
 
 Only what needs a node is tested here: images start, charts install, Pods are restricted. The order matters: each test
 continues from the state that the previous one left.
@@ -27,6 +27,7 @@ from tests.ports import free_port
 AGGREGATOR_NAMESPACE, HOSPITAL_NAMESPACE = "datavector", "north"  # the namespaces, as the pages name them
 TEST_REGISTRY = {"registry.example.org/": f"{AGENT.tag.partition('/')[0]}/"}
 TEST_HOSTS = {**TEST_REGISTRY, "merge.example.org": "aggregator-receiver.datavector.svc"}
+GUIDE = "docs/run-on-kubernetes.md"
 IMAGE = "melanoma/00.png"
 BACKUP_CLAIM = "backup.existingClaim=copies"
 POLICY = "mergepolicies/brain-mri"
@@ -47,21 +48,23 @@ QUICK_TRAINING = (
 
 @pytest.mark.smoke
 def test_documented_aggregator_install_passes_helm_test(platform: Terminal, aggregator: Space):
+    """The guide's commands, with the values for production."""
     doc = page(
         "docs/kubernetes.md",
         {
             **TEST_HOSTS,
-            "base create": "base create --size 42 --epochs 1 --blocks 2",
             "minHospitals: 2, quietPeriodSeconds: 10": "minHospitals: 1, quietPeriodSeconds: 0",
             "type: LoadBalancer": "type: ClusterIP",  # `--wait` would wait for an address
         },
     )
-    draw_images(platform.folder / "reference-images", seed=9)
-    platform.follow(section(doc, "Install"))
+    guide = page(GUIDE, {"--name skin --flip both --size 56": "--size 42 --epochs 1 --blocks 2"})
+    draw_images(platform.folder / "data/reference", seed=9)
+    platform.follow(section(doc, "Helm chart"))
+    create_base, import_base, *_ = commands(section(guide, "Import a base model"))
+    for command in (*commands(section(guide, "Install the aggregator")), create_base, import_base):
+        platform.type(command)
     assert "Phase:          Succeeded" in platform.type(inline_command(doc, "helm test aggregator"))
     aggregator.until(lambda: "0 of 1 hospitals" in aggregator.kubectl("get", "mergepolicies"))
-    listed = platform.type(f"kubectl -n {AGGREGATOR_NAMESPACE} get mergepolicies")
-    assert not_printed(section(doc, "Status"), listed) == []
 
 
 @pytest.mark.smoke
@@ -107,7 +110,7 @@ def test_merge_job_builds_release_that_hospital_fetches(hospital: Terminal, aggr
 def test_inference_server_matches_hospitals_local_prediction(
     platform: Terminal, hospital: Terminal, aggregator: Space, serving_section: str
 ):
-    shutil.copy(hospital.folder / "images" / IMAGE, platform.folder / "image.jpg")
+    shutil.copy(hospital.folder / "images" / IMAGE, platform.folder / "melanoma.jpg")
     (predict_command,) = (line for line in platform.follow(serving_section) if "/predict" in line)
     agent = "kubectl -n north exec deployment/north -- datavector"
 
@@ -250,7 +253,7 @@ def test_restore_after_a_mistyped_target_holds_back_the_model_of_a_denied_hospit
 
     aggregator.apply(claim("mistyped"))
     platform.type(f"helm install {RESTORABLE_AGGREGATOR} --set denied={{north}},backup.existingClaim=mistyped")
-    platform.type(next(line for _, line in steps(section(doc, "Base model and policy")) if "base import" in line))
+    platform.type(next(line for line in commands(page(GUIDE)) if "base import" in line))
     platform.type(f"helm upgrade {RESTORABLE_AGGREGATOR} --set denied={{north}},{BACKUP_CLAIM}")
     assert "/store is as it was at 20" in aggregator.kubectl(
         "logs", "deployment/aggregator-receiver", "--container=restore"
@@ -413,14 +416,13 @@ def hospital(shell_environment: dict[str, str], tmp_path_factory: pytest.TempPat
 
 @pytest.fixture
 def serving_section(platform: Terminal) -> Iterator[str]:
-    """The manual's section on `datavector serve`, with a free port and a curl that retries."""
-    port = free_port()
-    replacements = {
-        "aggregator-serving 8000 &": f"aggregator-serving {port}:8000 &",
-        "curl ": "curl --silent --retry 9 --retry-connrefused --retry-max-time 20 ",
-        "http://localhost:8000/api/v1/predict": f"http://localhost:{port}/api/v1/predict/brain-mri",
-    }
-    yield section(page("docs/kubernetes.md", replacements), "Serving")
+    """Enable the inference server. Yield the guide's section on it, with a free port."""
+    platform.type(
+        "helm upgrade aggregator charts/aggregator --namespace datavector --values aggregator.yaml "
+        "--set serving.enabled=true --wait"
+    )
+    replacements = {"8080": str(free_port()), "lesions": "brain-mri", "v1/predict": "v1/predict/brain-mri"}
+    yield section(page(GUIDE, replacements), "Request a prediction")
     platform.close()
 
 
@@ -436,6 +438,10 @@ def sign_request(platform: Terminal, hospital: Terminal, *, fingerprint: str) ->
     platform.type(command)
     for name in ("north.crt", "north.yaml", "ca.crt"):
         shutil.copy(platform.folder / "certs" / name, hospital.folder / "certs")
+
+
+def commands(text: str) -> list[str]:
+    return [line for file, line in steps(text) if not file]
 
 
 def inline_command(text: str, prefix: str) -> str:

@@ -1,0 +1,48 @@
+"""The folder in which the guide's commands run: synthetic images, the charts, the programs and a kubeconfig."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+
+from datavector.demo.images.lesions import LABELS
+from datavector.demo.images.synthetic import ImageGroup, equal_shares, generate_groups
+from datavector.demo.steps import print_text
+from tests.e2e.pages import ROOT
+
+FOLDER = ROOT / "demo-cluster-out"
+DATA = FOLDER / "data"
+PROGRAMS = FOLDER / "bin"
+KUBECONFIG = FOLDER / "kubeconfig"
+
+IMAGES_BY_OWNER = {"north": {"train": 100, "test": 50}, "south": {"train": 100, "test": 50}, "reference": {"train": 40}}
+# Variables that would point a command to another cluster or namespace, or change its settings.
+IGNORED_PREFIXES = ("HELM_KUBE", "HELM_NAMESPACE", "KUBERNETES_MASTER", "DATAVECTOR_")
+
+
+def create() -> None:
+    print_text(f"Drawing synthetic skin lesions into {DATA}")
+    for clinic, (owner, counts) in enumerate(IMAGES_BY_OWNER.items()):
+        groups = [ImageGroup(split, clinic, count, equal_shares(LABELS)) for split, count in counts.items()]
+        generate_groups(DATA / owner, groups, seed=0)
+    for path in (DATA, *DATA.rglob("*")):  # the agents run as another user
+        path.chmod(0o755 if path.is_dir() else 0o644)
+    shutil.copy(min(DATA.glob("north/test/melanoma/*")), FOLDER / "melanoma.jpg")
+    (FOLDER / "charts").symlink_to(ROOT / "charts")
+    script = [f"unset {name}" for name in os.environ if name.startswith(IGNORED_PREFIXES)]
+    script.append(f"export KUBECONFIG={shlex.quote(str(KUBECONFIG))}")
+    script.append(f'export PATH={shlex.quote(str(PROGRAMS))}:"$PATH"')
+    (FOLDER / "activate").write_text("".join(f"{line}\n" for line in script))
+
+
+def environment() -> dict[str, str]:
+    """Return the variables of a shell that has sourced `activate`."""
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(IGNORED_PREFIXES)}
+    return inherited | {"KUBECONFIG": str(KUBECONFIG), "PATH": f"{PROGRAMS}:{os.environ['PATH']}"}
+
+
+def remove() -> None:
+    if FOLDER.exists():
+        print_text(f"Removing {FOLDER}")
+        shutil.rmtree(FOLDER)

@@ -1,0 +1,51 @@
+"""`make demo-cluster` and its guide. It creates its own cluster, so only `make e2e-demo` runs this file."""
+
+import json
+import os
+import re
+import subprocess
+
+import pytest
+
+from datavector.errors import DataVectorError
+from demo.cluster import guide, workspace
+from demo.cluster.providers import chosen_provider
+from tests.cluster.node import RUN
+from tests.cluster.node_lock import DEMO_HAS_NODE, demo_owner
+from tests.e2e.pages import ROOT, Terminal, not_printed, page, section
+
+
+def make(target):
+    return subprocess.run(["make", target], cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+
+
+@pytest.mark.timeout(3600)
+def test_demo_cluster_prints_what_the_guide_shows_and_is_removed(tmp_path, monkeypatch):
+    try:
+        chosen_provider().check_prerequisites()
+    except DataVectorError as error:
+        pytest.skip(error.message)
+    foreign_kubeconfig = tmp_path / "kubeconfig"
+    foreign_kubeconfig.write_text("unusable")
+    monkeypatch.setenv("KUBECONFIG", str(foreign_kubeconfig))
+    text = page(guide.PAGE)
+    try:
+        demo = make("demo-cluster")
+        assert demo.returncode == 0, demo.stdout
+        if os.environ.get("CLUSTER") == "here":
+            assert DEMO_HAS_NODE in make("e2e").stdout
+        terminal = Terminal(workspace.FOLDER, workspace.environment(), tmp_path / "transcript.txt")
+        for heading in ("Describe the policy", "Withdraw a hospital"):
+            terminal.follow(section(text, heading))
+    finally:
+        removal = make("demo-cluster-down")
+
+    printed = demo.stdout + terminal.transcript.read_text()
+    assert not_printed(text, printed) == [], printed
+    prediction = json.loads(re.search(r'^\{"status".*', printed, re.MULTILINE)[0])
+    assert prediction["model"]["version"] == re.search(r"Served Version: +(\S+)", printed)[1]
+    assert removal.returncode == 0, removal.stdout
+    assert not (workspace.FOLDER.exists())
+    assert not (RUN.exists())
+    assert not (demo_owner())
+    assert foreign_kubeconfig.read_text() == "unusable"
