@@ -106,7 +106,7 @@ def test_installation_page_lists_every_extra():
 def test_readme_commands_need_no_activated_environment():
     """`make demo` neither activates `.venv` nor installs pip into it."""
     programs = re.findall(r"^\$ (\S+)", (ROOT / "README.md").read_text(), re.MULTILINE)
-    assert set(programs) == {"git", "cd", "make", ".venv/bin/datavector"}
+    assert set(programs) == {"make", "kubectl"}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=page_id)
