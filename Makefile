@@ -37,7 +37,7 @@ demo-cluster: $(READY)  ## the same in Kubernetes, with both charts: on kind, or
 demo-cluster-empty: $(READY) ## only that cluster with the container images, to follow docs/run-on-kubernetes.md by hand
 	@$(BIN)/python -m demo.cluster empty
 
-demo-cluster-down: $(READY)
+demo-cluster-down: $(if $(wildcard $(READY)),,$(READY)) ## removes that cluster, without first updating the .venv that it uses
 	@$(BIN)/python -m demo.cluster down
 
 install: $(READY)       ## only .venv, which the other targets set up too
@@ -151,5 +151,5 @@ $(USABLE): pyproject.toml $(LOCK) images/install.sh
 $(READY): $(USABLE)
 	$(call install,.[dev])
 
-clean:
+clean: $(if $(wildcard demo-cluster-out),demo-cluster-down)
 	rm -rf $(VENV) .venv-oldest .cache .tests-* build demo-out

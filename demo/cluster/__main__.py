@@ -81,7 +81,7 @@ def main() -> None:
     setup_commands.logger.setLevel(logging.INFO)
     setup_commands.logger.propagate = False
     busy = DataVectorError("another `make demo-cluster` is running", remedy="wait for it, or stop it with Ctrl-C")
-    start_again = "`make demo-cluster` starts again, and `make demo-cluster-down` removes what is left"
+    start_again = "the same command starts again, and `make demo-cluster-down` removes what is left"
     try:
         with locked(cache() / "demo.lock", busy):
             action()

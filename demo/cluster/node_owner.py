@@ -29,6 +29,13 @@ class NodeBusy(DataVectorError):
         super().__init__("the end-to-end tests are using this machine's node", remedy="wait until they have ended")
 
 
+def require_no_tests() -> None:
+    """Raise NodeBusy if another process than the demo's holds the node's lock."""
+    if not demo_owner():
+        with node_folder(NodeBusy()):
+            pass
+
+
 @contextmanager
 def starting() -> Iterator[None]:
     """Start the node while the block runs, and then wait until it is ready. After an error, stop it again."""
@@ -50,7 +57,11 @@ def stop() -> None:
         print_text(f"Stopping the node, which process {pid} owns")
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)
+        deadline = time.monotonic() + STOP_SECONDS
         while demo_owner():
+            if time.monotonic() > deadline:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
             time.sleep(POLL_SECONDS)
     if os.geteuid() == 0:
         with suppress(NodeBusy), node_folder(NodeBusy()):

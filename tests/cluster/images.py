@@ -1,4 +1,4 @@
-"""Builds container images from this repository's Dockerfiles: with Docker if its engine runs, else with buildah.
+"""Builds container images from this repository's Dockerfiles: with Docker for kind, or with buildah.
 
 buildah's images are for the local node. To avoid copying 5 GB into them, a build mounts the package cache that .venv
 was installed from, and links to it. The node mounts that cache into every container at the same path.
@@ -68,7 +68,7 @@ def build_with_docker() -> None:
     torch_backend = "" if indexes else "cpu"
     environment = {**indexes, "DOCKER_BUILDKIT": "1"}
     for image in IMAGES:
-        run("docker", "build", *_arguments(image, torch_backend), environment=environment, capture=False)
+        run("docker", "build", "--load", *_arguments(image, torch_backend), environment=environment, capture=False)
 
 
 def build_for_node(folder: Path) -> list[Path]:

@@ -7,36 +7,28 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.cluster.client import Cluster
-from tests.cluster.images import IMAGES, build_with_docker
+from tests.cluster.images import IMAGES
 from tests.cluster.setup_commands import run
 
 
-class Kind(Cluster):
-    """A new kind cluster that has the project's images."""
+def create_kind_cluster(name: str, kubeconfig: Path, host_folders: Sequence[Path] = ()) -> None:
+    """Create a cluster, write its kubeconfig, and load the images that `build_with_docker` has built.
 
-    is_disposable = True
-
-    def __init__(self, name: str, folder: Path, host_folders: Sequence[Path] = ()) -> None:
-        """Build the images, and create the cluster. Its kubeconfig is written to `folder`.
-
-        Args:
-            host_folders: folders of this machine that the node gets, read-only and at the same paths.
-        """
-        build_with_docker()
-        mounts = [{"hostPath": str(path), "containerPath": str(path), "readOnly": True} for path in host_folders]
-        nodes = [{"role": "control-plane", "extraMounts": mounts}]
-        config = folder / "kind.yaml"
-        config.write_text(json.dumps({"apiVersion": "kind.x-k8s.io/v1alpha4", "kind": "Cluster", "nodes": nodes}))
-        options = [f"--name={name}", f"--config={config}", f"--kubeconfig={folder / 'kubeconfig'}", "--wait=180s"]
-        if node_image := os.environ.get("KIND_NODE_IMAGE"):
-            options.append(f"--image={node_image}")
-        run("kind", "create", "cluster", *options, capture=False)
-        for image in IMAGES:  # one at a time, because kind writes them to a temporary archive first
-            run("kind", "load", "docker-image", f"--name={name}", image.tag, capture=False)
-        super().__init__(folder / "kubeconfig", folder)
+    Args:
+        host_folders: folders of this machine that the node gets, read-only and at the same paths.
+    """
+    mounts = [{"hostPath": str(path), "containerPath": str(path), "readOnly": True} for path in host_folders]
+    nodes = [{"role": "control-plane", "extraMounts": mounts}]
+    config = kubeconfig.with_name("kind.yaml")
+    config.write_text(json.dumps({"apiVersion": "kind.x-k8s.io/v1alpha4", "kind": "Cluster", "nodes": nodes}))
+    options = [f"--name={name}", f"--config={config}", f"--kubeconfig={kubeconfig}", "--wait=180s"]
+    if node_image := os.environ.get("KIND_NODE_IMAGE"):
+        options.append(f"--image={node_image}")
+    run("kind", "create", "cluster", *options, capture=False)
+    for image in IMAGES:  # one at a time, because kind writes them to a temporary archive first
+        run("kind", "load", "docker-image", f"--name={name}", image.tag, capture=False)
 
 
-def delete_kind_cluster(name: str, folder: Path) -> None:
+def delete_kind_cluster(name: str, kubeconfig: Path) -> None:
     """Delete a cluster, if it exists. Without --kubeconfig, kind would edit the user's."""
-    run("kind", "delete", "cluster", f"--name={name}", f"--kubeconfig={folder / 'kubeconfig'}", capture=False)
+    run("kind", "delete", "cluster", f"--name={name}", f"--kubeconfig={kubeconfig}", capture=False)

@@ -213,7 +213,6 @@ class Node(ControlPlane):
             "type": "bridge",
             "bridge": BRIDGE,
             "isGateway": True,
-            "ipMasq": True,
             "hairpinMode": True,
             "ipam": {
                 "type": "host-local",

@@ -35,7 +35,7 @@ def node_folder(busy_error: Exception | None = None) -> Iterator[Path]:
 @contextmanager
 def as_demo_owner() -> Iterator[None]:
     """Make this process the one that `demo_owner` returns."""
-    (cache() / "demo-owner.pid").write_text(str(os.getpid()))
+    (cache() / "demo-owner.pid").write_text(str(os.getpid()))  # first, so that a held lock never has a stale ID
     with locked(cache() / "demo-owner.lock"):
         yield
 

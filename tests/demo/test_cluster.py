@@ -11,7 +11,7 @@ from tests.cluster.node_lock import as_demo_owner, demo_owner
 from tests.e2e.pages import page, section, steps
 
 SCRIPTS = {
-    "docker": "",
+    "docker": "case $1 in info) echo 2 4000000000;; *) echo version 28.1.0;; esac",
     "kind": "echo kind v0.30.0 go1.24.6 linux/amd64",
     "kubectl": "echo Client Version: v1.34.3",
     "helm": "echo 'version.BuildInfo{Version:\"v3.19.0\"}'",
@@ -26,6 +26,7 @@ SCRIPTS = {
     [
         ({"kind": None, "helm": None}, "not on PATH: kind, helm"),
         ({"docker": "exit 1"}, "docker info"),
+        ({}, "2 cores and 4.0 GB"),
         ({"kind": "echo kind v0.9.0 go1.15"}, "kind 0.9 is too old"),
         ({"curl": "echo curl 7.61.1"}, "curl 7.61 is too old"),
     ],

@@ -17,8 +17,15 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.client import Cluster
-from tests.cluster.images import BYTECODE, build_for_node, container_mounts, docker_runs, load_into_node
-from tests.cluster.kind import Kind, delete_kind_cluster
+from tests.cluster.images import (
+    BYTECODE,
+    build_for_node,
+    build_with_docker,
+    container_mounts,
+    docker_runs,
+    load_into_node,
+)
+from tests.cluster.kind import create_kind_cluster, delete_kind_cluster
 from tests.cluster.node import Node, require_node
 from tests.cluster.node_lock import DEMO_HAS_NODE, demo_owner, node_folder
 from tests.cluster.programs import NoCluster, find_helm, install, link_programs
@@ -148,9 +155,15 @@ def _prepare() -> Cluster:
     if kubeconfig.is_file():
         return Cluster(kubeconfig, folder)
     if shutil.which("kind") and docker_runs():
-        _cleanup.callback(delete_kind_cluster, KIND, folder)
-        with stage("images built, and kind cluster up"):
-            return Kind(KIND, folder)
+        kubeconfig = folder / "kubeconfig"
+        with stage("images built"):
+            build_with_docker()
+        _cleanup.callback(delete_kind_cluster, KIND, kubeconfig)
+        with stage("kind cluster up, and images loaded"):
+            create_kind_cluster(KIND, kubeconfig)
+        kind = Cluster(kubeconfig, folder)
+        kind.is_disposable = True
+        return kind
     require_node()
     with stage("Kubernetes and helm installed"):
         programs = install()

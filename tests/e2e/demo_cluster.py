@@ -7,11 +7,11 @@ import subprocess
 
 import pytest
 
-from datavector.errors import DataVectorError
 from demo.cluster import guide, workspace
-from demo.cluster.providers import chosen_provider
+from tests.cluster.client import Cluster
 from tests.cluster.node import RUN
 from tests.cluster.node_lock import DEMO_HAS_NODE, demo_owner
+from tests.e2e.conftest import LOGS, save_logs
 from tests.e2e.pages import ROOT, Terminal, not_printed, page, section
 
 
@@ -21,10 +21,6 @@ def make(target):
 
 @pytest.mark.timeout(3600)
 def test_demo_cluster_prints_what_the_guide_shows_and_is_removed(tmp_path, monkeypatch):
-    try:
-        chosen_provider().check_prerequisites()
-    except DataVectorError as error:
-        pytest.skip(error.message)
     foreign_kubeconfig = tmp_path / "kubeconfig"
     foreign_kubeconfig.write_text("unusable")
     monkeypatch.setenv("KUBECONFIG", str(foreign_kubeconfig))
@@ -37,6 +33,11 @@ def test_demo_cluster_prints_what_the_guide_shows_and_is_removed(tmp_path, monke
         terminal = Terminal(workspace.FOLDER, workspace.environment(), tmp_path / "transcript.txt")
         for heading in ("Describe the policy", "Withdraw a hospital"):
             terminal.follow(section(text, heading))
+    except AssertionError:
+        if workspace.KUBECONFIG.exists():
+            cluster = Cluster(workspace.KUBECONFIG, tmp_path, kubectl=str(workspace.PROGRAMS / "kubectl"))
+            save_logs(cluster, LOGS / "demo-cluster")
+        raise
     finally:
         removal = make("demo-cluster-down")
 
