@@ -56,7 +56,7 @@ class GuideReader:
             self.folder = (self.folder / line.removeprefix("cd ")).resolve()
         elif line in ("kill $!", "kill $(jobs -p)"):
             self._jobs.close()
-        elif not line.startswith((". .venv/bin/activate", "export GOMP_SPINCOUNT")):
+        elif line != ". .venv/bin/activate":
             return self._run_shell(line)
         return ""
 
