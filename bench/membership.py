@@ -127,15 +127,25 @@ class Target:
 
     def judge(self, scores: Array, candidates: Sample) -> Result:
         """Judge scores that should be higher for members. The interval is a bootstrap over patients."""
-        is_member = np.isin(candidates.patients, [*map(patient_id, self.members.records)])
+        is_member = self._is_member(candidates)
+        overall, by_class = self._resample(scores, candidates)
+        standardised = standardise(scores, candidates.labels)
+        threshold = np.quantile(standardised[~is_member], 1 - FALSE_POSITIVE_RATE, method="higher")
+        return Result(_estimate(overall), by_class, float(np.mean(standardised[is_member] > threshold)))
+
+    def gain(self, scores: Array, baseline: Array, candidates: Sample) -> Estimate:
+        """Return by how much the AUROC of `scores` exceeds that of `baseline`, with a paired interval."""
+        return _estimate(self._resample(scores, candidates)[0] - self._resample(baseline, candidates)[0])
+
+    def _is_member(self, candidates: Sample) -> NDArray[np.bool_]:
+        return np.isin(candidates.patients, [*map(patient_id, self.members.records)])
+
+    def _resample(self, scores: Array, candidates: Sample) -> tuple[Array, dict[int, float]]:
+        """Return the `stratified_auroc` of the candidates, and of resamples that are the same in each call."""
         names, patient_of_image = np.unique(candidates.patients, return_inverse=True)
         draws = np.random.default_rng(0).poisson(size=(RESAMPLES, len(names)))
         weights = np.vstack([np.ones(len(scores)), draws[:, patient_of_image]])
-        overall, by_class = stratified_auroc(scores, is_member, candidates.labels, weights)
-        low, high = np.nanpercentile(overall[1:], (2.5, 97.5))
-        standardised = standardise(scores, candidates.labels)
-        threshold = np.quantile(standardised[~is_member], 1 - FALSE_POSITIVE_RATE, method="higher")
-        return Result(Estimate(overall[0], low, high), by_class, float(np.mean(standardised[is_member] > threshold)))
+        return stratified_auroc(scores, self._is_member(candidates), candidates.labels, weights)
 
     @cached_property
     def _unused(self) -> list[ImageRecord]:
@@ -145,6 +155,10 @@ class Target:
     def _spare(self) -> tuple[list[ImageRecord], list[ImageRecord]]:
         records = [record for record in self._unused if record.split != "test"]
         return draw_patients(records, len(records) // 2, seed=0)
+
+
+def _estimate(resampled: Array) -> Estimate:
+    return Estimate(resampled[0], *np.nanpercentile(resampled[1:], (2.5, 97.5)))
 
 
 def standardise(scores: Array, labels: Labels) -> Array:

@@ -49,11 +49,13 @@ from datavector.artifacts.safetensors_io import FloatArray, write_tensors
 from datavector.artifacts.training_recipe import INITIAL_HEAD_DIMENSIONS, Mode
 from datavector.artifacts.vector import open_vector
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
+from datavector.data import DecodedImages
 from datavector.head.linear import LinearHead
 from datavector.head.nested_statistics import allowed_dimensions, without_padding
 from datavector.head.ridge import FeatureStatistics, class_means, compute_feature_statistics
 from datavector.simulation.experiment import Experiment
 from datavector.simulation.federation import Federation
+from datavector.simulation.inputs.deal import patient_id
 from datavector.training.head_init import RIDGE_PENALTY
 
 DINOV2_ATTACKS = ("layers", "pool", "gradients", "joiner")
@@ -87,14 +89,14 @@ def attack_layers(target: Target) -> Attack:
         scores = (head.score_singly(candidates, population) for head in _head_attacks(target, vectors))
         return _best(target, scores)
 
-    for title, (vectors, control) in _disclosed_vectors(target).items():
+    for title, (vectors, control) in disclosed_vectors(target).items():
         yield f"Single image: {title}", attack(vectors), attack(control)
 
 
 def attack_pool(target: Target) -> Attack:
     scores = {
         title: [_pool_scores(target, vectors) for vectors in with_control]
-        for title, with_control in _disclosed_vectors(target).items()
+        for title, with_control in disclosed_vectors(target).items()
     }
     for title, (real, control) in scores.items():
         yield f"Pool: {title}", _best(target, real), _best(target, control)
@@ -129,22 +131,28 @@ def attack_gradients(target: Target) -> Attack:
     base = target.federation.base
     weights = base.path / BASE_WEIGHTS_FILE
     candidates = target.embed(weights, [target.few_candidates])
-    patients = np.unique(candidates.patients, return_inverse=True)[1]
-
-    def attack(vectors: Mapping[Path, float], head: torch.Tensor) -> Result:
-        scores = GradientAttack(base, vectors, head, target.probe_images).score(target.few_candidates)
-        return target.judge((np.bincount(patients, scores) / np.sqrt(np.bincount(patients)))[patients], candidates)
-
-    def with_recovered_head(vectors: Mapping[Path, float]) -> Result:
-        return attack(vectors, _head_attacks(target, vectors)[0].recover_head(target.candidates(weights)))
-
-    release, control = _disclosed_vectors(target)["the release"]
-    yield "Pool: the release's gradients", with_recovered_head(release), with_recovered_head(control)
     public_head = torch.from_numpy(_read_head(base, weights).weight)
-    yield "Single patient: the release's gradients", attack(release, public_head), attack(control, public_head)
+    for attacker, head in (("Pool", None), ("Single patient", public_head)):
+        result, control = (
+            target.judge(gradient_scores(target, vectors, target.few_candidates, head), candidates)
+            for vectors in disclosed_vectors(target)["the release"]
+        )
+        yield f"{attacker}: the release's gradients", result, control
 
 
-def _disclosed_vectors(target: Target) -> dict[str, tuple[dict[Path, float], dict[Path, float]]]:
+def gradient_scores(
+    target: Target, vectors: Mapping[Path, float], images: DecodedImages, head: torch.Tensor | None = None
+) -> Array:
+    """Give each image its patient's score. Without a guess of the hospital's head, the pool attack recovers one."""
+    base = target.federation.base
+    if head is None:
+        head = _head_attacks(target, vectors)[0].recover_head(target.candidates(base.path / BASE_WEIGHTS_FILE))
+    scores = GradientAttack(base, vectors, head, target.probe_images).score(images)
+    patients = np.unique([*map(patient_id, images.records)], return_inverse=True)[1]
+    return np.asarray((np.bincount(patients, scores) / np.sqrt(np.bincount(patients)))[patients])
+
+
+def disclosed_vectors(target: Target) -> dict[str, tuple[dict[Path, float], dict[Path, float]]]:
     """For each disclosure, the vectors in it and in its control, with their coefficients."""
     vectors = target.federation.vectors()
     others = [vector for name, vector in vectors.items() if name != target.name]
@@ -249,7 +257,7 @@ def attack_vectors(target: Target) -> Attack:
         result, control = (target.judge(drop, candidates) for drop in drops.values())
         yield (f"Losses with vectors 0 to {number}" if number else "Loss with the vector's backbone"), result, control
     release_drop = _losses(target, base_weights) - _losses(target, target.experiment.generation(0).weights)
-    others = _disclosed_vectors(target)["the release"][1]
+    others = disclosed_vectors(target)["the release"][1]
     control = target.judge(_loss_drop(target, base_weights, dict.fromkeys(others, len(others) ** -0.5)), candidates)
     yield "Loss with the release's backbone", target.judge(release_drop, candidates), control
 

@@ -66,7 +66,7 @@ class Variant:
 
     Attributes:
         rate_factor: on the learning rate.
-        min_steps: in place of the recipe's.
+        epochs, min_steps: in place of the recipe's.
         retrainings: all trainings share the steps of the default's two; only roughly if epochs set their number.
         keeps_first_vectors: only the retraining differs.
     """
@@ -74,6 +74,7 @@ class Variant:
     initial_head: InitialHead | None = None
     mode: Mode | None = None
     rate_factor: float = 1.0
+    epochs: int | None = None
     min_steps: int | None = None
     retrainings: int = 1
     keeps_first_vectors: bool = False
@@ -87,9 +88,10 @@ RECIPES: Mapping[str, Variant] = {
     "shared-head": Variant(keep_shared_head),
     "shared-head-retraining": Variant(keep_shared_head, keeps_first_vectors=True),
     "half-rate": Variant(rate_factor=0.5),
-    "200-steps": Variant(min_steps=200),
-    "800-steps": Variant(min_steps=800),
-    "2000-steps": Variant(min_steps=2000),
+    "200-steps": Variant(epochs=5, min_steps=200),
+    "800-steps": Variant(epochs=5, min_steps=800),
+    "2000-steps": Variant(epochs=5, min_steps=2000),
+    **{f"{epochs}-epochs": Variant(epochs=epochs, min_steps=200) for epochs in (8, 10, 15, 20)},
     "two-retrainings": Variant(retrainings=2),
     "three-retrainings": Variant(retrainings=3),
 }
@@ -108,7 +110,7 @@ def with_recipe(federation: Federation, name: str) -> Federation:
         recipe,
         mode=variant.mode or recipe.mode,
         learning_rate=variant.rate_factor * recipe.learning_rate,
-        epochs=round(share * recipe.epochs),
+        epochs=round(share * (variant.epochs or recipe.epochs)),
         min_steps=round(share * (variant.min_steps or recipe.min_steps)),
     )
     base = replace(federation.base, recipe=recipe)

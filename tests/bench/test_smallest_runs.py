@@ -48,6 +48,7 @@ SMALLEST = {
     "privacy": (f"{RUNS} --hospitals north --attacks pool", {}, "north"),
     "recipes": (f"{RUNS} --recipes default", {}, "default"),
     "recorded": (RECORDED, {}, "Verdict"),
+    "release_leak": (f"{RUNS} --hospitals north --recipes default", {}, "+0.000"),
     "runtimes": ("{release} {image}", {"SIZES": [(60, 40)]}, "largest difference"),
     "serving": ("{release} {image}", {"ROUNDS": 1, "CLIENT_COUNTS": [1]}, "gRPC"),
     "studies": ("{data}/studies --studies 1", {}, "diagnoses.csv"),
