@@ -33,7 +33,7 @@ def create() -> None:
     script = [f"unset {name}" for name in os.environ if name.startswith(IGNORED_PREFIXES)]
     script.append(f"export KUBECONFIG={shlex.quote(str(KUBECONFIG))}")
     script.append(f'export PATH={shlex.quote(str(PROGRAMS))}:"$PATH"')
-    (FOLDER / "activate").write_text("".join(f"{line}\n" for line in script))
+    (FOLDER / "activate").write_text("".join(f"{line}\n" for line in script), encoding="utf-8")
 
 
 def environment() -> dict[str, str]:
