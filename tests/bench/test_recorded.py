@@ -2,6 +2,7 @@
 
 import sys
 
+import numpy as np
 import pytest
 
 from bench import accuracy, full_head, recorded
@@ -9,8 +10,10 @@ from datavector import simulate
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.demo.images.synthetic import synthesise
 from datavector.simulation.experiment import merged_name
+from datavector.simulation.options import RowKind
 from datavector.simulation.report.bootstrap import AUROC_WITHIN
-from datavector.simulation.report.cross_site import Question
+from datavector.simulation.report.cross_site import ModelLogits, Question
+from datavector.simulation.report.within_hospitals import StratifiedSamples
 from tests.datavector.training.dinov2 import ARCHITECTURE, TINY_SHAPE
 
 
@@ -31,3 +34,11 @@ def test_table_of_results_has_the_simulations_gains(tmp_path, monkeypatch):
         gain = columns[title][merged_name(1)] - columns[title][accuracy.ALONE]
         assert gain.estimate(AUROC_WITHIN) == pytest.approx(result.cross_site.gains[question].overall, abs=1e-3)
     assert columns["lesions"][recorded.FULL_HEAD].estimate(AUROC_WITHIN).low > 0.5
+
+
+def test_hospital_without_an_own_model_is_not_scored_as_guessing():
+    labels = np.arange(40) % 2
+    test = StratifiedSamples(labels, [*map(str, range(40))], ["north"] * 20 + ["south"] * 20)
+    north = ModelLogits("north alone", RowKind.ALONE, np.eye(2)[labels], "north")
+    column = accuracy.score_on_all_patients(recorded.Recording(test, {north.model: north}))
+    assert column.keys() == {accuracy.BEST_ALONE}
