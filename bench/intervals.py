@@ -33,7 +33,7 @@ Outcome = tuple[str, Sequence[float], float]  # a figure's name, its estimate, a
 def main() -> None:
     parser = create_parser(__doc__)
     parser.add_argument("data", type=Path, help="a data set's folder")
-    parser.add_argument("--recipe", default="224px-200-steps", help="see bench.recorded")
+    parser.add_argument("--recipe", help="see bench.recorded")
     parser.add_argument("--draws", type=int, default=400)
     arguments = parser.parse_args()
     recording = Recording.load(arguments.data, arguments.recipe)

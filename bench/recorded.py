@@ -1,7 +1,7 @@
 """Keep the test probabilities of long simulations in bench/results/SET/RECIPE, and show them without training.
 
     python -m bench.recorded DATA/knee --add out/knee              # a simulation's rows, from its predictions.csv
-    python -m bench.recorded DATA/knee --recipe 126px-800-steps    # the matrix, the verdict and the other tables
+    python -m bench.recorded DATA/knee --recipe 126px-200-steps    # the matrix, the verdict and the other tables
 
 Rows may come from separate runs. The files hold no labels; those are read from the data set.
 """
@@ -22,8 +22,10 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data.predictions_csv import PREDICTIONS_FILE
 from datavector.evaluation.patient_ids import PatientIds
+from datavector.labels import LABEL_SEPARATOR
 from datavector.simulation.experiment import PLAIN_SUM, POOLED_TRAINING, ZERO_VECTORS, alone_name, merged_name
 from datavector.simulation.options import FedAvgOptions, RowKind
+from datavector.simulation.report.chart import draw_chart
 from datavector.simulation.report.cross_site import LOCAL_HEADS, CrossSite, ModelLogits
 from datavector.simulation.report.results import Row, SimulationResult
 from datavector.simulation.report.verdict import write_verdict
@@ -42,7 +44,6 @@ SHARED_MODELS = {
     FEDAVG: RowKind.FEDAVG,
     POOLED_TRAINING: RowKind.POOLED,
 }
-FINDING_SEPARATOR = "|"
 
 
 @dataclass(frozen=True)
@@ -63,14 +64,15 @@ class Recording:
         return {name: model.logits for name, model in self.models.items() if not model.hospital}
 
     @classmethod
-    def load(cls, data: Path, recipe: str) -> Recording:
+    def load(cls, data: Path, recipe: str | None) -> Recording:
+        folder = _recipe_folder(data, recipe)
         rows = _read(data / "manifest.csv")
         samples = [row for row in rows if row["split"] == "test"]
-        is_multilabel = any(FINDING_SEPARATOR in row["label"] for row in rows)
+        is_multilabel = any(LABEL_SEPARATOR in row["label"] for row in rows)
         owners = {alone_name(name): name for name in sorted({row["hospital"] for row in rows} - {""})}
         models = {}
         for model, kind in (dict.fromkeys(owners, RowKind.ALONE) | SHARED_MODELS).items():
-            path = RESULTS / data.name / recipe / _file_name(model)
+            path = folder / _file_name(model)
             if not path.is_file():
                 continue
             by_image = {row.pop("image"): row for row in _read(path)}
@@ -80,25 +82,22 @@ class Recording:
                 probabilities = np.stack([1 - probabilities, probabilities], axis=2).reshape(len(samples), -1)
             models[model] = ModelLogits(model, kind, np.log(probabilities), owners.get(model, ""))
         if not models:
-            recipes = ", ".join(sorted(path.name for path in (RESULTS / data.name).glob("*"))) or "none"
-            raise SystemExit(f"{RESULTS / data.name} has no results of the recipe {recipe}; it has: {recipes}")
+            raise SystemExit(f"{folder} has no known model; add some with --add")
         return cls(_test_set(samples, classes, is_multilabel=is_multilabel), models)
 
 
 def main() -> None:
     parser = create_parser(__doc__)
     parser.add_argument("data", type=Path, help="a data set's folder")
-    action = parser.add_mutually_exclusive_group(required=True)
-    action.add_argument("--add", type=Path, help="the output folder of a simulation")
-    action.add_argument("--recipe", help="the one to show")
+    parser.add_argument("--add", type=Path, help="the output folder of a simulation")
+    parser.add_argument("--recipe", help="the one to show; by default the added one, or the data set's only one")
+    parser.add_argument("--chart", type=Path, help="a PNG file to write")
     arguments = parser.parse_args()
+    added = None
     if arguments.add:
-        add_models(arguments.add / PREDICTIONS_FILE, arguments.data, BaseModel.load(arguments.add / "work/base"))
-    else:
-        print_tables(Recording.load(arguments.data, arguments.recipe))
-
-
-def print_tables(recording: Recording) -> None:
+        base = BaseModel.load(arguments.add / "work/base")
+        added = add_models(arguments.add / PREDICTIONS_FILE, arguments.data, base)
+    recording = Recording.load(arguments.data, arguments.recipe or added)
     test = recording.test
     models = [*recording.models.values()]
     rows = [Row(model.kind, model.model, test.bootstrap_all_metrics(model.logits)) for model in models if model.kind]
@@ -106,10 +105,15 @@ def print_tables(recording: Recording) -> None:
     patients = len(set(test.patients))
     result = SimulationResult(rows, len(test.labels), patients, patient_ids=PatientIds.ALL, cross_site=matrix)
     print(replace(result, verdict=write_verdict(result)))
+    if arguments.chart:
+        draw_chart(result, arguments.chart)
 
 
-def add_models(predictions: Path, data: Path, base: BaseModel) -> None:
-    """Write a file for each model. Images are named and sorted without their folder, which is their label."""
+def add_models(predictions: Path, data: Path, base: BaseModel) -> str:
+    """Write a file for each model, and return the recipe's name.
+
+    Images are named and sorted without their folder, which is their label.
+    """
     samples = {Path(row["file"]).name: row for row in _read(predictions)}
     labels_by_model = defaultdict(list)
     for column in next(iter(samples.values())):
@@ -127,13 +131,25 @@ def add_models(predictions: Path, data: Path, base: BaseModel) -> None:
             for image, row in sorted(samples.items()):
                 writer.writerow([image, *(f"{float(row[f'{model}: {label}']):.7g}" for label in labels)])
         print(f"recorded {folder / _file_name(model)}")
+    return folder.name
+
+
+def _recipe_folder(data: Path, recipe: str | None) -> Path:
+    """Return the folder of a recipe; None stands for the data set's only one."""
+    folders = sorted((RESULTS / data.name).glob("*"))
+    if not folders:
+        raise SystemExit(f"{RESULTS / data.name} has no results; add some with --add")
+    matching = [folder for folder in folders if recipe in (None, folder.name)]
+    if len(matching) != 1:
+        raise SystemExit(f"give one of the recipes of {data.name}: {', '.join(folder.name for folder in folders)}")
+    return matching[0]
 
 
 def _test_set(
     samples: Sequence[Mapping[str, str]], classes: Sequence[str], *, is_multilabel: bool
 ) -> StratifiedSamples:
     if is_multilabel:
-        findings = [row["label"].split(FINDING_SEPARATOR) for row in samples]
+        findings = [row["label"].split(LABEL_SEPARATOR) for row in samples]
         labels = np.array([[name in present for name in classes] for present in findings], dtype=np.int64)
     else:
         labels = np.array([classes.index(row["label"]) for row in samples])
