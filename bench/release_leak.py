@@ -1,6 +1,6 @@
 """How much more a release reveals with one recipe than with another, to the strongest attack of `bench.privacy`.
 
-    python -m bench.release_leak DATA --output RESULTS knee-sizes-0 --size 70 --recipes 200-steps 800-steps
+    python -m bench.release_leak DATA --output RESULTS knee-sizes-0 --size 70 --recipes default 800-steps
 
 That attack matches gradients, with a pool. Here it scores all candidates instead of a sample, and the gains over the
 first recipe have paired intervals. Scores are saved, so a second run only prints them.
