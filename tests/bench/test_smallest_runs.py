@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 RUNS = "{data} knee-0 --output {data}/results --size 42 --epochs 1"
 RECORDED = "{data}/skin-sites-224 --recipe 224px-200-steps"
 TINY = {"architecture": "dinov2_small", "size": 42}
-# By benchmark: its arguments, the constants to reduce, and a part of its table.
+# By benchmark: its arguments, the constants to reduce, and parts of its tables.
 SMALLEST = {
     "accuracy": (RECORDED, {}, "minus each row"),
     "archive": ("--images 40 --tasks evaluate", {}, "Peak anonymous memory"),
@@ -31,7 +31,7 @@ SMALLEST = {
     "cpu": ("", {"STEPS": 4}, "Ratio"),
     "gpu": ("", {"NETWORKS": {"all": TINY, "last": TINY | {"blocks": 2}}, "GPU_ONLY_NETWORKS": {}}, "images/s"),
     "guarantee": ("--draws 20", {}, "0.7"),
-    "guards": (RUNS, {}, "sign-flip"),
+    "guards": (RUNS, {}, "distances", "sign-flip"),
     "heatmaps": ("{release} --images 2", {}, "Random weights"),
     "histograms": (RUNS, {"DRAWS": 2}, "AUROC error"),
     "intervals": ("{data}/skin-sites-224 --draws 2", {}, "Coverage"),
@@ -47,7 +47,7 @@ SMALLEST = {
     "operator": ("20", {"POLICIES": 4, "LATE_VECTORS": 1, "REST_SECONDS": 1, "IDLE_SECONDS": 1}, "requests each"),
     "privacy": (f"{RUNS} --hospitals north --attacks pool", {}, "north"),
     "recipes": (f"{RUNS} --recipes default", {}, "default"),
-    "recorded": (RECORDED, {}, "Verdict"),
+    "recorded": ("{data}/skin-sites-224 --chart {data}/chart.png", {}, "Verdict"),
     "release_leak": (f"{RUNS} --hospitals north --recipes default", {}, "+0.000"),
     "runtimes": ("{release} {image}", {"SIZES": [(60, 40)]}, "largest difference"),
     "serving": ("{release} {image}", {"ROUNDS": 1, "CLIENT_COUNTS": [1]}, "gRPC"),
@@ -81,7 +81,7 @@ def test_benchmark_prints_its_table(name, data, tiny_release, monkeypatch, capsy
         request.getfixturevalue("programs")
     if name == "runtimes":
         pytest.importorskip("openvino")
-    arguments, constants, expected = SMALLEST[name]
+    arguments, constants, *expected = SMALLEST[name]
     module = import_module(f"bench.{name}")
     for constant, value in constants.items():
         monkeypatch.setattr(module, constant, value)
@@ -93,4 +93,5 @@ def test_benchmark_prints_its_table(name, data, tiny_release, monkeypatch, capsy
     arguments = arguments.format(data=data, release=tiny_release, image=min(data.rglob("*.jpg")))
     monkeypatch.setattr(sys, "argv", [name, *arguments.split()])
     module.main()
-    assert expected in capsys.readouterr().out
+    printed = capsys.readouterr().out
+    assert [part for part in expected if part not in printed] == []
