@@ -1,7 +1,7 @@
 """Keep the test probabilities of long simulations in bench/results/SET/RECIPE, and show them without training.
 
     python -m bench.recorded DATA/knee --add out/knee              # a simulation's rows, from its predictions.csv
-    python -m bench.recorded DATA/knee --recipe 126px-200-steps    # the matrix, the verdict and the other tables
+    python -m bench.recorded DATA/knee --recipe 126px-5-epochs-200-steps    # the matrix, the verdict and the other tables
 
 Rows may come from separate runs. The files hold no labels; those are read from the data set.
 """
@@ -122,7 +122,7 @@ def add_models(predictions: Path, data: Path, base: BaseModel) -> str:
             labels_by_model[model].append(label)
     if merged_name(1) not in labels_by_model:  # the recorded local heads are those of generation 1
         labels_by_model.pop(LOCAL_HEADS, None)
-    folder = RESULTS / data.name / f"{base.input.size}px-{base.recipe.min_steps}-steps"
+    folder = RESULTS / data.name / f"{base.input.size}px-{base.recipe.epochs}-epochs-{base.recipe.min_steps}-steps"
     folder.mkdir(parents=True, exist_ok=True)
     for model, labels in labels_by_model.items():
         with (folder / _file_name(model)).open("w", encoding="utf-8", newline="") as file:

@@ -222,6 +222,7 @@ LAST_BLOCKS_RECIPE = Recipe(learning_rate=2e-4, method="mean", mode=Mode.LAST_BL
 # training unstable at the higher learning rate.
 LAST_BLOCKS_CASE_LEVEL_RECIPE = replace(LAST_BLOCKS_RECIPE, learning_rate=5e-5)
 
+TIMM_EPOCHS = 5  # longer training is measured only with DINOv2
 # For timm's CNNs. With ResNet-18, 1e-3 is no better, and a ridge strength of 0.01 costs 2 to 4 points.
 CNN_LEARNING_RATE = 3e-4
 CNN_HEAD_RIDGE = 0.1
@@ -234,7 +235,7 @@ def full_fine_tuning_recipe(*, any_orientation: bool) -> Recipe:
         any_orientation: the images have no canonical orientation, as in dermoscopy, and may be rotated by any angle.
     """
     return Recipe(
-        epochs=5,
+        epochs=12,  # more are more accurate, but a release then reveals more about who was a patient
         learning_rate=5e-5,
         method="rescaled-mean",
         min_steps=200,
@@ -254,14 +255,14 @@ def full_fine_tuning_recipe(*, any_orientation: bool) -> Recipe:
 
 
 def timm_recipe(*, is_batchnorm_cnn: bool, is_plain_vit: bool, any_orientation: bool) -> Recipe:
-    """Return the recipe for a timm backbone: full fine-tuning, with a higher learning rate for CNNs.
+    """Return the recipe for a timm backbone: a shorter full fine-tuning, with a higher learning rate for CNNs.
 
     Args:
         is_batchnorm_cnn: the backbone has BatchNorm and no attention. ConvNeXt is trained like a transformer.
         is_plain_vit: the backbone supports patch dropout.
         any_orientation: the images may be rotated by any angle.
     """
-    recipe = full_fine_tuning_recipe(any_orientation=any_orientation)
+    recipe = replace(full_fine_tuning_recipe(any_orientation=any_orientation), epochs=TIMM_EPOCHS)
     if is_batchnorm_cnn:
         recipe = replace(
             recipe, learning_rate=CNN_LEARNING_RATE, max_learning_rate=MAX_LEARNING_RATE, head_ridge=CNN_HEAD_RIDGE

@@ -20,7 +20,7 @@ from tests.graph_cache import write_graph_cached
 pytestmark = pytest.mark.slow
 
 RUNS = "{data} knee-0 --output {data}/results --size 42 --epochs 1"
-RECORDED = "{data}/skin-sites-224 --recipe 224px-200-steps"
+RECORDED = "{data}/skin-sites-224 --recipe 224px-5-epochs-200-steps"
 TINY = {"architecture": "dinov2_small", "size": 42}
 # By benchmark: its arguments, the constants to reduce, and parts of its tables.
 SMALLEST = {
