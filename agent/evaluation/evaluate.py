@@ -35,7 +35,7 @@ from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.errors import BaseModelError, DataError, UsageError
 from datavector.evaluation.classification import format_with_margin
 from datavector.evaluation.decisions import DecisionCounts
-from datavector.evaluation.roc import format_percent_interval
+from datavector.evaluation.roc import format_auroc, format_percent_interval
 from datavector.release import (
     DESCRIPTION_FILE,
     IMAGE_WEIGHTS,
@@ -272,7 +272,7 @@ def _print_comparison(comparison: Comparison) -> None:
     table = Table("model", "balanced accuracy", f"{plural} included", "mean AUROC")
     for name, score in comparison.scores():
         balanced = format_with_margin(score["balancedAccuracy"], score["balancedMargin"])
-        auroc = _format_auroc(score["auroc"])
+        auroc = format_auroc(score["auroc"])
         if score["auroc"] and score["aurocClasses"] < score["classes"]:
             auroc += f" over {score['aurocClasses']}"
         table.add_row(name, balanced, comparison.format_coverage(score["classes"]), auroc)
@@ -280,7 +280,7 @@ def _print_comparison(comparison: Comparison) -> None:
     if subgroups := comparison.subgroups():
         table = Table("subgroup", f"{comparison.total_noun}s", "mean AUROC of the release", f"{plural} included")
         for name, patients, estimate, class_count in subgroups:
-            table.add_row(Text(name), str(patients), _format_auroc(estimate), comparison.format_coverage(class_count))
+            table.add_row(Text(name), str(patients), format_auroc(estimate), comparison.format_coverage(class_count))
         console.print(table)
     table = Table("model", f"correct, of {comparison.adjusted.is_compared.sum()}", "prevalence-adjusted")
     for row in comparison.adjusted.rows():
@@ -291,7 +291,3 @@ def _print_comparison(comparison: Comparison) -> None:
     verdict = comparison.verdict()
     for sentence in (f"\n{verdict.title}", verdict.text):
         console.print(sentence, markup=False, highlight=False)
-
-
-def _format_auroc(estimate: Sequence[float] | None) -> str:
-    return "{:.2f} ({:.2f} to {:.2f})".format(*estimate) if estimate else "too few patients"
