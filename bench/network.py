@@ -32,11 +32,13 @@ from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 
 NETWORKS = {  # architecture, input size and trained blocks, by column
-    "dinov2_small": ("dinov2_small", 126, None),
-    "with --blocks 2": ("dinov2_small", 126, 2),
+    "dinov2_small": ("dinov2_small", 224, None),
+    "with --size 126": ("dinov2_small", 126, None),
+    "with --trainable-blocks 2": ("dinov2_small", 224, 2),
     "efficientnet_lite0": ("efficientnet_lite0", 128, None),
 }
 CLASSES = ("a", "b", "c", "d")
+EPOCHS = 2
 TRAINING_IMAGES = 100
 VALIDATION_IMAGES = 15
 BATCH_SIZE = 16
@@ -76,7 +78,7 @@ def measure(base: BaseModel, folder: Path) -> dict[str, str]:
         "forward pass, ms per image": f"{1000 * forward_seconds:.1f}",
         "training step in plain PyTorch, ms per image": f"{1000 * plain_seconds:.1f}",
         "the same in DataVector": f"{1000 * step_seconds:.1f} ({step_seconds / plain_seconds:.2f} x)",
-        f"training on {TRAINING_IMAGES} images, s": f"{total_seconds:.0f}",
+        f"{EPOCHS} epochs on {TRAINING_IMAGES} images, s": f"{total_seconds:.0f}",
         "its peak memory, GiB": f"{peak_gib:.1f}",
         "vector, MB": f"{base.vector_layout.size / 1e6:.1f}",
     }
@@ -100,7 +102,7 @@ def train_as_hospital(folder: str) -> None:
     started = time.perf_counter()
     train_set = random_images(base.input.size, TRAINING_IMAGES)
     val_set = random_images(base.input.size, VALIDATION_IMAGES)
-    result = train(base, train_set, val_set, TrainSettings(device="cpu"), Path(folder, "run"))
+    result = train(base, train_set, val_set, TrainSettings(epochs=EPOCHS, device="cpu"), Path(folder, "run"))
     seconds = time.perf_counter() - started
     images_per_second = max(epoch.images_per_second for epoch in result.history)
     print(1 / images_per_second, seconds, resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20)
