@@ -26,6 +26,9 @@ def main() -> None:
     parser.add_argument("data", type=Path, help="a data set's folder")
     parser.add_argument("simulation", type=Path, help="the output folder of its simulation")
     arguments = parser.parse_args()
+    release = read_description(arguments.simulation / "release")
+    if max(entry.get("generation", 0) for entry in release["inputs"]) != 1:
+        parser.error(f"the release in {arguments.simulation} is not of generation 1; simulate without --generations")
     work = arguments.simulation / "work"
     base = BaseModel.load(work / "base")
     settings = load_agent_settings(None, {})
@@ -33,9 +36,8 @@ def main() -> None:
     partition = read_partition(sources, settings.require_data().manifest_options(base.classes), settings)
     federation = load_federation(work, partition, base, settings, PolicyOptions())
 
-    version = read_description(arguments.simulation / "release")["version"]
     weights = work / "full-head.safetensors"
-    write_with_pooled_head(federation, Store(work / "stores/default").weights(version), weights)
+    write_with_pooled_head(federation, Store(work / "stores/default").weights(release["version"]), weights)
     evaluator = federation.evaluator
     logits = {FULL_HEAD: evaluator.test_logits(weights)}
     predictions = work / "full-head.csv"
