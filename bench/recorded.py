@@ -1,7 +1,7 @@
 """Keep the test probabilities of long simulations in bench/results/SET/RECIPE, and show them without training.
 
-    python -m bench.recorded DATA/knee --add out/knee              # a simulation's rows, from its predictions.csv
-    python -m bench.recorded DATA/knee --recipe 126px-5-epochs-200-steps    # the matrix, the verdict and the other tables
+    python -m bench.recorded DATA/knee --add out/knee    # a simulation's rows, from its predictions.csv
+    python -m bench.recorded DATA/knee --recipe RECIPE   # the matrix, the verdict and the other tables
 
 Rows may come from separate runs. The files hold no labels; those are read from the data set.
 """

@@ -29,7 +29,7 @@ def test_table_of_results_has_the_simulations_gains(tmp_path, monkeypatch):
         monkeypatch.setattr(sys, "argv", ["bench", *map(str, arguments)])
         program.main()
 
-    columns = accuracy.score([data], "42px-10-steps")
+    columns = accuracy.score([data], "42px-12-epochs-10-steps")
     for title, question in (("lesions", Question.HOME), ("lesions, elsewhere", Question.ELSEWHERE)):
         gain = columns[title][merged_name(1)] - columns[title][accuracy.ALONE]
         assert gain.estimate(AUROC_WITHIN) == pytest.approx(result.cross_site.gains[question].overall, abs=1e-3)

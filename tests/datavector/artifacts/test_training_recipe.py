@@ -4,7 +4,13 @@ import json
 
 import pytest
 
-from datavector.artifacts.training_recipe import CNN_RECIPE, LAST_BLOCKS_RECIPE, Recipe, full_fine_tuning_recipe
+from datavector.artifacts.training_recipe import (
+    CNN_RECIPE,
+    LAST_BLOCKS_RECIPE,
+    Recipe,
+    full_fine_tuning_recipe,
+    timm_recipe,
+)
 from datavector.errors import UsageError
 
 FULL = full_fine_tuning_recipe(any_orientation=True)
@@ -13,6 +19,12 @@ FULL = full_fine_tuning_recipe(any_orientation=True)
 @pytest.mark.parametrize("recipe", [CNN_RECIPE, LAST_BLOCKS_RECIPE, FULL])
 def test_recipe_json_round_trip(recipe):
     assert Recipe.parse(json.loads(json.dumps({"mode": recipe.mode, **recipe.dump()}))) == recipe
+
+
+@pytest.mark.parametrize(("images", "dinov2_steps", "timm_steps"), [(48, 156, 150), (200, 204, 200), (2560, 1920, 800)])
+def test_default_training_lengths(images, dinov2_steps, timm_steps):
+    timm = timm_recipe(is_batchnorm_cnn=False, is_plain_vit=True, any_orientation=True)
+    assert (FULL.expected_steps(images), timm.expected_steps(images)) == (dinov2_steps, timm_steps)
 
 
 def test_last_blocks_recipe_dumps_only_legacy_fields():

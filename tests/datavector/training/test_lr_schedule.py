@@ -59,6 +59,6 @@ def test_layer_wise_lr_decays_towards_input_and_head_has_highest_rate(tmp_path, 
 
 @pytest.mark.parametrize(("images", "steps"), [(10, 50), (48, 150), (600, 800), (2560, 800), (10_000, 3125)])
 def test_screening_expects_the_steps_that_the_trainer_takes(images, steps):
-    recipe = replace(full_fine_tuning_recipe(any_orientation=False), min_steps=800)
+    recipe = replace(full_fine_tuning_recipe(any_orientation=False), epochs=5, min_steps=800)
     schedule = BatchSchedule(images, TrainSettings().with_recipe_defaults(recipe), recipe.min_steps)
     assert recipe.expected_steps(images) == schedule.total_steps == steps
