@@ -108,7 +108,10 @@ CONSORTIA = {
     "knee": KNEE,
     "skin": SKIN,
     "knee-sizes": replace(KNEE, sizes={"large": 758, "medium": 254, "small": 122}),
+    # 2,560, 48 and 48 training images. With some seeds, a small hospital has too few of a second class to train.
     "skin-uneven": replace(
-        SKIN, sizes={"large": 2560, "small-1": 48, "small-2": 48}, agent_settings={"data.test": 0, "data.validation": 0}
+        SKIN,
+        sizes={"large": 2562, "small-1": 49, "small-2": 49},
+        agent_settings={"data.test": 0, "data.validation": 0.001},
     ),
 }

@@ -1,6 +1,6 @@
 """Whether the guards let honest hospitals pass, and whether screening catches a forged vector.
 
-    python -m bench.guards DATA --output RESULTS knee-0 skin-uneven-0
+    python -m bench.guards DATA --output RESULTS knee-0 skin-uneven-1
 
 The first table has the merged model's distance from the base model as a multiple of each hospital's own distance, which
 agents limit. In the second, the last hospital is an attacker, who changes its first vector before the upload.
