@@ -98,8 +98,8 @@ def test_fedavg_takes_the_steps_of_all_generations_under_one_schedule(federation
 def test_fedavg_gives_small_hospitals_the_minimum_steps_of_all_generations(federation):
     federation = replace(federation, settings=load_agent_settings(None, {}))
     steps_per_generation = [federation.schedule(hospital).total_steps for hospital in federation.hospitals.values()]
-    assert steps_per_generation == [150, 50]  # 50 passes each
-    assert [FedAvg(federation, FedAvgOptions(rounds=10)).steps_per_round(name) for name in SIZES] == [30, 10]
+    assert steps_per_generation == [156, 60]  # 50 passes each, rounded up to 12 equal epochs
+    assert [FedAvg(federation, FedAvgOptions(rounds=10)).steps_per_round(name) for name in SIZES] == [32, 12]
 
 
 def test_fedavg_clients_train_the_averaged_head_after_the_first_round(federation):
@@ -143,7 +143,7 @@ def test_pooled_training_has_the_epochs_of_all_generations_and_a_refitted_head(f
     assert np.mean(logits.argmax(axis=1) == images.labels.numpy()) > 0.9
 
 
-@pytest.mark.parametrize(("min_steps", "steps"), [(10, 2 * (15 + 10)), (800, 2 * (150 + 50))])
+@pytest.mark.parametrize(("min_steps", "steps"), [(24, 2 * (36 + 24)), (800, 2 * (156 + 60))])
 def test_pooled_training_has_the_steps_of_fedavg(federation, min_steps, steps):
     base = replace(federation.base, recipe=replace(federation.base.recipe, min_steps=min_steps))
     federation = replace(federation, base=base, settings=load_agent_settings(None, {}))
