@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-import resource
+import os
 import subprocess
 import sys
 import tempfile
@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch.nn import functional
 
-from bench.resources import fastest_seconds
+from bench.resources import fastest_seconds, resident_mib
 from bench.tables import print_table
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.backbones.factory import build_model, create_base, preprocess
@@ -105,7 +105,7 @@ def train_as_hospital(folder: str) -> None:
     result = train(base, train_set, val_set, TrainSettings(epochs=EPOCHS, device="cpu"), Path(folder, "run"))
     seconds = time.perf_counter() - started
     images_per_second = max(epoch.images_per_second for epoch in result.history)
-    print(1 / images_per_second, seconds, resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20)
+    print(1 / images_per_second, seconds, resident_mib(os.getpid(), peak=True) / 1024)
 
 
 def create_plain_step(base: BaseModel, images: DecodedImages) -> Callable[[], None]:
