@@ -42,7 +42,7 @@ def main() -> None:
     logits = {FULL_HEAD: evaluator.test_logits(weights)}
     predictions = work / "full-head.csv"
     write_predictions(predictions, evaluator.test.records, evaluator.samples.hospitals, base.classes, logits)
-    add_models(predictions, arguments.data, base)
+    add_models(arguments.simulation, predictions, arguments.data)
 
 
 if __name__ == "__main__":

@@ -3,12 +3,14 @@
     python -m bench.recorded DATA/knee --add out/knee    # a simulation's rows, from its predictions.csv
     python -m bench.recorded DATA/knee --recipe RECIPE   # the matrix, the verdict and the other tables
 
-Rows may come from separate runs. The files hold no labels; those are read from the data set.
+Rows may come from separate runs, which must have the default seed and settings. Local heads, FedAvg and pooled
+training are added only from a run with one retraining. The files hold no labels; those are read from the data set.
 """
 
 from __future__ import annotations
 
 import csv
+import json
 import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -24,7 +26,8 @@ from datavector.data.predictions_csv import PREDICTIONS_FILE
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.labels import LABEL_SEPARATOR
 from datavector.simulation.experiment import PLAIN_SUM, POOLED_TRAINING, ZERO_VECTORS, alone_name, merged_name
-from datavector.simulation.options import FedAvgOptions, RowKind
+from datavector.simulation.inputs.workspace import INPUTS_FILE
+from datavector.simulation.options import FedAvgOptions, PolicyOptions, RowKind
 from datavector.simulation.report.chart import draw_chart
 from datavector.simulation.report.cross_site import LOCAL_HEADS, CrossSite, ModelLogits
 from datavector.simulation.report.results import Row, SimulationResult
@@ -43,6 +46,11 @@ SHARED_MODELS = {
     FULL_HEAD: RowKind.FED3R,
     FEDAVG: RowKind.FEDAVG,
     POOLED_TRAINING: RowKind.POOLED,
+}
+DEFAULT_INPUTS = {
+    "settings": {"data": {"path": "."}},
+    "method": PolicyOptions.method,
+    "policy name": PolicyOptions.name,
 }
 
 
@@ -93,10 +101,7 @@ def main() -> None:
     parser.add_argument("--recipe", help="the one to show; by default the added one, or the data set's only one")
     parser.add_argument("--chart", type=Path, help="a PNG file to write")
     arguments = parser.parse_args()
-    added = None
-    if arguments.add:
-        base = BaseModel.load(arguments.add / "work/base")
-        added = add_models(arguments.add / PREDICTIONS_FILE, arguments.data, base)
+    added = add_models(arguments.add, arguments.add / PREDICTIONS_FILE, arguments.data) if arguments.add else None
     recording = Recording.load(arguments.data, arguments.recipe or added)
     test = recording.test
     models = [*recording.models.values()]
@@ -109,19 +114,25 @@ def main() -> None:
         draw_chart(result, arguments.chart)
 
 
-def add_models(predictions: Path, data: Path, base: BaseModel) -> str:
-    """Write a file for each model, and return the recipe's name.
+def add_models(simulation: Path, predictions: Path, data: Path) -> str:
+    """Write a file for each model in a simulation's `predictions`, and return the recipe's name.
 
     Images are named and sorted without their folder, which is their label.
     """
+    inputs = json.loads((simulation / INPUTS_FILE).read_bytes())
+    for name, default in DEFAULT_INPUTS.items():
+        if inputs[name] != default:  # the recipe's name does not tell it from the default
+            raise SystemExit(f"{simulation} has the {name} {inputs[name]}; simulate with the default seed and {name}")
+    base = BaseModel.load(simulation / "work/base")
     samples = {Path(row["file"]).name: row for row in _read(predictions)}
     labels_by_model = defaultdict(list)
     for column in next(iter(samples.values())):
         model, _, label = column.rpartition(": ")
         if model:
             labels_by_model[model].append(label)
-    if merged_name(1) not in labels_by_model:  # the recorded local heads are those of generation 1
-        labels_by_model.pop(LOCAL_HEADS, None)
+    if _trained_epochs(simulation) != 2 * base.recipe.epochs:  # these rows' names do not say how long they trained
+        for model in (LOCAL_HEADS, FEDAVG, POOLED_TRAINING):
+            labels_by_model.pop(model, None)
     folder = RESULTS / data.name / f"{base.input.size}px-{base.recipe.epochs}-epochs-{base.recipe.min_steps}-steps"
     folder.mkdir(parents=True, exist_ok=True)
     for model, labels in labels_by_model.items():
@@ -132,6 +143,12 @@ def add_models(predictions: Path, data: Path, base: BaseModel) -> str:
                 writer.writerow([image, *(f"{float(row[f'{model}: {label}']):.7g}" for label in labels)])
         print(f"recorded {folder / _file_name(model)}")
     return folder.name
+
+
+def _trained_epochs(simulation: Path) -> float:
+    """Return the epochs of all generations together; 0 if the simulation has no training curves."""
+    curves = simulation / "training.csv"
+    return max(float(point["epoch"]) for point in _read(curves)) if curves.is_file() else 0
 
 
 def _recipe_folder(data: Path, recipe: str | None) -> Path:

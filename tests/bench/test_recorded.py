@@ -8,32 +8,61 @@ import pytest
 from bench import accuracy, full_head, recorded
 from datavector import simulate
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
+from datavector.data.predictions_csv import PREDICTIONS_FILE
 from datavector.demo.images.synthetic import synthesise
 from datavector.simulation.experiment import merged_name
 from datavector.simulation.options import RowKind
 from datavector.simulation.report.bootstrap import AUROC_WITHIN
-from datavector.simulation.report.cross_site import ModelLogits, Question
+from datavector.simulation.report.cross_site import LOCAL_HEADS, ModelLogits, Question
 from datavector.simulation.report.within_hospitals import StratifiedSamples
 from tests.datavector.training.dinov2 import ARCHITECTURE, TINY_SHAPE
 
+RECIPE = "42px-12-epochs-10-steps"
+
+
+@pytest.fixture
+def data(tmp_path, monkeypatch):
+    monkeypatch.setitem(DINOV2_CONFIGS, ARCHITECTURE, TINY_SHAPE)
+    monkeypatch.setattr(recorded, "RESULTS", tmp_path / "results")
+    synthesise(tmp_path / "lesions", hospitals=2, images=150, test_images=100, size=42)
+    return tmp_path / "lesions"
+
+
+def simulate_tiny(data, output, **options):
+    return simulate(data / "manifest.csv", output=output, architecture=ARCHITECTURE, size=42, min_steps=10, **options)
+
 
 @pytest.mark.slow
-def test_table_of_results_has_the_simulations_gains(tmp_path, monkeypatch):
-    monkeypatch.setitem(DINOV2_CONFIGS, ARCHITECTURE, TINY_SHAPE)
-    data = tmp_path / "lesions"
+def test_table_of_results_has_the_simulations_gains(data, tmp_path, monkeypatch):
     output = tmp_path / "out"
-    manifest = synthesise(data, hospitals=2, images=150, test_images=100, size=42)
-    result = simulate(manifest, output=output, rows="alone,merged", architecture=ARCHITECTURE, size=42, min_steps=10)
-    monkeypatch.setattr(recorded, "RESULTS", tmp_path / "results")
+    result = simulate_tiny(data, output, rows="alone,merged")
     for program, arguments in ((recorded, [data, "--add", output]), (full_head, [data, output])):
         monkeypatch.setattr(sys, "argv", ["bench", *map(str, arguments)])
         program.main()
 
-    columns = accuracy.score([data], "42px-12-epochs-10-steps")
+    columns = accuracy.score([data], RECIPE)
     for title, question in (("lesions", Question.HOME), ("lesions, elsewhere", Question.ELSEWHERE)):
         gain = columns[title][merged_name(1)] - columns[title][accuracy.ALONE]
         assert gain.estimate(AUROC_WITHIN) == pytest.approx(result.cross_site.gains[question].overall, abs=1e-3)
     assert columns["lesions"][recorded.FULL_HEAD].estimate(AUROC_WITHIN).low > 0.5
+    assert LOCAL_HEADS in columns["lesions"]
+
+
+@pytest.mark.slow
+def test_run_with_another_seed_is_not_recorded(data, tmp_path):
+    output = tmp_path / "out"
+    simulate_tiny(data, output, rows="base", seed=1)
+    with pytest.raises(SystemExit, match="'seed': 1"):
+        recorded.add_models(output, output / PREDICTIONS_FILE, data)
+    assert not recorded.RESULTS.exists()
+
+
+@pytest.mark.slow
+def test_baseline_with_half_the_steps_is_not_recorded(data, tmp_path):
+    output = tmp_path / "out"
+    simulate_tiny(data, output, rows="merged,pooled", generations=0)
+    recorded.add_models(output, output / PREDICTIONS_FILE, data)
+    assert recorded.Recording.load(data, RECIPE).models.keys() == {merged_name(0)}
 
 
 def test_hospital_without_an_own_model_is_not_scored_as_guessing():
