@@ -44,7 +44,7 @@ def warn_if_slow(work: str, cost: float, base: BaseModel, device: torch.device, 
 def faster_options(base: BaseModel) -> str:
     if base.architecture in DINOV2_CONFIGS and base.input.size > CPU_INPUT_PIXELS:
         speedup = (base.input.size / CPU_INPUT_PIXELS) ** 2
-        return f"use a GPU, or a base model with --size {CPU_INPUT_PIXELS}, which is up to {speedup:.1f} times as fast"
+        return f"use a GPU, or a base model with --size {CPU_INPUT_PIXELS}, which is about {speedup:.1f} times as fast"
     return "use a GPU, or a base model with a smaller --size"
 
 
