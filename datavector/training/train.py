@@ -205,7 +205,9 @@ def _precompute(
         num_batches = count_batches(len(probe.image_indices), device)
         dtype = feature_dtype(device, run.base, run.settings.precision)
         model = build_model(run.base)
-        features = embed_probe(model, run.base, run.images, probe, device, dtype=dtype, on_step=on_batch, stop=stop)
+        # If these batches were reported, the jump to the checkpoint's step would count as speed in the time left.
+        report = (lambda _done, _total: None) if (run.folder / CHECKPOINT_FILE).exists() else on_batch
+        features = embed_probe(model, run.base, run.images, probe, device, dtype=dtype, on_step=report, stop=stop)
         run = replace(run, initial_head=_to_torch(solve_initial_head(run.base, features, probe)))
     return run, on_train_step
 

@@ -81,6 +81,17 @@ def test_full_fine_tuning_resumes_bit_identically_after_every_step(base, tmp_pat
     assert train(base, IMAGES, None, settings, tmp_path / "run").weights.read_bytes() == expected.weights.read_bytes()
 
 
+def test_progress_of_a_resumed_training_begins_where_it_stopped(base, tmp_path):
+    base = with_recipe(base, epochs=2, min_steps=8)
+    settings = TrainSettings(batch_size=8, device="cpu")
+    stop = threading.Event()
+    with pytest.raises(Interrupted):
+        train(base, IMAGES, None, settings, tmp_path, stop=stop, on_step=lambda done, _: done == 7 and stop.set())
+    reports = []
+    train(base, IMAGES, None, settings, tmp_path, on_step=lambda *report: reports.append(report))
+    assert reports == [(8, 10), (9, 10), (10, 10)]
+
+
 @pytest.mark.parametrize("has_bfloat16", [False, True])
 def test_cpu_trains_in_bfloat16_only_with_hardware_support_and_full_dinov2_recipe(base, monkeypatch, has_bfloat16):
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"avx512_bf16": has_bfloat16})
