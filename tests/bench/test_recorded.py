@@ -65,6 +65,11 @@ def test_baseline_with_half_the_steps_is_not_recorded(data, tmp_path):
     assert recorded.Recording.load(data, RECIPE).models.keys() == {merged_name(0)}
 
 
+def test_unfinished_simulation_is_not_recorded(tmp_path):
+    with pytest.raises(SystemExit, match="a simulation that has ended"):
+        recorded.add_models(tmp_path, tmp_path / PREDICTIONS_FILE, tmp_path)
+
+
 def test_hospital_without_an_own_model_is_not_scored_as_guessing():
     labels = np.arange(40) % 2
     test = StratifiedSamples(labels, [*map(str, range(40))], ["north"] * 20 + ["south"] * 20)
