@@ -103,8 +103,8 @@ def test_last_block_is_merged_only_if_all_agents_upload_it_as_older_versions_do(
 
 
 def test_progress_names_the_steps_that_min_steps_gives(simulate, capsys):
-    simulate(rows="alone", epochs=None, min_steps=30)
-    assert "Training: north (30 steps)" in capsys.readouterr().out
+    simulate(rows="alone", epochs=None, min_steps=60)  # the epochs alone give 48
+    assert "Training: north (60 steps)" in capsys.readouterr().out
 
 
 def test_epochs_and_min_steps_exclude_each_other(simulate):
