@@ -35,7 +35,7 @@ GUIDES = {
         "--size": TINY,
         'one row shows "generation 1", "final" and percentages': f'it says "{FINAL_MODEL}"',
     },
-    "use-a-model": {},
+    "use-a-model": {"  Not ruled out: keratosis.\n": ""},  # another processor's model may rule it out
 }
 CLASS = "|".join([*LABELS, r"kl\d"])
 OUTCOMES = (
