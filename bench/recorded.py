@@ -120,7 +120,7 @@ def add_models(simulation: Path, predictions: Path, data: Path) -> str:
     Images are named and sorted without their folder, which is their label.
     """
     if not predictions.is_file():
-        raise SystemExit(f"{predictions} does not exist; give the output folder of a simulation that has ended")
+        raise SystemExit(f"{predictions} is missing; give a simulation that has ended, without --no-predictions")
     inputs = json.loads((simulation / INPUTS_FILE).read_bytes())
     for name, default in DEFAULT_INPUTS.items():
         if inputs[name] != default:  # the recipe's name does not tell it from the default
