@@ -8,7 +8,7 @@ import pytest
 
 from datavector.release import OOD_SCORE
 from datavector.release.inference.predict import Model
-from datavector.release.inference.result_text import format_result, summarize
+from datavector.release.inference.result_text import class_table, format_result, summarize
 from datavector.release.inference.results import to_result
 from tests.datavector.release.samples import INPUT
 
@@ -31,6 +31,13 @@ def test_classes_are_sorted_and_have_a_decision_at_each_threshold():
         "specificity90": {"value": 0.375, "reached": False},
     }
     assert format_result(result | {"file": "x.png"}).startswith("x.png: Positive for c\n  Not ruled out: a.\n")
+
+
+def test_table_has_the_column_calibrated_only_if_a_class_has_a_value():
+    result = result_for(0.125, 0.075, 0.8)
+    assert class_table(result)[0] == ["class", "decision", "probability"]
+    result["classes"][0]["calibrated_probability"] = 0.9
+    assert [row[-1] for row in class_table(result)] == ["calibrated", "0.900", "unknown", "unknown"]
 
 
 def test_foreign_image_gets_no_class_and_no_probability():
