@@ -7,12 +7,15 @@ import pytest
 
 from tests.released.conftest import check_out
 from tests.released.deployment import Deployment
-from tests.released.recording import pack, populate
+from tests.released.recording import SIMULATION, pack, populate
 
 
 @pytest.mark.parametrize("name", os.environ["RECORD"].split())
 def test_record(name, tmp_path, tmp_path_factory):
     commit, _, variant = name.partition("-")
     with ExitStack() as running:
-        populate(check_out(commit, tmp_path_factory.mktemp("code")), Deployment(tmp_path, tmp_path, running), variant)
+        checkout = check_out(commit, tmp_path_factory.mktemp("code"))
+        deployment = Deployment(tmp_path, tmp_path, running)
+        populate(checkout, deployment, variant)
+        deployment.start(checkout, *SIMULATION, "--rows", "merged", log="simulate").succeed()
     pack(tmp_path, name)

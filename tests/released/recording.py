@@ -7,6 +7,7 @@ North and south have a final model. West has withdrawn, east was stopped during 
     HOSPITAL/state/               an agent's state folder
     release/, ca.crt              south's download, and the CA that signed it
     predictions.jsonl             the release's own predictions
+    simulation/                   the output of `simulate`, with only the merged model; since 6ade160
     base.yaml, interfaces.json    the BaseModel resource, and the output of interfaces.py
 """
 
@@ -32,6 +33,10 @@ RECORDINGS = Path(__file__).with_name("recordings")
 HOSPITALS = ("north", "south", "west", "east", "centre", "guest")
 COLOURS = {"keratosis": (190, 110, 70), "nevus": (90, 130, 170)}
 VARIANTS = {"": (), "multilabel": ("--labels", "several"), "cases": ("--pictures", "2"), "guest": ()}
+SIMULATION = (
+    "simulate", "data/north", "data/south", "--base", "base", "--epochs", "1", "--generations", "0",
+    "--output", "simulation",
+)  # fmt: skip
 QUIET_SECONDS = 20  # releases have no common way to say that they are finished
 
 

@@ -19,11 +19,12 @@ from datavector.utils.fs import sha256_file
 from tests.integration.processes import ROOT, until
 from tests.released.conftest import RECORDED
 from tests.released.deployment import Deployment, stored_resources
-from tests.released.recording import RECORDINGS
+from tests.released.recording import RECORDINGS, SIMULATION
 
 KINDS_BY_NAME = {kind.kind_name: kind for kind in KINDS}
 ESSENTIAL_FIELDS = (("spec", "hospital"), ("spec", "consent"), ("spec", "artifact"), ("status", "phase"))
 WITHOUT_BACKUP = ("609bb02", "0d774f8", "5b3a581", "d6fc5a7", "fd211c7")
+WITHOUT_SIMULATION = (*WITHOUT_BACKUP, "0f5697a", "889db01", "f1e9f8d", "1ce9ec3", "2524efa")
 CANNOT_RESUME = {"609bb02": "its checkpoints carry a digest of settings that are gone"}
 
 
@@ -97,6 +98,17 @@ def test_backup_restores_vectors_withdrawals_and_models(recorded: Deployment):
             for root in (recorded.folder / "restored", recorded.folder / "site/store")
         )
         assert restored == original != {}
+
+
+@pytest.mark.parametrize("recording_name", [name for name in RECORDED if name[:7] not in WITHOUT_SIMULATION])
+def test_simulation_gains_a_row_without_training_again(recorded: Deployment):
+    folder = recorded.folder / "simulation"
+    vectors = {path: path.stat().st_mtime_ns for path in folder.glob("work/vectors/*")}
+    (before,) = json.loads((folder / "results.json").read_text())["rows"]
+    recorded.start(ROOT, *SIMULATION, "--rows", "sum,merged", log="simulate").succeed()
+    _, after = json.loads((folder / "results.json").read_text())["rows"]
+    assert after["model"] == before["model"]
+    assert {path: path.stat().st_mtime_ns for path in vectors} == vectors != {}
 
 
 def test_operator_decodes_resources_written_by_released_version(recorded: Deployment):
