@@ -6,7 +6,6 @@ import os
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Literal, Unpack
 
@@ -157,7 +156,6 @@ def simulate(
     with _output_folder(folder):
         work = folder / "work"
         inputs = {
-            "DataVector version": version("datavector").split(".")[:2],  # a minor version may change the method
             "base model": base_model.digest if base_model else {**network, "labels": labels, "pictures": max_images},
             "pretrained weights": workspace.weights_digests(network.get("weights")),
             "settings": agent.model_dump(

@@ -30,6 +30,8 @@ from datavector.utils.console import format_count, print_line
 from datavector.utils.fs import sha256_file, write_json
 
 INPUTS_FILE = "inputs.json"
+VERSION_KEY = "DataVector version"
+FOLDER_VERSION = ["0", "18"]  # the last release that changed what the working folder's files mean
 RESULT_FILES = ("*/vectors/*", "*/logits/*", "*/fedavg/*/round-*", "*/pooled/*/weights.*", "results.json")
 
 
@@ -42,9 +44,13 @@ def prepare_folder(folder: Path, partition: Partition, options: Mapping[str, Any
     Args:
         options: the settings that affect results, keyed by the name that the error shows.
     """
-    inputs = json.loads(json.dumps({"images": _fingerprint(partition), **options}, default=str))
+    described = {"images": _fingerprint(partition), VERSION_KEY: FOLDER_VERSION, **options}
+    inputs = json.loads(json.dumps(described, default=str))
     path = folder.parent / INPUTS_FILE
     earlier = json.loads(path.read_bytes()) if path.is_file() else {}
+    is_of_0_17 = earlier.get(VERSION_KEY) == ["0", "17"]
+    if is_of_0_17:
+        earlier[VERSION_KEY] = FOLDER_VERSION
     if any(file for pattern in RESULT_FILES for file in folder.parent.glob(pattern)):
         changed = sorted(name for name in inputs.keys() | earlier.keys() if inputs.get(name) != earlier.get(name))
         if changed:
@@ -54,8 +60,19 @@ def prepare_folder(folder: Path, partition: Partition, options: Mapping[str, Any
             )
     elif earlier != inputs:
         shutil.rmtree(folder, ignore_errors=True)  # no results yet: say, the last run failed on bad input
+    if is_of_0_17:
+        _set_pooled_training_aside(folder)
     folder.mkdir(parents=True, exist_ok=True)
     write_json(path, inputs)
+
+
+def _set_pooled_training_aside(folder: Path) -> None:
+    """Version 0.17 gave this baseline fewer steps than the models that it is compared with."""
+    for logits in folder.glob("logits/Pooled training,*"):
+        logits.unlink()
+    if (folder / "pooled").is_dir():
+        kept = (folder / "pooled").rename(folder / "pooled-0.17")
+        print_line(f"pooled training now takes more steps, so that of version 0.17 is not used; it is kept in {kept}")
 
 
 def _fingerprint(partition: Partition) -> str:

@@ -151,12 +151,26 @@ def test_interrupted_simulation_resumes_and_rejects_changed_settings(simulate, t
         simulate(rows="alone", epochs=2)
 
 
-def test_folder_of_another_minor_version_is_not_resumed(simulate, monkeypatch):
-    monkeypatch.setattr("datavector.simulation.api.version", lambda _: "0.14.0")
+def mark_version(folder, minor):
+    inputs = json.loads((folder / "inputs.json").read_text())
+    (folder / "inputs.json").write_text(json.dumps(inputs | {"DataVector version": ["0", minor]}))
+
+
+def test_folder_of_a_version_with_another_method_is_not_resumed(simulate, tmp_path):
     simulate(rows="base")
-    monkeypatch.setattr("datavector.simulation.api.version", lambda _: "0.15.0")
+    mark_version(tmp_path / "out", "16")
     with pytest.raises(UsageError, match="differs in: DataVector version"):
         simulate(rows="base")
+
+
+def test_folder_of_0_17_repeats_only_its_pooled_training(simulate, tmp_path):
+    simulate(rows="merged,pooled", generations=0)
+    work = tmp_path / "out/work"
+    pooled = {*work.glob("pooled/*/weights.*"), *work.glob("logits/Pooled*")}
+    times = {path: path.stat().st_mtime_ns for path in (*pooled, *work.glob("vectors/*"))}
+    mark_version(tmp_path / "out", "17")
+    simulate(rows="merged,pooled", generations=0)
+    assert {path for path, time in times.items() if path.stat().st_mtime_ns != time} == pooled != set()
 
 
 def test_notes_report_test_set_leakage_untrainable_hospital_and_capped_generations(simulate, images, tmp_path):
