@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import resource
 import signal
 from collections.abc import Coroutine
 from typing import Any
@@ -15,6 +14,7 @@ from aggregator.store.files import Store, lock_store
 from datavector.utils.console import print_line
 from datavector.utils.fs import remove_temporary_files
 from datavector.utils.log import configure_logging
+from datavector.utils.open_files import raise_open_file_limit
 from datavector.utils.prometheus import serve_metrics
 
 logger = logging.getLogger(__name__)
@@ -38,8 +38,7 @@ async def serve(receiver: Receiver, metrics_port: int, *background: Coroutine[An
     """Serve until SIGTERM or SIGINT. If the receiver or a `background` coroutine fails, stop and raise its error."""
     if metrics_port:
         serve_metrics(receiver.metrics.registry, metrics_port)
-    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))  # every connection takes a file descriptor
+    raise_open_file_limit()  # every connection takes a file descriptor
     stop = asyncio.Event()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(signal_number, stop.set)

@@ -10,7 +10,6 @@ import ctypes
 import errno
 import logging
 import math
-import resource
 import signal
 import socket
 from collections.abc import Callable, Coroutine, Sequence
@@ -37,6 +36,7 @@ from datavector.serving.model_pool import ModelPool
 from datavector.serving.release_watcher import POLL_SECONDS, ReleaseWatcher
 from datavector.serving.status_overview import MAX_HEARTBEAT_AGE
 from datavector.utils.log import LogFormatName, LogLevelName, configure_logging
+from datavector.utils.open_files import raise_open_file_limit
 from datavector.utils.prometheus import serve_metrics
 
 logger = logging.getLogger(__name__)
@@ -114,7 +114,7 @@ async def _serve(
     fetch_command: Sequence[str],
     background_tasks: Sequence[BackgroundTask],
 ) -> None:
-    _raise_open_file_limit()
+    _allow_many_connections()
     _require_hosts(options)
     warn_if_exposed(options)
     tokens = Tokens(options.tokens) if options.tokens else None
@@ -275,11 +275,9 @@ def warn_if_exposed(options: ServerOptions) -> None:
             logger.warning("everybody who reaches %s may use the models; give --token FILE", address)
 
 
-def _raise_open_file_limit() -> None:
+def _allow_many_connections() -> None:
     """Raise the limit of open files, and so of connections, to the hard limit. Rate-limit the log if it is hit."""
-    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(ValueError, OSError):  # macOS allows fewer than its hard limit
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    limit = raise_open_file_limit()
     last_logged = -math.inf
 
     def handle_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
@@ -288,7 +286,7 @@ def _raise_open_file_limit() -> None:
             loop.default_exception_handler(context)
         elif loop.time() > last_logged + REPEAT_LOG_SECONDS:
             last_logged = loop.time()
-            logger.error("too many connections are open, and new ones wait; allow more than %d open files", hard_limit)
+            logger.error("too many connections are open, and new ones wait; allow more than %d open files", limit)
 
     asyncio.get_running_loop().set_exception_handler(handle_exception)
 

@@ -28,6 +28,7 @@ from datavector.training.precision import feature_dtype
 from datavector.training.settings import TrainSettings
 from datavector.utils.console import format_count, print_line
 from datavector.utils.fs import sha256_file, write_json
+from datavector.utils.open_files import raise_open_file_limit
 
 INPUTS_FILE = "inputs.json"
 VERSION_KEY = "DataVector version"
@@ -142,6 +143,7 @@ def load_federation(
     """Build the Federation, decoding and checking the hospitals' and the test images."""
     device = choose_device(settings.training.device)
     image_cache = folder / "images"
+    raise_open_file_limit()  # each hospital keeps up to two files of it mapped
     hospitals = {
         name: Hospital.load(name, records, base, settings, image_cache) for name, records in partition.hospitals.items()
     }

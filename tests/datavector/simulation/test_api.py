@@ -2,6 +2,7 @@ import csv
 import errno
 import json
 import os
+import resource
 import shutil
 from pathlib import Path
 
@@ -149,6 +150,16 @@ def test_interrupted_simulation_resumes_and_rejects_changed_settings(simulate, t
     assert (vectors / "north.0.safetensors").stat().st_mtime_ns == mtime
     with pytest.raises(UsageError, match="differs in: settings"):
         simulate(rows="alone", epochs=2)
+
+
+def test_simulation_raises_the_limit_of_open_files(simulate):
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (1000, limits[1]))
+    try:
+        simulate(rows="base")
+        assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] > 1000
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
 def mark_version(folder, minor):
