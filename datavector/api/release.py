@@ -61,7 +61,7 @@ class Release:
         (result,) = self.classify(image, series=series)
         if result["status"] != "classified":
             raise DataError(f"{image} has no heat map", remedy=summarize(result).text)
-        overlay, title = draw_heatmap(self._model, result, label)
+        overlay, title, _ = draw_heatmap(self._model, result, label)
         overlay.info["Title"] = title
         return overlay
 

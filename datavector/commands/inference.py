@@ -98,7 +98,7 @@ def predict(
             explanation = draw_heatmap(model, result, heatmap_class)
             path = free_heatmap_path(heatmaps, result["file"], heatmap_class)
             save_heatmap(explanation, path)
-            log(printable(f"{path}: {explanation.title}"))
+            log(printable(f"{path}: {explanation.title} in {explanation.source}"))
         if dicom:
             predictions.append(prediction)
     if format == "table":

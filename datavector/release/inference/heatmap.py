@@ -122,10 +122,11 @@ def explained_label(model: Model, result: Classified) -> str:
 
 
 class Explanation(NamedTuple):
-    """An image under a heat map, with a title that names the class and the image."""
+    """An image under a heat map. The title names the class; `source`, which can name a patient, is only logged."""
 
     image: Image.Image
     title: str
+    source: str = ""
 
 
 def draw_heatmap(model: Model, result: Classified, label: str = "") -> Explanation:
@@ -138,5 +139,5 @@ def draw_heatmap(model: Model, result: Classified, label: str = "") -> Explanati
         file, frame = source["file"], source.get("frame", 0)
     image = DisplayImage.read(Path(file), frame, model.input)
     heatmap = compute_heatmap(model, image.square, model.labels.index(label))
-    title = f"heat map for {label} in {file}" + (f", frame {frame}" if frame else "")
-    return Explanation(heatmap.overlay(image.original, model.input.fit), title)
+    overlay = heatmap.overlay(image.original, model.input.fit)
+    return Explanation(overlay, f"heat map for {label}", f"{file}, frame {frame}" if frame else file)

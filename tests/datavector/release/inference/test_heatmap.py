@@ -75,7 +75,7 @@ def test_file_is_named_after_its_input(tmp_path, source, label, stem):
     assert free_heatmap_path(tmp_path, source, label) == tmp_path / f"{stem}.heatmap.png"
 
 
-def test_file_caption_and_log_name_the_chosen_class_and_the_link(tiny_release, tmp_path, monkeypatch):
+def test_caption_names_the_chosen_class_and_only_the_log_names_the_input(tiny_release, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Image.linear_gradient("L").save("Surname.png")
     (tmp_path / "case.png").symlink_to("Surname.png")
@@ -83,5 +83,5 @@ def test_file_caption_and_log_name_the_chosen_class_and_the_link(tiny_release, t
     printed = CliRunner().invoke(command_line(), arguments).stderr
     assert "case.no_tumour.heatmap.png: heat map for no tumour in case.png" in printed
     with Image.open("case.no_tumour.heatmap.png") as saved:
-        assert saved.info["Title"] == "heat map for no tumour in case.png"
+        assert saved.info["Title"] == "heat map for no tumour"
         assert np.ptp(np.asarray(saved)[256:]) > 200, "dark text on white, below the image"
