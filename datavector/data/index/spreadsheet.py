@@ -14,7 +14,7 @@ import zipfile
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence, Set
 from functools import cache
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -37,6 +37,7 @@ XLSX_SHEET, XLSX_RELATIONSHIP = (re.compile(rb"<(?:\w+:)?%b\s[^>]*>" % name) for
 XLSX_HIDDEN_ROW, XLSX_HIDDEN_COLUMN = (
     re.compile(rb"""<(?:\w+:)?%b\s[^>]*?\bhidden\s*=\s*["'](?:1|true)["'][^>]*>""" % name) for name in (b"row", b"col")
 )
+XLSX_UNPLACED_CELL = re.compile(rb"<(?:\w+:)?c(?=[\s>])(?![^>]*\br\s*=)")  # such cells begin in column A
 XLSX_FILLED_CELL = re.compile(rb"""<(?:\w+:)?c\s[^>]*?\br\s*=\s*["']([A-Z]{1,3})(\d+)["'][^>]*(?<!/)>(?!\s*</)""")
 MAX_EXCEL_COLUMNS = 1 << 14
 MAX_EXCEL_ROWS = 1 << 20
@@ -133,10 +134,9 @@ def _read_workbook(path: Path) -> Iterator[Sheet]:
             if sum(part.file_size for part in file.infolist()) > MAX_UNPACKED_BYTES:
                 raise ValueError("it is larger than a manifest of a million rows")
             if "content.xml" in file.namelist():  # calamine loads all sheets of such a file at once
-                for _, tags in groupby(_odf_tags(file.read("content.xml")), key=lambda tag: tag.sheet):
-                    _reject_stray_cells(
-                        path, ((tag.rows.stop, tag.column + 1) for tag in tags if "value-type" in tag.attributes)
-                    )
+                for sheet_index, tags in groupby(_odf_tags(file.read("content.xml")), key=lambda tag: tag.sheet):
+                    cells = ((tag.rows.stop, tag.column + 1) for tag in tags if "value-type" in tag.attributes)
+                    _reject_stray_cells(path, sheet_index, cells)
     try:
         book = load_workbook(path)
         visible = [
@@ -166,19 +166,22 @@ def _read_workbook(path: Path) -> Iterator[Sheet]:
         raise ValueError("its sheets are not where Excel puts them") from error
 
 
-def _reject_stray_cells(path: Path, cells: Iterable[tuple[int, int]]) -> None:
+def _reject_stray_cells(path: Path, sheet_index: int, cells: Iterable[tuple[int, int]]) -> None:
     """Raise UnreadableData if a sheet is huge and nearly empty. `cells` are its filled (row, column), from 1."""
     count = last_row = last_column = 0
+    first_column = MAX_EXCEL_COLUMNS  # the empty columns before it are not loaded
     for row, column in cells:
         count += 1
+        first_column = min(first_column, column)
         if row > last_row:
             last_row, lowest = row, (row, column)
         if column > last_column:
             last_column, rightmost = column, (row, column)
-    if last_row * last_column > max(MAX_SPARSE_CELLS, count / MIN_FILLED_SHARE):
+    if last_row * (last_column - first_column + 1) > max(MAX_SPARSE_CELLS, count / MIN_FILLED_SHARE):
         names = dict.fromkeys(f"{_column_name(column)}{row}" for row, column in (lowest, rightmost))
         raise UnreadableData(
-            f"{path} has a stray cell, perhaps a space: a nearly empty sheet reaches to {' and '.join(names)}",
+            f"{path} has a stray cell, perhaps a space: its sheet {sheet_index + 1} is nearly empty, and "
+            f"reaches to {' and '.join(names)}",
             remedy="delete the rows and columns outside the table",
         )
 
@@ -237,9 +240,8 @@ def _read_sheet_layout(path: Path, sheet_index: int) -> tuple[Set[int], MergedCe
         links = map(_xml_attributes, XLSX_RELATIONSHIP.findall(file.read(parts["xl/_rels/workbook.xml.rels"])))
         targets = {link["Id"]: link["Target"] for link in links}
         content = file.read(parts[posixpath.join("/xl", targets[sheet["id"]])[1:].lower()])
-        _reject_stray_cells(
-            path, ((int(cell[2]), _column_number(cell[1])) for cell in XLSX_FILLED_CELL.finditer(content))
-        )
+        cells = ((int(cell[2]), _column_number(cell[1])) for cell in XLSX_FILLED_CELL.finditer(content))
+        _reject_stray_cells(path, sheet_index, chain([(1, 1)] if XLSX_UNPLACED_CELL.search(content) else [], cells))
         columns = [_xml_attributes(column) for column in XLSX_HIDDEN_COLUMN.findall(content)]
         hidden_columns = {
             index

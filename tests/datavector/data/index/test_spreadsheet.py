@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import re
 import zipfile
 import zlib
 from collections.abc import Collection, Mapping, Sequence
@@ -243,15 +244,27 @@ def test_empty_rows_and_columns_before_a_stray_space_do_not_count(path: Path, ce
 
 @pytest.mark.parametrize(("column", "row"), [("XFD", 3000), ("Z", 1048576), ("XFD", 1048576)])
 def test_stray_cell_that_would_fill_the_memory_is_named(path: Path, column, row) -> None:
-    with pytest.raises(UnreadableData, match=f"reaches to {column}{row};"):
+    with pytest.raises(UnreadableData, match=f"sheet 1 is nearly empty, and reaches to {column}{row};"):
         read_records(write_with_stray_space(path, column, row), ManifestOptions())
+
+
+def test_list_far_to_the_right_of_another_sheet_is_no_stray_cell(path: Path) -> None:
+    far_cell = '<sheetData><row r="1000"><c r="XFD1000" t="inlineStr"><is><t>choice</t></is></c></row></sheetData>'
+    plain = write_xlsx(path.with_name("plain.xlsx"), ROWS, before={"Lists": [["choice"]]})
+    with zipfile.ZipFile(plain) as source, zipfile.ZipFile(path, "w") as file:
+        for name in source.namelist():
+            content = source.read(name).decode()
+            file.writestr(name, re.sub("<sheetData>.*choice.*</sheetData>", far_cell, content))
+    assert b"XFD1000" in path.read_bytes()
+    assert len(read_records(path, ManifestOptions())) == 3
 
 
 def test_stray_cell_of_an_ods_file_is_named(path: Path) -> None:
     with zipfile.ZipFile(path.with_suffix(".ods"), "w") as file:
         file.writestr(
             "content.xml",
-            '<table:table><table:table-row table:number-rows-repeated="2999"/><table:table-row>'
+            '<table:table><table:table-row><table:table-cell office:value-type="string"/></table:table-row>'
+            '<table:table-row table:number-rows-repeated="2998"/><table:table-row>'
             '<table:table-cell table:number-columns-repeated="16383"/><table:table-cell office:value-type="string"/>',
         )
     with pytest.raises(UnreadableData, match="reaches to XFD3000;"):
