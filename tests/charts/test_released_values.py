@@ -32,6 +32,12 @@ RENAMED = {
     "training.max_retrains_per_day": (3, 1, 2),
     "training.retrain": (True, False),
 }
+UNSET_AT_THEIR_DEFAULT = {
+    "data.allow_fewer_images",
+    "data.filter",
+    "training.max_generation",
+    "training.max_retrains_per_day",
+}
 OLD_NAMES = AgentSettings.OLD_NAMES
 
 for_each_release = pytest.mark.parametrize("commit", [commit[:7] for commit in PROMISED])
@@ -112,7 +118,7 @@ def test_inference_server_requests_at_most_its_limit(helm, limit, expected):
 @for_each_release
 def test_chosen_values_apply_under_either_name_beside_released_defaults(helm, commit):
     released = overlay(released_defaults(commit, "agent"), AGENT)
-    defaults = {name: values[0] for name, values in RENAMED.items()}
+    defaults = {name: RENAMED[name][0] for name in UNSET_AT_THEIR_DEFAULT}
     chosen = {name: values[1] for name, values in RENAMED.items()}
     under_old_names = {OLD_NAMES[name]: value for name, value in chosen.items()}
 
@@ -129,6 +135,13 @@ def test_two_values_are_refused_if_neither_is_the_default(helm, name):
     _, old_value, value = RENAMED[name]
     with pytest.raises(HelmFailed, match=f"{value_name(name)}.* older name {value_name(OLD_NAMES[name])}.* give both"):
         render(helm, "agent", with_settings(AGENT, {OLD_NAMES[name]: old_value, name: value}))
+
+
+@pytest.mark.parametrize("name", sorted(RENAMED.keys() - UNSET_AT_THEIR_DEFAULT))
+def test_explicit_default_does_not_silently_lose_to_the_old_name(helm, name):
+    default, old_value, *_ = RENAMED[name]
+    with pytest.raises(HelmFailed, match="give both the value that you want"):
+        render(helm, "agent", with_settings(AGENT, {OLD_NAMES[name]: old_value, name: default}))
 
 
 def test_old_name_does_not_loosen_a_privacy_limit_that_is_set_to_its_default(helm):

@@ -56,8 +56,8 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end -}}
 
 {{/* A renamed value, as text. Takes (dict "root" $ "name" ... "old" ... "default" ...). Values files are often copies of
-     a chart's defaults, so a name that has the default counts as not set. The exception is a limit under `privacy`,
-     which an older name must not loosen. */}}
+     a chart's defaults, so a name that has the default counts as not set, unless values.yaml has null for it
+     ("nullByDefault"). Two values are an error, except that a stricter default under `privacy` wins. */}}
 {{- define "agent.renamedValue" -}}
 {{- $default := include "agent.setting" .default -}}
 {{- $chosen := $default -}}
@@ -66,13 +66,14 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
   {{- range $key := splitList "." $name }}{{ $value = index ($value | default dict) $key }}{{ end -}}
   {{- $text := kindIs "invalid" $value | ternary $default (include "agent.setting" $value) -}}
   {{- if and (kindIs "float64" $.default) (float64 $text) }}{{ $text = float64 $text | toJson }}{{ end -}}
-  {{- if and (ne $text $default) (ne $text $chosen) -}}
-    {{- if ne $chosen $default -}}
+  {{- $isExplicit := and $.nullByDefault (eq $name $.name) (not (kindIs "invalid" $value)) -}}
+  {{- if and (or $isExplicit (ne $text $default)) (ne $text $chosen) -}}
+    {{- $stricter := hasPrefix "privacy.min" $name | ternary (maxf $text $chosen) (minf $text $chosen) | toJson -}}
+    {{- $isStricterDefault := and (hasPrefix "privacy." $name) (eq $text $default) (eq $text $stricter) -}}
+    {{- if and (ne $chosen $default) (not $isStricterDefault) -}}
       {{- fail (printf "%s is %s, but its older name %s is %s: give both the value that you want" $.name $text $.old $chosen) -}}
     {{- end -}}
     {{- $chosen = $text -}}
-  {{- else if and (hasPrefix "privacy." $name) (not (kindIs "invalid" $value)) -}}
-    {{- $chosen = hasPrefix "privacy.min" $name | ternary (maxf $text $chosen) (minf $text $chosen) | toJson -}}
   {{- end -}}
 {{- end -}}
 {{- $chosen -}}
@@ -101,7 +102,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{ include "agent.filter" $ }}
 {{- else }}
 - name: {{ $variable }}
-  value: {{ include "agent.renamedValue" (set $setting "root" $) | quote }}
+  value: {{ include "agent.renamedValue" (set (set $setting "nullByDefault" true) "root" $) | quote }}
 {{- end }}
 {{- end }}
 {{- $allowFewer := include "agent.renamedValue" (dict "root" . "name" "data.allowFewerImages" "old" "data.fewer" "default" false) -}}
@@ -156,7 +157,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 - name: DATAVECTOR_AGENT_DATA__ROOT
   value: {{ printf "/data/%s" . | quote }}
 {{- end }}
-{{- with include "agent.renamedValue" (dict "root" $root "name" "datasheet" "old" "about" "default" "") }}
+{{- with include "agent.renamedValue" (dict "root" $root "name" "datasheet" "old" "about" "default" "" "nullByDefault" true) }}
 - name: DATAVECTOR_AGENT_ABOUT
   value: {{ printf "/data/%s" . | quote }}
 {{- end }}
