@@ -75,7 +75,7 @@ class Data(Section):
         default_factory=dict,
         description="Row filter: values that manifest columns must have, such as {Frontal/Lateral: Frontal}. With "
         "study-level labels, SeriesDescription selects the series. It is combined with the filters of other sources, "
-        "and with one under its old name.",
+        "and with one under its old name. But Helm's --set-json replaces it: use --set-string.",
     )
     uncertain: CellMeaning = Field(
         default="",

@@ -24,7 +24,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from datavector.errors import ConfigError
 from datavector.utils.fs import read_text
 from datavector.utils.log import LogFormatName, LogLevelName
-from datavector.utils.names import normalize_name
+from datavector.utils.names import normalize_label, normalize_name
 
 _PATH_TYPES = (Path, Path | None)
 
@@ -156,7 +156,10 @@ def _overlay(content: Mapping[str, Any], override: Mapping[str, Any], schema: ty
 
 def _require_same_values(by_new_names: Section, by_old_names: Section) -> None:
     for new, old in by_new_names.OLD_NAMES.items():
-        if getattr(by_new_names, new.partition(".")[0]) is None:  # an optional section
+        group, _, key = new.partition(".")
+        section = getattr(by_new_names, group)
+        is_combined = isinstance(section, Section) and key in section.FILTERS
+        if section is None or is_combined:  # a section may be optional
             continue
         values = map(attrgetter(new), (by_new_names, by_old_names))
         value, old_value = (value.resolve() if isinstance(value, Path) else value for value in values)
@@ -305,18 +308,23 @@ def _table(value: object, source: str) -> dict[str, Any]:
 
 
 def _combine_filters(earlier: object, later: object, *, source: str) -> dict[str, Any]:
-    """Return the entries of both filters. Raise ConfigError if they give one column different values."""
+    """Return the filter that accepts only what both accept. Raise ConfigError if a column is left without a value."""
     entries = _table(earlier, source)
-    earlier_values = {normalize_name(column): value for column, value in entries.items()}
-    for column, value in _table(later, source).items():
-        earlier_value = earlier_values.get(normalize_name(column), value)
-        if value != earlier_value:
+    earlier_columns = {normalize_name(column): column for column in entries}
+    for later_column, value in _table(later, source).items():
+        column = earlier_columns.get(normalize_name(later_column), later_column)
+        earlier_value = entries.setdefault(column, value)
+        if value == earlier_value:
+            continue
+        accepted = {normalize_label(part) for part in str(value).split("|")}
+        common = [part for part in str(earlier_value).split("|") if normalize_label(part) in accepted]
+        if not common:
             raise ConfigError(
-                f"{source}: the filter on {column!r} is both {earlier_value!r} and {value!r}",
+                f"{source}: the filter on {later_column!r} is both {earlier_value!r} and {value!r}",
                 remedy="the filters of the file, the environment and --set all apply: correct the wrong value where it "
                 "is set, and keep any that excludes patients without consent",
             )
-        entries[column] = value
+        entries[column] = "|".join(common)
     return entries
 
 
@@ -329,6 +337,8 @@ def _merge(target: dict[str, Any], override: Mapping[str, Any], *, source: str, 
             print(f"{source}: {key!r} {notice}", file=sys.stderr)  # on stderr, since programs may read stdout
         section = _section_type(schema, key)
         if key in schema.FILTERS:
+            if target.get(key) and not _table(value, source):
+                print(f"{source}: warning: an empty {key!r} clears nothing; {target[key]} applies", file=sys.stderr)
             target[key] = _combine_filters(target.get(key, {}), value, source=source)
         elif section is None:
             target[key] = _table(target.get(key, {}), source) | dict(value) if isinstance(value, Mapping) else value

@@ -47,7 +47,7 @@ data:
   labels: {}
   # Row filter: values that manifest columns must have, such as {Frontal/Lateral: Frontal}. With study-level labels,
   # SeriesDescription selects the series. It is combined with the filters of other sources, and with one under its old
-  # name. Default: {}.
+  # name. But Helm's --set-json replaces it: use --set-string. Default: {}.
   filter: null
   # Meaning of -1 in a finding's column: unknown, yes or no. Required if the manifest contains -1.
   uncertain: ""

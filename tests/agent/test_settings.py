@@ -146,6 +146,19 @@ def test_filters_of_any_two_sources_are_combined_and_must_agree(tmp_path):
             assert "remove" not in raised.value.remedy
 
 
+@pytest.mark.parametrize(("flag", "expected"), [("AP", "AP"), ("ap|LL", "AP"), ("PA|AP|LL", "AP|PA")])
+def test_filters_on_one_column_intersect(tmp_path, flag, expected):
+    for name in ("filter", "only"):
+        filters = load_filters(tmp_path, ("file", name, "view", "AP|PA"), ("entry", "filter", "View", flag))
+        assert filters == {"view": expected}
+
+
+def test_empty_filter_warns_that_it_clears_nothing(tmp_path, capsys):
+    (tmp_path / "agent.toml").write_text('data.filter = {consent = "yes"}')
+    load(tmp_path / "agent.toml", {"data.filter": "{}"})
+    assert capsys.readouterr().err.count("clears nothing") == 1
+
+
 @pytest.mark.parametrize("text", ["consent=yes", '["consent"]', "null"])
 def test_filter_that_is_no_table_is_refused(text):
     with pytest.raises(ConfigError, match="is not a table"):

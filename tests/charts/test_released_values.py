@@ -144,6 +144,11 @@ def test_explicit_default_does_not_silently_lose_to_the_old_name(helm, name):
         render(helm, "agent", with_settings(AGENT, {OLD_NAMES[name]: old_value, name: default}))
 
 
+def test_filters_under_both_names_intersect(helm):
+    values = with_settings(AGENT, {"data.only": {"view": "AP|PA"}, "data.filter": {"view": "ap|LL"}})
+    assert agent_settings(render(helm, "agent", values)).data.filter == {"view": "AP"}
+
+
 def test_old_name_does_not_loosen_a_privacy_limit_that_is_set_to_its_default(helm):
     loose = AGENT | {"visits": {"smallestClass": 2, "largestDistance": 50}}
     for limits, expected in (({}, (2, 50)), ({"minClassSize": 5, "maxUpdateNormRatio": 10}, (5, 10))):

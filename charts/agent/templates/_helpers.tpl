@@ -84,7 +84,14 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- $filter := deepCopy (.Values.data.only | default dict) -}}
 {{- range $column, $value := .Values.data.filter -}}
   {{- if and (hasKey $filter $column) (ne (get $filter $column) $value) -}}
-    {{- fail (printf "data.filter.%s is %q, but its older name data.only.%s is %q: give both the value that you want" $column $value $column (get $filter $column)) -}}
+    {{- $common := list -}}
+    {{- range splitList "|" (get $filter $column) -}}
+      {{- if has (lower .) (splitList "|" (lower $value)) }}{{ $common = append $common . }}{{ end -}}
+    {{- end -}}
+    {{- if not $common -}}
+      {{- fail (printf "data.filter.%s is %q, but its older name data.only.%s is %q: give both the value that you want" $column $value $column (get $filter $column)) -}}
+    {{- end -}}
+    {{- $value = join "|" $common -}}
   {{- end -}}
   {{- $_ := set $filter $column $value -}}
 {{- end -}}
