@@ -17,6 +17,7 @@ from datavector.data.display_image import DisplayImage as DisplayImage
 from datavector.data.index.case_grouping import group_paths_by_case as group_paths_by_case
 from datavector.data.index.dicom_headers import find_non_diagnostic_files as find_non_diagnostic_files
 from datavector.data.index.image_folder import is_hidden_or_system_path as is_hidden_or_system_path
+from datavector.data.index.loader import is_image_folder as is_image_folder
 from datavector.data.index.multilabel import is_no_finding_label as is_no_finding_label
 from datavector.data.index.spreadsheet import require_manifest_size as require_manifest_size
 from datavector.data.input_errors import file_error as file_error

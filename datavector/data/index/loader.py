@@ -55,14 +55,13 @@ def read_records(
         add_note: receives messages about skipped files and about unknown or ignored findings.
     Raises:
         UnreadableData: `source` is missing, unreadable, or neither an image folder nor a manifest.
-        DataError: `source` has no images.
+        DataError: `source` has no images, or lacks a column of `options.filters`.
     """
-    in_folders = source.is_dir() and not (source / MANIFEST_FILE).is_file()
+    in_folders = is_image_folder(source)
     columns = set[str]()
     if in_folders:
+        _reject_column_filters(source, options)
         records = read_folder(source, options.classes, add_note)
-        if {*map(normalize_name, options.filters)} - {normalize_name(SERIES_FILTER_KEY)}:
-            add_note(f"data.filter leaves out no image, because the folder has no {MANIFEST_FILE} with its columns.")
     elif source.is_dir() or (source.suffix.lower() in MANIFEST_EXTENSIONS and source.is_file()):
         rows = read_manifest(source / MANIFEST_FILE if source.is_dir() else source, options, add_note)
         records = [record for record, _ in rows]
@@ -90,6 +89,22 @@ def read_records(
         records = group_into_cases(records, options.classes.max_images, add_note, series=series)
         require_series(records, series)
     return sorted(records)
+
+
+def is_image_folder(source: Path) -> bool:
+    """Whether the labels come from the names of folders, and not from a manifest."""
+    return source.is_dir() and not (source / MANIFEST_FILE).is_file()
+
+
+def _reject_column_filters(folder: Path, options: ManifestOptions) -> None:
+    """Raise DataError for a filter that needs a manifest. It may stand for consent, so it is never ignored."""
+    header_keys = {normalize_name(SERIES_FILTER_KEY)} if options.classes.is_case_level else set()
+    if columns := [repr(name) for name in options.filters if normalize_name(name) not in header_keys]:
+        raise DataError(
+            f"data.filter on {format_list(columns)} cannot be applied, because {folder} has no {MANIFEST_FILE}",
+            remedy="check that the drive is mounted and the export has ended; if the manifest has another name, give "
+            "its path in place of the folder's",
+        )
 
 
 def _series_filter(options: ManifestOptions, columns: Set[str]) -> str:

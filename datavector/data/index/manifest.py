@@ -443,7 +443,8 @@ def _parse_sheet(location: str, sheet: Sheet, options: ManifestOptions, add_note
     header, numbered_rows, conflicting_names = _split_header(sheet, options)
     columns = _match_columns(location, header, numbered_rows, options)
     columns |= _patient_columns(header, numbered_rows, columns["group"], options, add_note)
-    if conflicts := sorted(conflicting_names & {*columns.values(), *options.filters}):
+    filtered = {name for name in header if normalize_name(name) in map(normalize_name, options.filters)}
+    if conflicts := sorted(conflicting_names & {*columns.values(), *filtered}):
         raise DataError(
             f"{location} has several columns called {conflicts[0]!r}, with different values",
             remedy="give the correct one a unique name",

@@ -135,9 +135,15 @@ def shared_dataset() -> Callable[[str], Path]:
     return find
 
 
-def test_row_filter_without_a_manifest_is_reported(tmp_path):
-    (tmp_path / "nevus").mkdir()
-    (tmp_path / "nevus/a.png").touch()
-    notes = []
-    read_records(tmp_path, ManifestOptions(filters={"consent": "yes"}), notes.append)
-    assert notes == ["data.filter leaves out no image, because the folder has no manifest.csv with its columns."]
+@pytest.mark.parametrize("column", ["consent", "SeriesDescription"])
+def test_filter_on_a_folder_of_single_images_is_an_error(tmp_path, column):
+    touch(tmp_path, "nevus/a.png")
+    with pytest.raises(DataError, match=f"filter on '{column}' cannot be applied"):
+        read_records(tmp_path, ManifestOptions(filters={column: "yes"}))
+
+
+def test_filter_on_two_columns_of_one_name_is_an_error_in_any_spelling(tmp_path):
+    touch(tmp_path, "a.png")
+    (tmp_path / "manifest.csv").write_text("file,label,Consent,Consent\na.png,nevus,yes,no\n")
+    with pytest.raises(DataError, match="several columns called 'Consent'"):
+        read_records(tmp_path, ManifestOptions(filters={"consent": "yes"}))
