@@ -1,7 +1,6 @@
 """The agent's loop, entered after the preflight checks."""
 
-from agent.main import Loop
-from agent.participant import Participant
+from agent.participant import Loop, Participant
 from agent.training.finetune import deliver_first_vector, train_vector
 
 

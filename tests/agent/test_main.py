@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from agent.metrics import Metrics
-from agent.polling import poll_aggregator
+from agent.participant.polling import poll_aggregator
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from agent.training.finetune import TrainingInputs
@@ -102,7 +102,7 @@ def test_no_evaluation_is_uploaded_after_withdrawal(aggregator, poll_args):
 
 def test_agent_starts_over_when_policy_changes_base_model(aggregator, poll_args, monkeypatch, capsys):
     north, inputs, announcement = poll_args
-    monkeypatch.setattr("agent.participant.HOUR", -1)
+    monkeypatch.setattr("agent.participant.tasks.HOUR", -1)
     policy = PolicyInfo(name=aggregator.base.name, base_digest=aggregator.base.digest)
     monkeypatch.setattr(north.stop, "wait", lambda _: True)
     with pytest.raises(Interrupted):

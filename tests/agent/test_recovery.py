@@ -8,9 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from agent.main import Loop
 from agent.metrics import Metrics
-from agent.participant import Participant
+from agent.participant import Loop, Participant
 from agent.runtime import Agent
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder

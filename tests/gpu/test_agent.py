@@ -12,9 +12,8 @@ import torch
 
 from agent.data.dataset_check import run_check
 from agent.evaluation.evaluate import evaluate
-from agent.main import Loop
 from agent.metrics import Metrics
-from agent.participant import Participant
+from agent.participant import Loop, Participant
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from agent.training import finetune

@@ -14,7 +14,7 @@ from PIL import Image
 from agent.data.training_history import TrainingHistory
 from agent.downloads.releases import fetch_release
 from agent.metrics import Metrics
-from agent.polling import poll_aggregator
+from agent.participant.polling import poll_aggregator
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from agent.training.finetune import TrainingInputs, deliver, train_vector

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from agent.main import poll_aggregator
 from agent.metrics import Metrics
+from agent.participant.polling import poll_aggregator
 from agent.runtime import Agent
 from agent.transport.client import Client
 from agent.transport.upload import upload

@@ -16,8 +16,8 @@ from agent.data.splits import is_evaluation_only
 from agent.data.training_history import TrainingHistory
 from agent.downloads.releases import fetched_releases
 from agent.identity import Identity, record_hospital
-from agent.preparation import find_current_policy, prepare
-from agent.retries import Activity, Task
+from agent.participant.failures import Activity, Task
+from agent.participant.preparation import find_current_policy, prepare
 from agent.runtime import Agent, policy_name
 from agent.state_folder import read_stored
 from agent.training import preflight

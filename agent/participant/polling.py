@@ -6,7 +6,7 @@ import logging
 
 from agent.downloads.releases import delete_local_heads, fetched_releases, log_revoked
 from agent.identity import Identity
-from agent.retries import RETRYABLE_ERRORS
+from agent.participant.failures import RETRYABLE_ERRORS
 from agent.runtime import Agent
 from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import AgentLimits
