@@ -7,7 +7,7 @@ from functools import partial
 
 from agent.participant import Loop, Participant
 from agent.participant.polling import repeat_withdrawals
-from agent.participant.preparation import check_this_machine, prepare
+from agent.participant.preparation import check_this_machine, prepare, preview_images
 from agent.runtime import exit_on_signal, lock_state_folder, open_agent, require_connection
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
@@ -30,7 +30,7 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
     stands by: it waits for `datavector rejoin`.
 
     Args:
-        once: return after the first poll, and raise AlreadyWithdrawn instead of standing by.
+        once: return after the first poll. Raise the error of a task that has failed, and AlreadyWithdrawn.
         trains: if False, only evaluate releases. Unless the settings make the hospital a guest or evaluation-only, it
             must have trained a vector before.
     """
@@ -59,5 +59,6 @@ def run_preflight(settings: AgentSettings) -> None:
     redact_labels()
     check_this_machine(settings, preflight.print_check)
     with open_agent(settings, patience_seconds=0) as agent:
-        prepare(agent, partial(preflight.check_aggregator, settings, agent.client), preflight.print_check)
+        find_policy = partial(preflight.check_aggregator, settings, agent.client)
+        prepare(agent, find_policy, preview_images, preflight.print_check)
     print_line("ready")

@@ -10,12 +10,13 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from types import FrameType
 from typing import TYPE_CHECKING
 
 from google.protobuf.json_format import Parse, ParseError
 
+from agent.consent.guard import may_write_spooled_work
 from agent.metrics import Metrics
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder, read_stored
@@ -61,12 +62,8 @@ class Agent:
 
     Attributes:
         stop: set by SIGTERM or SIGINT.
-        prepared: whether all preflight checks have passed.
-        can_train: False if those checks found too few images to train on.
         revoked: the downloaded releases that were revoked because a hospital withdrew its data, as last logged.
         withdrawal_replay: schedules the resending of this hospital's own withdrawals.
-        declined_retraining: the name of the request that the hospital's limits rule out, while it is repeated.
-        must_scan: whether the images must be indexed again, as files are missing or the last attempt has failed.
         checked_images: the images that were last searched for duplicates.
     """
 
@@ -74,13 +71,9 @@ class Agent:
     client: Client
     metrics: Metrics
     stop: threading.Event = field(default_factory=threading.Event)
-    prepared: bool = False
-    can_train: bool = True
     revoked: set[str] = field(default_factory=set)
     withdrawal_replay: WithdrawalReplay = field(default_factory=WithdrawalReplay)
     status: StatusLog = field(default_factory=StatusLog)
-    declined_retraining: str = ""
-    must_scan: bool = False
     checked_images: ImageDataset | None = None
 
     @cached_property
@@ -195,6 +188,7 @@ def connect(
             hospital=settings.hospital,
             reading=reading,
             ledger=state.ledger,
+            may_write_work=partial(may_write_spooled_work, settings),
         )
     return Client(
         settings.aggregator,

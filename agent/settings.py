@@ -111,7 +111,7 @@ class Data(Section):
     allow_fewer_images: bool = Field(
         default=False,
         description="Train even if a class, or a fifth of the images, has disappeared since the last vector. Otherwise "
-        "the agent stops, because a drive may be unmounted.",
+        "the agent sends nothing, because a drive may be unmounted.",
     )
     watch: bool = Field(
         default=False,

@@ -10,6 +10,9 @@ bases/<hex>/            base models
 images/, training/      cache of decoded images; checkpoints and the training result
 test-part               the fraction of patients that the hospital holds out to evaluate releases
 taught.json             training history: digests of the patients and files that were used in training
+roster.json             digests of the images that the agent works with, and their splits: see agent.consent
+answers.json            which evaluation reports were sent before the last exclusion of an image
+uses-manifest           exists once the images were read through a manifest
 again/<hash>/           one folder per retraining that the aggregator requests: training/, vector, starting weights
 visit/                  weights of the release that is being evaluated
 frequencies.json        number of patients per class
@@ -24,6 +27,7 @@ lock                    held by the running agent
 
 from __future__ import annotations
 
+import json
 import logging
 from pathlib import Path
 from typing import TypeVar
@@ -37,7 +41,16 @@ from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 logger = logging.getLogger(__name__)
 
 AGENT = "agent"  # the owner's name in the folder's marker file
-BACKUP_FILES = ("ledger.jsonl", "taught.json", "identity.json", "releases.json", "policy.json", "test-part")
+BACKUP_FILES = (
+    "ledger.jsonl",
+    "taught.json",
+    "identity.json",
+    "releases.json",
+    "policy.json",
+    "test-part",
+    "uses-manifest",
+    "answers.json",
+)
 
 Stored = TypeVar("Stored", PolicyInfo, VectorInfo)
 
@@ -56,6 +69,9 @@ class StateFolder:
         self.training = root / "training"
         self.test_split_marker = root / "test-part"
         self.training_history = root / "taught.json"
+        self.roster = root / "roster.json"
+        self.answers = root / "answers.json"
+        self.manifest_marker = root / "uses-manifest"
         self.retrainings = root / "again"
         self.visit = root / "visit"
         self.visit_weights = self.visit / "weights.safetensors"
@@ -82,6 +98,19 @@ class StateFolder:
     def local_head_versions(self) -> set[str]:
         """The versions that have a local head."""
         return {path.stem for path in self.local_heads.glob("*.npz")}
+
+    def release_folders(self) -> list[str]:
+        """Read the list of folders into which releases were fetched. A damaged list is deleted."""
+        try:
+            return list(map(str, json.loads(self.releases.read_bytes())))
+        except OSError:
+            return []
+        except ValueError:
+            self.releases.unlink()
+            logger.warning(
+                "%s was damaged: fetch your releases again, or their revocation is not reported", self.releases
+            )
+            return []
 
     def require_exists(self) -> None:
         """Raise UsageError if the folder is missing."""

@@ -14,6 +14,7 @@ from typing import Literal
 from pydantic import BaseModel, ConfigDict, ValidationError, field_serializer
 
 from agent.state_folder import StateFolder
+from agent.transport.disclosure_ledger import EntryKind
 from datavector.data import ImageRecord
 from datavector.utils.fs import write_json
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
@@ -37,7 +38,7 @@ class TrainingHistory(BaseModel):
             state folder, or by an older DataVector that kept no history.
         trained: SHA-256 of the newest vector.
         samples: digests of the labelled samples, of all splits, that the hospital had when it trained that vector.
-        delivered: SHA-256 of the newest vector that the aggregator accepted. Only older agents read it.
+        delivered: SHA-256 of the newest vector that the aggregator accepted.
         seed: offset to `training.seed`, which changes whenever the images or settings do.
     """
 
@@ -137,6 +138,19 @@ class TrainingHistory(BaseModel):
 
 
 EMPTY = TrainingHistory(format="datavector-taught/1")
+
+
+def delivered_vectors(state: StateFolder) -> set[str]:
+    """Return the SHA-256 of each vector whose arrival the aggregator has confirmed."""
+    entries = state.ledger.entries()
+    sent = {entry.sha256 for entry in entries if (entry.what, entry.state) == (EntryKind.VECTOR, "sent")}
+    return {*sent, TrainingHistory.read(state).delivered} - {""}  # after a lost reply, only the history has it
+
+
+def has_ever_delivered(state: StateFolder) -> bool:
+    """Whether the aggregator has confirmed a vector or an evaluation report of this hospital, withdrawn or not."""
+    has_reported = any((entry.what, entry.state) == (EntryKind.VISIT, "sent") for entry in state.ledger.entries())
+    return has_reported or bool(delivered_vectors(state))
 
 
 def has_foreign_vector(state: StateFolder, policy: PolicyInfo) -> bool:

@@ -87,18 +87,18 @@ def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newe
     print_line(f"{output}: {version}")
     state = StateFolder(settings.state)
     if state.ledger.path.is_file():  # an agent uses this state folder, and will report revocations
-        write_json(state.releases, sorted({*_registered_folders(state), str(output)}), mode=0o600)
+        write_json(state.releases, sorted({*state.release_folders(), str(output)}), mode=0o600)
     else:
         logger.warning(
             "no agent works in %s, so a revocation will not be reported: fetch again regularly", settings.state
         )
     _export_class_counts(settings, output)
-    _export_local_head(agent, output, version)
+    export_local_head(agent, output, version)
 
 
 def fetched_releases(state: StateFolder) -> dict[str, Path]:
     """Map the version of each fetched release that is still on disk to its folder."""
-    return _folders_by_version(map(Path, _registered_folders(state)))
+    return _folders_by_version(map(Path, state.release_folders()))
 
 
 def _folders_by_version(folders: Iterable[Path]) -> dict[str, Path]:
@@ -143,7 +143,7 @@ def delete_local_heads(state: StateFolder, revoked: Collection[str], *folders: P
     if not revoked:
         return
     paths = [*map(state.local_head, revoked), *state.local_heads.glob("*.npy")]
-    for folder in (*folders, *map(Path, _registered_folders(state))):
+    for folder in (*folders, *map(Path, state.release_folders())):
         if not _folders_by_version([folder]).keys().isdisjoint(revoked):
             paths.append(local_model_path(folder))
     for path in paths:
@@ -233,7 +233,7 @@ def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, 
     _export_class_counts(agent.settings, current)
     installed = _linked_version(current)
     if installed:
-        _export_local_head(agent, output / installed, installed)
+        export_local_head(agent, output / installed, installed)
     release = None
     with suppress(NotReady):  # no release yet, or the aggregator is being restored: the installed one stays valid
         release = _describe(agent, [installed] if installed else [], newest=newest)
@@ -284,7 +284,7 @@ def _export_class_counts(settings: AgentSettings, release: Path) -> None:
             )
 
 
-def _export_local_head(agent: Agent, release: Path, version: str) -> None:
+def export_local_head(agent: Agent, release: Path, version: str) -> None:
     """Write the model with the local head beside a release, or remove it, as the setting `export_local_head` says."""
     source = agent.state.local_head(version)
     target = local_model_path(release)
@@ -438,15 +438,3 @@ def _require_replaceable(output: Path) -> None:
                 unexpected = compare_checksums(output).extra
     if unexpected:
         raise UsageError(f"{output} holds other files ({unexpected[0]})", remedy="give an empty folder")
-
-
-def _registered_folders(state: StateFolder) -> list[str]:
-    """Read the list of folders into which releases were fetched. A damaged list is deleted."""
-    try:
-        return list(map(str, json.loads(state.releases.read_bytes())))
-    except OSError:
-        return []
-    except ValueError:
-        state.releases.unlink()
-        logger.warning("%s was damaged: fetch your releases again, or their revocation is not reported", state.releases)
-        return []

@@ -139,7 +139,7 @@ def _add_baselines(
     training_counts = []
     # The announcement is the metadata that was uploaded with the vector, including its class counts.
     announcement = read_stored(state.announcement, VectorInfo())
-    if announcement and announcement.base_digest == base.digest:
+    if announcement and announcement.base_digest == base.digest and state.vector.is_file():
         vector = state.vector
         training_counts = list(announcement.class_counts)
     images = comparison.images

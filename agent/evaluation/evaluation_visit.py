@@ -25,6 +25,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from agent.consent.answers import Answers
 from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import write_tables
 from agent.evaluation.local_heads import LocalHeads
@@ -71,6 +72,8 @@ from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import VisitReport
 
 logger = logging.getLogger(__name__)
+
+ANSWERED_BEFORE = "this was answered before images were excluded or replaced, and a second answer could reveal them"
 
 
 class VisitDeclined(UsageError):
@@ -161,7 +164,11 @@ class Visitor:
 
     def _build_report(self, poll: PollReply, weights_file: Path) -> VisitReport:
         """Download the release to `weights_file`, run it, write the local HTML page, and build the report."""
+        answers = Answers(StateFolder(self.page.parent))
+        if answers.is_version_closed(poll.version):
+            raise VisitDeclined(ANSWERED_BEFORE, remedy="the next release is evaluated as usual", cause=Cause.IMAGES)
         projection = read_projection(poll, self.base)
+        sends_statistics = bool(len(projection) and self.vector)
         ood_detector = read_ood_detector(poll, self.base)
         network = build_on_device(self.base, self.device)
         fetch_weights(self.client, poll, weights_file)
@@ -169,6 +176,8 @@ class Visitor:
             if self.vector:  # without a vector there is nothing to compare with, but no feature statistics are sent
                 require_near_base(self.base, self.vector, weights_file, self.settings.max_update_norm_ratio)
             load_weights(network, self.base, weights_file)
+            if sends_statistics:
+                answers.note_backbone(poll.version, self.base, weights_file)
         finally:
             if not poll.retrains_from_release:
                 weights_file.unlink()
@@ -184,7 +193,9 @@ class Visitor:
         if self.local_heads:
             local_head = self.local_heads.fit(poll.version, network, load_training(), training_outputs)
         report = VisitReport(version=poll.version)
-        sends_statistics = bool(len(projection) and self.vector)
+        if sends_statistics and answers.are_statistics_closed(poll.version):
+            logger.warning("declined to send feature statistics for %s: %s", poll.version, ANSWERED_BEFORE)
+            sends_statistics = False
         held_out_images = self.load_images(self.held_out)
         if len(held_out_images):
             # The outputs of the frozen layers are computed once, for the release and for the two baseline models.

@@ -63,18 +63,19 @@ class LocalHeads:
         features = cached_array(self.state.local_heads, inputs, compute_features)
         return self._save(version, LinearHead.from_network(weight, bias, self.base.classes), features, training)
 
-    def fit_if_missing(self, release: Path, load_training: Callable[[], DecodedImages]) -> None:
-        """Fit the local head of a fetched release from its ONNX model, because the aggregator offers it only once."""
+    def fit_if_missing(self, release: Path, load_training: Callable[[], DecodedImages]) -> bool:
+        """Fit a fetched release's head from its ONNX model, as the aggregator offers it only once; False if not due."""
         description = read_description(release)
         version = description["version"]
         if self.state.local_head(version).is_file() or description["base"]["digest"] != self.base.digest:
-            return
+            return False
         if Differences.between(read_checksums(release), hash_files(release)):
             raise ReleaseError(f"{release} is damaged", remedy="fetch the release again")
         logger.info("fitting the missing local head of %s, on the CPU", version)
         training = load_training()
         (weight, bias), features = read_head_and_features(release / MODEL_FILE, self.base, training.images.numpy())
         self._save(version, LinearHead.from_network(weight, bias, self.base.classes), features, training)
+        return True
 
     def _save(self, version: str, shared: LinearHead, features: FloatArray, training: DecodedImages) -> LinearHead:
         head = fit_local_head(shared, features, training)

@@ -20,7 +20,14 @@ import numpy as np
 import torch
 from google.protobuf.json_format import ParseDict
 
-from agent.evaluation.evaluation_visit import VisitDeclined, fetch_weights, read_projection, send_report
+from agent.consent.answers import Answers
+from agent.evaluation.evaluation_visit import (
+    ANSWERED_BEFORE,
+    VisitDeclined,
+    fetch_weights,
+    read_projection,
+    send_report,
+)
 from agent.transport.client import Client
 from agent.transport.disclosure_ledger import EntryKind, Ledger, noise_scales
 from agent.transport.privacy_budget import PrivacyBudget
@@ -62,6 +69,7 @@ class GuestVisitor:
     budget: PrivacyBudget
     client: Client
     ledger: Ledger
+    answers: Answers
     base: BaseModel
     load_images: Callable[[], DecodedImages]
     report_progress: Callable[[Callable[[int, int], None], int, int], None]
@@ -73,6 +81,7 @@ class GuestVisitor:
             return "the aggregator is too old for guests, and nothing leaves: ask it to upgrade"
         try:
             self._read_query(poll)
+            self._require_open(poll.version)
         except (VisitDeclined, ProtocolError) as error:
             return f"{poll.version} is not evaluated, and nothing leaves: {error}"
         if self._earlier_report(poll) is not None:
@@ -101,11 +110,20 @@ class GuestVisitor:
         report = self._earlier_report(poll)
         if report is None:
             report = VisitReport(version=poll.version)
-            report.guest.CopyFrom(to_guest_message(self._compute_statistics(poll, folder / "weights.safetensors")))
+            try:
+                statistics = self._compute_statistics(poll, folder / "weights.safetensors")
+            except VisitDeclined as refusal:
+                return f"nothing leaves: {refusal}"
+            report.guest.CopyFrom(to_guest_message(statistics))
         else:
             logger.debug("resending the earlier report on %s", poll.version)
         reply = send_report(self.client, report, self.base)
         return f"{reply}; privacy budget: {self.budget.format_remaining(self.ledger.entries())}"
+
+    def _require_open(self, version: str) -> None:
+        """After an exclusion, the earlier report may not be resent, and a new one would spend a second query."""
+        if self.answers.are_statistics_closed(version):
+            raise VisitDeclined(ANSWERED_BEFORE, remedy="a query on the next backbone is answered as usual")
 
     def _earlier_report(self, poll: PollReply) -> VisitReport | None:
         """Find a report on this release in the ledger, unless it was withdrawn."""
@@ -128,8 +146,10 @@ class GuestVisitor:
         fetch_weights(self.client, poll, weights)
         try:
             load_weights(network, self.base, weights)
+            self.answers.note_backbone(poll.version, self.base, weights)
         finally:
             weights.unlink()
+        self._require_open(poll.version)  # only the weights show that another version has had this backbone
         images = self.load_images()
         with progress("computing features") as on_progress:
             features, logits = self._forward_separately(network, images, projection, on_progress)

@@ -6,16 +6,23 @@ import logging
 
 from agent.downloads.releases import delete_local_heads, fetched_releases, log_revoked
 from agent.identity import Identity
-from agent.participant.failures import RETRYABLE_ERRORS
 from agent.runtime import Agent
+from datavector.errors import ArtifactError, DiskFull, InternalError, Refused, TryAgain, Unreachable
 from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import AgentLimits
 
 logger = logging.getLogger(__name__)
 
+RETRYABLE_ERRORS = (ArtifactError, DiskFull, InternalError, Refused, TryAgain, Unreachable)  # a later call may succeed
+
 
 def poll_aggregator(
-    agent: Agent, policy: str, limits: AgentLimits | None = None, images_read_for: int | None = None
+    agent: Agent,
+    policy: str,
+    limits: AgentLimits | None = None,
+    images_read_for: int | None = None,
+    *,
+    can_train: bool = True,
 ) -> PollReply:
     """Poll the aggregator once, and return its reply, which names the release to evaluate if there is a new one.
 
@@ -25,7 +32,7 @@ def poll_aggregator(
     fetched = fetched_releases(agent.state)
     settings = agent.settings
     agent.status.update("certificate", agent.client.expiry_warning(), logging.WARNING)
-    trains = settings.accepts_retraining and agent.can_train
+    trains = settings.accepts_retraining and can_train
     versions = {*fetched}
     # Older aggregators take a poll that names versions without `trains` for `release fetch`, which confirms no restore.
     # In offline bundles, further versions could crowd out the fetched ones.

@@ -8,13 +8,17 @@ from functools import partial
 
 from google.protobuf.json_format import MessageToDict
 
+from agent.consent.guard import ConsentGuard
+from agent.consent.roster import TRAINING_SPLITS
 from agent.data.training_history import has_foreign_vector
 from agent.runtime import Agent, connect, last_policy
 from agent.settings import AgentSettings
 from agent.training import preflight
-from agent.training.finetune import TrainingInputs
+from agent.training.finetune import TrainingInputs, load_images
+from agent.training.image_choice import can_keep_roster, choose_images, keep_roster
 from agent.training.time_window import unknown_zone
-from datavector.errors import TryAgain, Unreachable
+from datavector.artifacts.base_model import BaseModel
+from datavector.errors import DataError, TryAgain, Unreachable
 from datavector.release.inference.prevalence import Prevalence
 from datavector.utils.fs import write_json
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
@@ -25,6 +29,8 @@ FOREIGN_VECTOR = (
     "the aggregator has a vector of this hospital that this state folder has no record of; a new one replaces it, and "
     "results are marked as possibly overlapping training. Restore its backup, and run one agent per certificate"
 )
+
+DataCheck = Callable[[Agent, BaseModel, PolicyInfo], tuple[TrainingInputs, str]]
 
 
 def check_this_machine(settings: AgentSettings, report: preflight.CheckReporter) -> None:
@@ -41,7 +47,10 @@ def check_this_machine(settings: AgentSettings, report: preflight.CheckReporter)
 
 
 def prepare(
-    agent: Agent, find_policy: Callable[[], tuple[PolicyInfo, str]], report: preflight.CheckReporter
+    agent: Agent,
+    find_policy: Callable[[], tuple[PolicyInfo, str]],
+    check_data: DataCheck,
+    report: preflight.CheckReporter,
 ) -> TrainingInputs:
     """Run the remaining checks, download the base model, and index the images.
 
@@ -49,6 +58,7 @@ def prepare(
 
     Args:
         find_policy: returns the policy to take part in, and the text of its check line.
+        check_data: `adopt_images`, or `preview_images`.
         report: prints or logs a check line.
     """
     settings = agent.settings
@@ -69,13 +79,52 @@ def prepare(
     if policy is not None and base is not None:
         if has_foreign_vector(agent.state, policy):
             logger.warning(FOREIGN_VECTOR)
-        inputs = checks.check_and_get("data", partial(preflight.check_data, settings, base, policy))
+        inputs = checks.check_and_get("data", partial(check_data, agent, base, policy))
     checks.raise_first_error()
     assert inputs is not None  # noqa: S101  otherwise a check has failed
     base = inputs.base
     counts = Prevalence.count(inputs.images.records, base.classes, agent.client.hospital, base.digest)
     counts.write(agent.state.frequencies)
     return inputs
+
+
+def preview_images(agent: Agent, base: BaseModel, policy: PolicyInfo) -> tuple[TrainingInputs, str]:
+    """Check the images that an agent would work with, and leave the roster as it is."""
+    review = ConsentGuard(agent.settings, base, policy.next_update.number).preview()
+    choice = choose_images(agent.settings, base, policy, review)
+    return choice.inputs, choice.summary
+
+
+def adopt_images(agent: Agent, base: BaseModel, policy: PolicyInfo, *, scans: bool) -> tuple[TrainingInputs, str]:
+    """Act on exclusions, choose the images to work with, and put them on the roster.
+
+    Args:
+        scans: whether the agent looks at its images again. It then goes on without new ones that are unusable.
+    """
+    settings = agent.settings
+    guard = ConsentGuard(settings, base, policy.next_update.number)
+    review = guard.check()
+    can_fall_back = can_keep_roster(settings, base, policy, review)
+    try:
+        choice = choose_images(settings, base, policy, review)
+        if choice.new_roster and can_fall_back:
+            require_decodable(agent, choice.inputs)
+    except DataError as error:
+        if not (scans and can_fall_back):
+            raise
+        choice = keep_roster(settings, base, policy, review, until="later")
+        logger.warning("going on without new images: %s", error)
+    if choice.new_roster:
+        if review.roster.is_training and (reason := review.why_unusable(settings.privacy.min_class_size)):
+            logger.warning("the training starts from the beginning, because %s", reason)
+        guard.draw_up_roster(review, choice.new_roster, choice.inputs.images)
+    return choice.inputs, choice.summary
+
+
+def require_decodable(agent: Agent, inputs: TrainingInputs) -> None:
+    """Raise DataError if too many images are damaged, before a usable roster is given up for them."""
+    for splits in (TRAINING_SPLITS, ("test",)):
+        load_images(agent, inputs, splits)
 
 
 def find_current_policy(agent: Agent) -> tuple[PolicyInfo, str]:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from google.protobuf.json_format import MessageToDict
 
+from agent.consent.roster import record_training
 from agent.data.training_history import TrainingHistory, has_foreign_vector
 from agent.runtime import Agent
 from agent.state_folder import read_stored
@@ -35,12 +36,12 @@ from datavector.data import (
     describe_training_minimum,
     report_decode_failures,
 )
-from datavector.errors import DataError, DataErrorCode, DataVectorError, Interrupted, Replaced
+from datavector.errors import DataError, DataVectorError, Interrupted, Replaced
 from datavector.evaluation.patient_counts import PatientIndex
 from datavector.labels import MIN_TRAINING_IMAGES, count_labels, keep_classes
 from datavector.training.disk_usage import RESULT_FILE
 from datavector.utils.console import format_count, format_list, progress
-from datavector.utils.fs import is_readable_file, write_json
+from datavector.utils.fs import write_json
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
 if TYPE_CHECKING:
@@ -55,15 +56,15 @@ class TrainingInputs:
     """The results of the preflight checks: the merge policy, its base model, and the images with their splits.
 
     Attributes:
-        has_waiting_images: whether newer images are left out, because they wait for the next update.
-        file_stamp: the images' `stamp_files` when they were indexed.
+        has_waiting_images: whether newer images are left out for now.
+        can_train: False if there are too few images to train on.
     """
 
     policy: PolicyInfo
     base: BaseModel
     images: ImageDataset
     has_waiting_images: bool = False
-    file_stamp: str = ""
+    can_train: bool = True
 
 
 def deliver_first_vector(agent: Agent, info: VectorInfo) -> None:
@@ -118,6 +119,7 @@ def train_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
     history = history.with_samples(inputs.images.records, folder)
     history.after_training(inputs.images.subset("train", "val").records, folder, sha256).write(state)
     write_json(state.announcement, MessageToDict(info))
+    record_training(state, vector=sha256)
     return info
 
 
@@ -175,7 +177,8 @@ def fine_tune(
             f"without the images that cannot be decoded, {describe_training_minimum(base.classes, min_patients)}",
             remedy="repair or remove those images; `datavector check` lists them",
         )
-    if agent.checked_images is not inputs.images:
+    is_first_training = folder == agent.state.training
+    if is_first_training and agent.checked_images != inputs.images:
         _log_dataset_problems(agent, base, [training_images, validation_images])
         agent.checked_images = inputs.images
     labelled_images = without_suppressed_labels(training_images, base, min_patients)
@@ -183,6 +186,8 @@ def fine_tune(
     has_trained = False
 
     def on_start(schedule: BatchSchedule) -> None:
+        if is_first_training:
+            record_training(agent.state)
         logger.info("this training has %d steps, in batches of %d", schedule.total_steps, schedule.batch_size)
 
     def on_epoch(report: EpochReport) -> None:
@@ -328,15 +333,9 @@ def load_images(agent: Agent, inputs: TrainingInputs, splits: Sequence[str]) -> 
         ):
             logger.warning("left out: %s", remark)
         agent.metrics.corrupt_images.labels(split).set(len(images.corrupt))
-        agent.must_scan |= not all(is_readable_file(failure.path) for failure in images.corrupt)
         datasets.append(images)
     inputs.images.require_few_failures([corrupt for images in datasets for corrupt in images.corrupt], max_corrupt)
     return datasets
-
-
-def is_share_outage(error: Exception) -> bool:
-    """Whether images that were indexed cannot be opened now, as when their network share is away."""
-    return isinstance(error, DataError) and error.code is DataErrorCode.READ_FAILED
 
 
 def _log_dataset_problems(agent: Agent, base: BaseModel, datasets: Sequence[DecodedImages]) -> None:

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import hashlib
-from contextlib import suppress
 from dataclasses import dataclass
 
 from agent.transport.withdrawal_replay import DAY
-from datavector.data import ImageDataset
 from datavector.wire.v1.exchange_pb2 import NextUpdate
 
 
@@ -20,12 +17,14 @@ class ImageWatch:
         update: as the aggregator has last described it.
         read_at: when the images were last read, in seconds.
         has_waiting_images: whether that left new ones out. They are trained on even if the agent does not watch.
+        is_scan_unfinished: whether the last attempt has failed. It is repeated even while new images must wait.
     """
 
     is_enabled: bool
     update: NextUpdate
     read_at: float
     has_waiting_images: bool = False
+    is_scan_unfinished: bool = False
 
     def __post_init__(self) -> None:
         self._read_for = 0 if self.has_waiting_images else self.update.number
@@ -41,6 +40,8 @@ class ImageWatch:
             self._read_for = 0
 
     def is_due(self, now: float) -> bool:
+        if self.is_scan_unfinished:
+            return True
         if self.read_for is None or self.update.new_images_wait:
             return False
         return self.read_for != self.update.number or now >= self.read_at + DAY
@@ -49,13 +50,3 @@ class ImageWatch:
         self.read_at = now
         self._read_for = self.update.number
         self.has_waiting_images = False
-
-
-def stamp_files(images: ImageDataset) -> str:
-    """Return a digest of the files' sizes and modification times, by which the image cache detects changes too."""
-    digest = hashlib.sha256()
-    for path in dict.fromkeys(path for path, _ in images.image_refs):
-        with suppress(OSError):
-            status = path.stat()
-            digest.update(f"{status.st_size} {status.st_mtime_ns},".encode())
-    return digest.hexdigest()

@@ -7,20 +7,15 @@ import os
 import shutil
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import TypeVar
 
-from agent.data.splits import all_for_testing, assign_splits, choose_test_fraction, is_evaluation_only
-from agent.data.training_history import TrainingHistory, has_foreign_vector
+from agent.data.splits import is_evaluation_only
 from agent.downloads.base_models import load_or_fetch_base
 from agent.identity import require_same_hospital
 from agent.runtime import policy_name
 from agent.settings import AgentSettings, PrivacySettings
-from agent.state_folder import AGENT, BACKUP_FILES, StateFolder, read_stored
-from agent.training.finetune import TrainingInputs
-from agent.training.image_watch import stamp_files
+from agent.state_folder import AGENT, BACKUP_FILES, StateFolder
 from agent.training.time_window import is_within_hours
 from agent.transport.client import Client
 from agent.transport.connection import require_hospital
@@ -29,11 +24,9 @@ from agent.transport.privacy_budget import PrivacyBudget, last_guest_decision, s
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.local_layers import describe_head_disclosure
 from datavector.card_fields import HOSPITAL_FIELDS, read_about
-from datavector.data import ImageDataset
 from datavector.differential_privacy import auroc_from_mu
 from datavector.errors import (
     BaseModelError,
-    DataError,
     DataVectorError,
     DiskFull,
     GpuBusy,
@@ -44,20 +37,16 @@ from datavector.errors import (
 )
 from datavector.pki.certificate import days_until, read_credentials
 from datavector.training.disk_usage import (
-    ACTIVATION_CACHE_FILE,
-    RESULT_FILE,
     RETRAINING_COPIES,
-    activation_cache_bytes,
     estimate_state_bytes,
 )
 from datavector.utils.console import format_count, format_list, print_line
 from datavector.utils.fs import claim_folder, translate_disk_full
-from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
+from datavector.wire.v1.exchange_pb2 import PolicyInfo
 
 logger = logging.getLogger(__name__)
 
 RENEW_DAYS = 30  # advise renewal this many days before the certificate expires
-MIN_REMAINING_FRACTION = 0.8  # of the last vector's training images; with fewer, a drive may be unmounted
 
 SETTINGS_BY_CHECK = {  # the settings that each check concerns, and the chart's values where their names differ
     "certificate": "tls.certificate, tls.key, tls.ca; with Helm tls.secret",
@@ -331,121 +320,3 @@ def check_base_model(settings: AgentSettings, client: Client, policy: PolicyInfo
     if not (settings.privacy.as_guest or is_evaluation_only(settings)):
         detail += f"; {describe_head_disclosure(base)}"
     return base, detail
-
-
-def check_data(settings: AgentSettings, base: BaseModel, policy: PolicyInfo) -> tuple[TrainingInputs, str]:
-    """Check that the images can be indexed, match the base model, and fit into the state folder once decoded.
-
-    While new images must wait for the next update, only those of the last vector are used. Offline bundles bring that
-    word too late, so an air-gapped hospital always uses all.
-    """
-    data = settings.require_data()
-    images = ImageDataset.read(
-        data.path, replace(data.manifest_options(base.classes), strict=settings.privacy.as_guest)
-    )
-    update = policy.next_update
-    waiting = 0
-    if update.new_images_wait and not settings.offline_dir:
-        earlier = TrainingHistory.read(StateFolder(settings.state)).last_samples(images.records, data.folder)
-        waiting = len(images) - len(earlier) if earlier else 0
-        images = replace(images, records=earlier or images.records)
-    images, summary = _check_images(settings, base, policy, images)
-    if waiting:
-        date = f"{datetime.fromtimestamp(min(update.not_before, 1 << 33), UTC):%Y-%m-%d %H:%M:%SZ}"
-        when = f"which can begin at {date}" if update.not_before else "which follows the running one"
-        summary += f" Left for the next update, {when}: {format_count(waiting, f'new {base.classes.unit}')}."
-    inputs = TrainingInputs(policy, base, images, has_waiting_images=bool(waiting), file_stamp=stamp_files(images))
-    return inputs, summary
-
-
-def _check_images(
-    settings: AgentSettings, base: BaseModel, policy: PolicyInfo, images: ImageDataset
-) -> tuple[ImageDataset, str]:
-    """Return the images with their splits, and a summary. Before the first training, record the test fraction."""
-    data = settings.require_data()
-    state = StateFolder(settings.state)
-    notes = [*images.notes]
-    if settings.privacy.as_guest:
-        _require_disk_space(state, base, images)
-        patients = format_count(len({record.group for record in images.records}), "patient")
-        return images, " ".join((f"{format_count(len(images), base.classes.unit)} of {patients}.", *notes))
-    if not (is_evaluation_only(settings) or state.has_trained):
-        state.test_split_marker.write_text(
-            str(choose_test_fraction(images, data, base.recipe, state)), encoding="utf-8"
-        )
-    all_records = images.records
-    images = assign_splits(images, settings, base.recipe)
-    if len(images) < len(all_records):
-        seen = format_count(len(all_records) - len(images), base.classes.unit)
-        notes.append(f"Not used: {seen} marked test, of patients whom this agent has trained on before.")
-    if is_evaluation_only(settings):
-        images.require_known_labels()
-        return images, f"{format_count(len(images), base.classes.unit)} to evaluate releases on"
-    if settings.training.enabled and not data.allow_fewer_images:
-        _require_no_data_loss(state, base, policy, images)
-    if state.ledger.active_vectors() and TrainingHistory.read(state).has_removed_images(all_records, data.folder):
-        notes.append(
-            "Images that were used in training are gone. `datavector lineage` lists the models that depend on them. "
-            "If a patient withdrew consent, run `datavector withdraw`."
-        )
-    summary = images.summary().raise_for_faults()
-    if not images.can_train(settings.privacy.min_class_size):
-        if not state.vector.is_file():  # no release has seen any of these images
-            images = all_for_testing(images)
-        _require_disk_space(state, base, images)
-        return images, " ".join((f"{format_count(len(images), base.classes.unit)}: too few to train on.", *notes))
-    _require_disk_space(state, base, images, _training_cache_bytes(settings, base, len(images.image_refs)))
-    return images, " ".join((f"{summary}.", *notes, *map(str, summary.remarks)))
-
-
-def _training_cache_bytes(settings: AgentSettings, base: BaseModel, image_count: int) -> int:
-    """Estimate the further disk space for cached activations, and for the inputs that training processes share."""
-    from datavector.training.device import choose_device, count_processes  # imports torch, which takes seconds
-
-    training = settings.training
-    folder = StateFolder(settings.state).training
-    size = 0
-    if training.enabled and count_processes(training, choose_device(training.device)) > 1:
-        size += activation_cache_bytes(base, image_count) or estimate_state_bytes(0, image_count, base.input.size)
-    if not (folder / RESULT_FILE).is_file():
-        already_cached = sum(file.stat().st_size for file in folder.glob(ACTIVATION_CACHE_FILE.format("*")))
-        size += max(0, activation_cache_bytes(base, image_count) - already_cached)
-    return size
-
-
-def _require_disk_space(state: StateFolder, base: BaseModel, images: ImageDataset, extra_bytes: int = 0) -> None:
-    """Raise DiskFull unless the state folder has space for the decoded images plus `extra_bytes`."""
-    needed, freed = images.cache_requirements(base.input, state.images)
-    if shutil.disk_usage(state.root).free + freed < needed + extra_bytes:
-        raise DiskFull(state.root, needed=needed + extra_bytes)
-
-
-def _require_no_data_loss(state: StateFolder, base: BaseModel, policy: PolicyInfo, images: ImageDataset) -> None:
-    """Raise DataError if a class, or over a fifth of the images, is gone since the last vector was trained.
-
-    A vector from the remaining images would replace the better one, which the aggregator then erases permanently. There
-    is no check if the last vector was withdrawn.
-    """
-    last = read_stored(state.announcement, VectorInfo())
-    is_foreign = policy.HasField("last_vector") and has_foreign_vector(state, policy)
-    if last is None or is_foreign:
-        last = policy.last_vector
-    if last.base_digest != base.digest:
-        return
-    if (last.base_digest, last.sha256) in state.ledger.vectors(withdrawn=True):
-        return
-    # After a software downgrade, an older agent may have trained the last vector. It held out no test split, so its
-    # image counts are compared with all images.
-    is_in_history = is_foreign or TrainingHistory.read(state).trained in ("", last.sha256)
-    training = images.subset("train") if is_in_history else images
-    current_counts = training.class_counts
-    last_counts = zip(base.classes, last.class_counts, strict=False)
-    lost_classes = [label for label, count in last_counts if count and not current_counts[label]]
-    if lost_classes or len(training) < MIN_REMAINING_FRACTION * last.sample_count:
-        lost = f", none of {format_list(lost_classes)}" if lost_classes else ""
-        raise DataError(
-            f"{format_count(last.sample_count, base.classes.unit)} went into this hospital's last vector, and now "
-            f"there are {len(training)}{lost}",
-            remedy="check that the drive is mounted, with all its folders, then start again; if the images were "
-            "removed on purpose, set data.allow_fewer_images = true",
-        )

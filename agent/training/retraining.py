@@ -12,6 +12,8 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
+from agent.consent.guard import ConsentGuard
+from agent.consent.roster import TRAINING_SPLITS
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from agent.training.finetune import TrainingInputs, deliver, fine_tune
@@ -25,31 +27,29 @@ logger = logging.getLogger(__name__)
 START_WEIGHTS_FILE = "start.safetensors"
 
 
-def retrain(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest | None, announced: VectorInfo) -> str:
+def retrain(
+    agent: Agent, inputs: TrainingInputs, start: RetrainingRequest | None, announced: VectorInfo, guard: ConsentGuard
+) -> str:
     """Retrain from the weights that the aggregator names and upload the vector, if the settings allow it now.
 
     Files of earlier retrainings are deleted, since their starting weights may have been revoked by another hospital's
     withdrawal.
 
     Args:
-        inputs: the policy, base model and images that passed the preflight checks.
+        inputs: the policy and base model that passed the preflight checks.
         start: a merged model, or the base model if its version is empty; None if no retraining is requested.
-        announced: the metadata of the hospital's first vector, whose image counts the new one repeats.
+        announced: the metadata of the hospital's first vector, whose image counts the new one repeats, even after an
+            exclusion: new counts would show the objector's class.
+        guard: provides the images.
     Returns:
         Why the retraining is skipped or postponed; "" if there is nothing to report.
     Raises:
         AlreadyWithdrawn: the hospital has withdrawn.
+        VisitDeclined: the weights are too far from the base model.
         Interrupted: the agent is stopped, or `training.hours` have ended. The next call resumes.
         DataVectorError: the retraining has failed. The next call resumes too.
     """
-    from agent.evaluation.evaluation_visit import VisitDeclined
-
-    if start is None or start.name != agent.declined_retraining:
-        agent.declined_retraining = ""
-    if start and (not agent.settings.accepts_retraining or agent.declined_retraining):
-        logger.debug("ignoring the request to retrain %s: disabled, or declined before", _describe_start(start))
-        start = None
-    if start is None:
+    if start is None or not agent.settings.accepts_retraining:
         delete_retraining_files(agent)
         return ""
     folder = _folder(agent, start)
@@ -58,7 +58,7 @@ def retrain(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest | Non
         folder.mkdir(parents=True, exist_ok=True)
         agent.state.visit_weights.replace(folder / START_WEIGHTS_FILE)
     settings = agent.settings.training
-    origin = _describe_start(start)
+    origin = describe_start(start)
     # A retraining from the base model has generation 0, but max_generation = 0 must forbid it as well.
     if max(start.generation, 1) > settings.max_generation:
         return (
@@ -69,12 +69,10 @@ def retrain(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest | Non
         return f"retraining {origin} is postponed: training.max_retrains_per_day is {settings.max_retrains_per_day}"
     if must_wait(agent, f"retraining {origin}"):
         return ""
+    permit = guard.permit(TRAINING_SPLITS)
     logger.info("retraining %s, for generation %d", origin, start.generation)
-    try:
-        _train(agent, inputs, start, announced, folder)
-    except VisitDeclined as error:
-        agent.declined_retraining = start.name
-        logger.error("not retrained %s: %s", origin, error)
+    with guard.sending(agent.client, permit):
+        _train(agent, replace(inputs, images=permit.images), start, announced, folder)
     delete_retraining_files(agent)
     return ""
 
@@ -105,7 +103,7 @@ def _train(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest, annou
     deliver(agent, info, files.vector)
 
 
-def _describe_start(start: RetrainingRequest) -> str:
+def describe_start(start: RetrainingRequest) -> str:
     return f"from {start.version}" if start.version else "from the base model, as the aggregator asks"
 
 

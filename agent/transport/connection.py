@@ -141,6 +141,7 @@ class Connection:
         self._on_retry = on_retry or (lambda _: None)
         self._on_reconnect = on_reconnect or (lambda _: None)
         self._patience_seconds = patience_seconds
+        self._check_images: Callable[[], None] = lambda: None
         self.retries_while_busy = True  # if False, TryAgain is left to the caller
         self._proxy = proxy
         self._stall_seconds = 3 * keepalive_seconds
@@ -238,6 +239,16 @@ class Connection:
         finally:
             self._patience_seconds = patience_seconds
 
+    @contextmanager
+    def checking(self, check_images: Callable[[], None]) -> Iterator[None]:
+        """Within the block, call `check_images` before each attempt to disclose something. It raises to stop it."""
+        outer_check = self._check_images
+        self._check_images = check_images
+        try:
+            yield
+        finally:
+            self._check_images = outer_check
+
     def with_retries(self, attempt: Callable[[], Result], sending: Disclosure | None = None) -> Result:
         """Call `attempt` until it succeeds, retrying transient errors with exponential backoff and jitter.
 
@@ -285,6 +296,8 @@ class Connection:
             if self._stopping.wait(pause):
                 raise Interrupted("stopped while waiting for the aggregator", remedy="start it again to go on")
             delay = min(2 * delay, MAX_RETRY_DELAY_SECONDS)
+            if sending is not None:
+                self._check_images()  # an outage can last for days
 
     # --- The connection
 

@@ -52,6 +52,7 @@ class OfflineClient(Client):
         medium: the folder through which bundles are exchanged, such as a USB drive.
         state: the agent's state folder.
         poll_request: the request for a model to evaluate, which every bundle repeats.
+        may_write_work: says whether spooled vectors and reports may go into a bundle now.
         options: passed on to `Connection`; only `hospital` and `reading` have an effect.
     """
 
@@ -67,12 +68,14 @@ class OfflineClient(Client):
         files: CertificateFiles,
         *,
         ledger: Ledger,
+        may_write_work: Callable[[], bool],
         **options: Unpack[ConnectionOptions],
     ) -> None:
         super().__init__("a letter", files, ledger=ledger, **options)  # the ledger shows this text as the address
         if not self.hospital:
             raise UsageError(f"{files.certificate} is a reader's", remedy="only hospitals write offline bundles")
         self._spool = OfflineSpool(state, medium, poll_request, self.report.identity, files, ledger)
+        self._may_write_work = may_write_work
         self._needs_bundle = not options.get("reading")  # whether the command fails if no bundle can be written
 
     def __enter__(self) -> Self:
@@ -89,7 +92,7 @@ class OfflineClient(Client):
         if OfflineClient._nesting_depth:
             return
         try:
-            self._spool.export_bundle()
+            self._spool.export_bundle(self._may_write_work)
         except DataVectorError as failure:
             if isinstance(error, NotReady) or (error is None and self._needs_bundle):
                 raise

@@ -18,7 +18,7 @@ from __future__ import annotations
 import logging
 import re
 import shutil
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -84,6 +84,8 @@ CALLS = {  # the other methods, with their descriptions, in the order in which t
     "CompleteVisit": "an evaluation report",
     "PreviewWithdrawal": "a question",
 }
+WORK = ("Upload", "BeginUpload", "CompleteVisit")  # the calls that were computed from images
+SPOOL_FOLDER = "post"
 MAX_QUERIES = 8  # older ones are dropped
 MAX_CARRIED_VERSIONS = 100  # limit on the downloaded releases that a poll copies from the previous poll
 REQUESTS: dict[str, type[Any]] = {  # request types of the calls whose reply is stored
@@ -129,7 +131,7 @@ class OfflineSpool:
         files: CertificateFiles,
         ledger: Ledger,
     ) -> None:
-        self._root = state / "post"
+        self._root = state / SPOOL_FOLDER
         self._bases = state / "bases"
         self._medium = medium
         self._key = self._root / "key.pem"
@@ -341,9 +343,11 @@ class OfflineSpool:
 
     # --- Outgoing bundles
 
-    def export_bundle(self) -> None:
+    def export_bundle(self, may_write_work: Callable[[], bool]) -> None:
         """Write the hospital's bundle to the medium, replacing the previous one.
 
+        Args:
+            may_write_work: asked if vectors or reports are pending. If it says no, the bundle has only the rest.
         Raises:
             DataVectorError: the medium is gone, full or write-protected. All calls stay in the spool.
         """
@@ -357,6 +361,9 @@ class OfflineSpool:
         with locked(self._root / "lock"):
             state = self._read_state()
             calls = [*self._pending_calls()]
+            without_work = [call for call in calls if _method_of(call) not in WORK]
+            if calls != without_work and not may_write_work():
+                calls = without_work
             state.written = next_sequence_number(state.written)
             self._write_state(state)
             aggregator_key = decode_public_key(state.site) if state.site else None
@@ -452,6 +459,18 @@ class OfflineSpool:
 
     def _write_state(self, state: _SpoolState) -> None:
         write_json(self._root / "post.json", state.model_dump(), mode=0o600)
+
+
+def discard_spooled_work(state: Path) -> None:
+    """Delete the vectors and reports that wait in a state folder's spool, and what a killed agent has left of any."""
+    root = state / SPOOL_FOLDER
+    if not root.is_dir():
+        return
+    with locked(root / "lock"):
+        calls = [call for call in root.glob("calls/*") if _method_of(call) in WORK]
+        for call in [*root.glob("half"), *calls]:
+            shutil.rmtree(call)
+        (root / "leaving").unlink(missing_ok=True)
 
 
 def _method_of(call: Path) -> str:

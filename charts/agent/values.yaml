@@ -65,8 +65,8 @@ data:
   test: 0.2
   # Fraction of unreadable images above which the agent stops.
   maxCorrupt: 0.05
-  # Train even if a class, or a fifth of the images, has disappeared since the last vector. Otherwise the agent stops,
-  # because a drive may be unmounted.
+  # Train even if a class, or a fifth of the images, has disappeared since the last vector. Otherwise the agent sends
+  # nothing, because a drive may be unmounted.
   allowFewerImages: false
   # Let a running agent look for new images daily, within training.hours, and train on them. Under a policy with a
   # minimum interval it does so anyway, once for each update.

@@ -6,6 +6,7 @@ from datavector.artifacts.base_model import BaseModel
 
 # Files in a run's folder.
 RESULT_FILE = "result.json"  # Exists once training has finished.
+TUNED_WEIGHTS_FILE = "tuned.safetensors"
 ACTIVATION_CACHE_FILE = "frozen-{}.bin"  # The placeholder is a prefix of the run's fingerprint.
 
 FLOAT16_BYTES = 2

@@ -30,7 +30,7 @@ from datavector.labels import MIN_TRAINING_IMAGES, known_labels, mask_rare_class
 from datavector.training.activation_cache import count_batches, with_cached_activations
 from datavector.training.cpu_time import training_cost, warn_if_slow
 from datavector.training.device import choose_device, count_processes, release_gpu_memory, translate_device_errors
-from datavector.training.disk_usage import ACTIVATION_CACHE_FILE, RESULT_FILE
+from datavector.training.disk_usage import ACTIVATION_CACHE_FILE, RESULT_FILE, TUNED_WEIGHTS_FILE
 from datavector.training.distributed import fit_distributed
 from datavector.training.head_init import RIDGE_PENALTY, Probe, embed_probe, solve_initial_head
 from datavector.training.inference import recompute_batchnorm_statistics, run_inference
@@ -51,8 +51,6 @@ from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import link_or_copy, sha256_file, write_json
 
 logger = logging.getLogger(__name__)
-
-TUNED_WEIGHTS_FILE = "tuned.safetensors"
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,20 @@
 """The agent's loop, entered after the preflight checks."""
 
+from agent.consent.guard import ConsentGuard
 from agent.participant import Loop, Participant
 from agent.training.finetune import deliver_first_vector, train_vector
+
+
+def draw_up_roster(agent, inputs):
+    """List a test's own records in a manifest, and put them on the roster with their splits."""
+    data = agent.settings.data
+    manifest = data.folder / "manifest.csv"
+    rows = [f"{record.path},{record.label},{record.group},{record.split}" for record in inputs.images]
+    manifest.write_text("\n".join(["file,label,patient,split", *rows]))
+    agent.settings = agent.settings.model_copy(update={"data": data.model_copy(update={"path": manifest})})
+    guard = ConsentGuard(agent.settings, inputs.base)
+    review = guard.check()
+    guard.draw_up_roster(review, inputs.images, inputs.images)
 
 
 def contribute(agent, inputs):
@@ -11,6 +24,8 @@ def contribute(agent, inputs):
 
 
 def poll_releases(agent, inputs, vector, *, once, trains=True):
+    if not agent.state.roster.exists():
+        draw_up_roster(agent, inputs)
     participant = Participant(agent, trains=trains, scans=not once)
     participant.take_part(inputs, vector)
     Loop(participant, once=once).run()

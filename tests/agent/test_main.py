@@ -20,7 +20,7 @@ from agent.transport.client import Client
 from agent.transport.connection import CertificateFiles
 from agent.transport.withdrawal_replay import WithdrawalReplay
 from datavector.data import ImageDataset
-from datavector.errors import AlreadyWithdrawn, CertificateError, DiskFull, Interrupted
+from datavector.errors import AlreadyWithdrawn, CertificateError, DiskFull, Interrupted, Unreachable
 from datavector.pki.authority import issue_hospital
 from datavector.release import DESCRIPTION_FILE
 from datavector.utils.fs import write_json
@@ -73,7 +73,7 @@ def test_polling_evaluates_each_release_once_until_stopped(aggregator, poll_args
 def test_release_is_evaluated_on_test_split_if_present(aggregator, poll_args, tmp_path, capsys):
     north, inputs, announcement = poll_args
     records = [replace(record, split="test") if record.split == "val" else record for record in inputs.images]
-    records.append(replace(records[0], split="val"))
+    records[0] = replace(records[0], split="val")
     aggregator.release()
     poll_releases(
         north,
@@ -84,10 +84,11 @@ def test_release_is_evaluated_on_test_split_if_present(aggregator, poll_args, tm
     assert "results for 2 images accepted" in capsys.readouterr().out
 
 
-def test_single_poll_returns_without_release_or_reachable_aggregator(poll_args, connect, capsys):
+def test_single_poll_returns_without_a_release_and_fails_without_an_answer(poll_args, connect, capsys):
     north, inputs, announcement = poll_args
     poll_releases(north, inputs, announcement, once=True)
-    poll_releases(Agent(north.settings, connect("localhost:1"), north.metrics), inputs, announcement, once=True)
+    with pytest.raises(Unreachable):
+        poll_releases(Agent(north.settings, connect("localhost:1"), north.metrics), inputs, announcement, once=True)
     assert visit_outcomes(north) == {"none": 1, "failed": 1}
     assert "the newest release could not be evaluated: the aggregator at" in capsys.readouterr().out
 

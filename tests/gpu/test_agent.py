@@ -14,6 +14,7 @@ from agent.data.dataset_check import run_check
 from agent.evaluation.evaluate import evaluate
 from agent.metrics import Metrics
 from agent.participant import Loop, Participant
+from agent.participant.phases import Training
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from agent.training import finetune
@@ -25,12 +26,12 @@ from aggregator.store.private_statistics import GuestStore
 from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.factory import build_model
 from datavector.data import ImageDataset, ManifestOptions
-from datavector.errors import DataVectorError, Interrupted
+from datavector.errors import DataVectorError, GpuBusy, Interrupted
 from datavector.head.private_statistics import ClippingFrame
 from datavector.training.trainer import CHECKPOINT_FILE
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 from tests.agent.conftest import make_agent_settings
-from tests.agent.loops import poll_releases
+from tests.agent.loops import draw_up_roster, poll_releases
 from tests.conftest import build_once
 from tests.datavector.training.dinov2 import small_base
 from tests.graph_cache import write_graph_cached
@@ -56,9 +57,10 @@ class Hospital:
     vector: VectorInfo
 
     def contribute(self) -> None:
-        participant = Participant(self.agent, inputs=self.inputs)
+        draw_up_roster(self.agent, self.inputs)
+        participant = Participant(self.agent, phase=Training(self.inputs))
         Loop(participant, once=True).run()
-        self.vector = participant.vector
+        self.vector = participant.phase.vector
 
     def poll(self, *, trains: bool = True) -> None:
         poll_releases(self.agent, self.inputs, self.vector, once=True, trains=trains)
@@ -176,7 +178,8 @@ def test_stop_signal_interrupts_wait_for_gpu(gpu, hospital, monkeypatch):
 
 def test_retraining_keeps_checkpoint_until_gpu_is_free(gpu, north, monkeypatch, caplog):
     epochs = fill_gpu_after_first_epoch(gpu, monkeypatch)
-    north.poll()
+    with pytest.raises(GpuBusy):
+        north.poll()
     assert north.pauses == [1, 5, 15, 60]
     assert "will be retried: the GPU is out of memory" in gpu_warnings(caplog)[-1]
     assert len(list(north.agent.state.retrainings.rglob(CHECKPOINT_FILE))) == 1
@@ -192,7 +195,8 @@ def test_federated_evaluation_waits_for_gpu_and_runs_in_float32(gpu, north, monk
     fetch = north.agent.client.fetch
     monkeypatch.setattr(north.agent.client, "fetch", lambda *args, **kwargs: downloads.append(fetch(*args, **kwargs)))
     gpu.failures = FOREVER
-    north.poll(trains=False)
+    with pytest.raises(GpuBusy):
+        north.poll(trains=False)
     assert "could not be evaluated: the GPU is out of memory" in gpu_warnings(caplog)[-1]
     assert not north.sent(EntryKind.VISIT)
 

@@ -14,9 +14,13 @@ import pytest
 import torch
 from google.protobuf.json_format import ParseDict
 
+from agent.consent.answers import Answers
 from agent.evaluation.private_visit import GuestVisitor
 from agent.ledger_report import describe_guarantee
+from agent.participant.preparation import preview_images
+from agent.runtime import Agent
 from agent.settings import PrivacySettings
+from agent.state_folder import StateFolder
 from agent.training import preflight
 from agent.transport.client import Client
 from agent.transport.disclosure_ledger import EntryKind, Ledger
@@ -51,6 +55,7 @@ def client(aggregator: AggregatorWithVector, connect: Callable[..., Client]) -> 
 def guest(client: Client, aggregator: AggregatorWithVector, train_set: DecodedImages) -> GuestVisitor:
     patients = tuple(replace(record, group=f"patient {index}") for index, record in enumerate(train_set.records))
     return GuestVisitor(
+        answers=Answers(StateFolder(client.ledger.path.parent)),
         budget=BUDGET,
         client=client,
         ledger=client.ledger,
@@ -267,7 +272,7 @@ def test_preflight_rejects_guarantee_with_active_vector_or_without_manifest(aggr
     guest_settings = make_agent_settings(tmp_path / "state", tmp_path / "data").model_copy(update={"privacy": settings})
     preflight.check_state(guest_settings)
     with pytest.raises(DataError, match=r"privacy\.dp_max_auroc needs a CSV manifest, and .*data is not one"):
-        preflight.check_data(guest_settings, aggregator.base, PolicyInfo())
+        preview_images(Agent(guest_settings, None, None), aggregator.base, PolicyInfo())
 
 
 class _ContainsEverything:

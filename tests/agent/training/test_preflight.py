@@ -11,6 +11,8 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 from PIL import Image
 
+from agent.participant.preparation import preview_images
+from agent.runtime import Agent
 from agent.settings import AgentSettings, Tls
 from agent.state_folder import StateFolder
 from agent.training import preflight
@@ -114,7 +116,7 @@ def test_enospc_in_state_folder_raises_disk_full_with_exit_code_1(tmp_path, monk
 
 
 def check_data(settings, base, **policy):
-    inputs, summary = preflight.check_data(settings, base, PolicyInfo(**policy))
+    inputs, summary = preview_images(Agent(settings, None, None), base, PolicyInfo(**policy))
     return inputs.images, summary
 
 

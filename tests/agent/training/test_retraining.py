@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from dataclasses import replace
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import numpy as np
 import onnxruntime
@@ -34,7 +34,7 @@ from datavector.wire.poll_reply import RetrainingRequest
 from datavector.wire.v1.exchange_pb2 import Network, PolicyInfo, VectorInfo
 from tests.agent.conftest import make_agent_settings
 from tests.agent.loops import contribute as contribute_as_usual
-from tests.agent.loops import poll_releases
+from tests.agent.loops import draw_up_roster, poll_releases
 from tests.conftest import build_once
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.datavector.training.samples import CLASSES, COLOURS
@@ -96,6 +96,7 @@ def contribute(make_hospital):
 
     def send(name: str, **training: object):
         agent, inputs = make_hospital(name, **training)
+        draw_up_roster(agent, inputs)
         info = train_vector(agent, inputs)
         deliver(agent, info, StateFolder(agent.settings.state).vector)
         return agent, inputs, info
@@ -309,7 +310,8 @@ def test_repeating_lost_retraining_is_exempt_from_daily_limit(tmp_path, monkeypa
 
     monkeypatch.setattr("agent.training.retraining._train", train)
     for start in ("small-1", "small-1+2", "small-4", ""):
-        retrain(agent, None, RetrainingRequest.from_message(Network(version=start, generation=1)), VectorInfo())
+        request = RetrainingRequest.from_message(Network(version=start, generation=1))
+        retrain(agent, TrainingInputs(None, None, None), request, VectorInfo(), MagicMock())
     assert trained == ["small-1"]
 
 

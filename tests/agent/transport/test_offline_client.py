@@ -58,7 +58,9 @@ class OfflineHospital:
         """Open the client as a command does: read the reply on entry, and write the bundle on exit."""
         files = (self.certificates / name for name in ("south.crt", "south.key", "ca.crt"))
         request = BeginVisitRequest(policy="small", **request_fields)  # type: ignore[arg-type]
-        with OfflineClient(self.medium, self.state, request, CertificateFiles(*files), ledger=self.ledger) as client:
+        with OfflineClient(
+            self.medium, self.state, request, CertificateFiles(*files), ledger=self.ledger, may_write_work=lambda: True
+        ) as client:
             yield client
 
     def sync(self) -> None:
@@ -542,7 +544,13 @@ def test_read_only_client_cannot_write_bundles(south: OfflineHospital):
     files = (south.certificates / name for name in ("serving.crt", "serving.key", "ca.crt"))
     with pytest.raises(UsageError, match="only hospitals write offline bundles"):
         OfflineClient(
-            south.medium, south.state, BeginVisitRequest(), CertificateFiles(*files), ledger=south.ledger, reading=True
+            south.medium,
+            south.state,
+            BeginVisitRequest(),
+            CertificateFiles(*files),
+            ledger=south.ledger,
+            may_write_work=bool,
+            reading=True,
         )
 
 

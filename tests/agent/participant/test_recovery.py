@@ -2,103 +2,28 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import shutil
 from unittest.mock import Mock
 
 import pytest
 
-from agent.metrics import Metrics
 from agent.participant import Loop, Participant
-from agent.runtime import Agent
-from agent.settings import AgentSettings
-from agent.state_folder import StateFolder
 from agent.training import finetune
-from aggregator.store.updates import UpdateRecords
-from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.factory import build_model
-from datavector.errors import DataError, DiskFull, Interrupted, TryAgain
+from datavector.errors import DataError, DiskFull, TryAgain
 from datavector.release import DESCRIPTION_FILE
 from datavector.utils.fs import write_json
 from datavector.wire.causes import Cause
-from tests.conftest import build_once
-from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
-from tests.graph_cache import write_graph_cached
-from tests.integration.conftest import CLASSES, draw_images
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture
-def receiver(start_receiver, tmp_path_factory, monkeypatch):
-    def make(folder):
-        model = small_base(folder, CLASSES)
-        write_graph_cached(model, build_model(model))
-
-    register_tiny_dinov2(monkeypatch)
-    monkeypatch.setattr("agent.training.image_watch.DAY", 0)
-    return start_receiver(BaseModel.load(build_once("recovery", tmp_path_factory, make)), poll_seconds=60)
-
-
-class Hospital:
-    """A running agent whose pauses take no time. The test acts while it sleeps."""
-
-    def __init__(self, agent: Agent, receiver) -> None:
-        self.agent = agent
-        self.folder = agent.settings.data.path
-        self._receiver = receiver
-        self._loop = Loop(Participant(agent), once=False)
-
-    def run(self, polls: int = 3) -> None:
-        self.agent.stop.wait = Mock(side_effect=[*(polls - 1) * [False], True])
-        with pytest.raises(Interrupted):
-            self._loop.run()
-
-    @property
-    def files(self):
-        return sorted(path for path in self.folder.rglob("*") if path.is_file())
-
-    @property
-    def first_vectors(self) -> int:
-        specs = (vector.spec for vector in self._receiver.records.vectors())
-        return sum(spec.hospital == self.agent.client.hospital and not (spec.start or spec.top_up_of) for spec in specs)
-
-    @property
-    def status(self):
-        return UpdateRecords(self._receiver.store, "small").agents()[self.agent.client.hospital]
-
-    def relabel(self, count: int = 4) -> None:
-        for file in self.files[:count]:
-            file.rename(self.files[-1].with_name(f"corrected-{file.name}"))
-
-
-@pytest.fixture
-def hospital(receiver, connect, authority, tmp_path):
-    def make(name: str, *, watch: bool = True) -> Hospital:
-        draw_images(tmp_path / name, seed=ord(name[0]), images=48)
-        settings = AgentSettings(
-            aggregator=receiver.address,
-            state=tmp_path / f"{name}-state",
-            tls={
-                "certificate": authority / f"{name}.crt",
-                "key": authority / f"{name}.key",
-                "ca": authority / "ca.crt",
-            },
-            data={"path": tmp_path / name, "watch": watch},
-            training={"epochs": 1, "device": "cpu"},
-        )
-        settings.state.mkdir()
-        client = connect(receiver.address, name, ledger=StateFolder(settings.state).ledger)
-        return Hospital(Agent(settings, client, Metrics()), receiver)
-
-    return make
 
 
 @pytest.fixture
 def release(hospital, receiver, caplog):
     """A function that gives a hospital a fetched release. It returns one that revokes it, and expects the alarm."""
 
-    def publish(north: Hospital):
+    def publish(north):
         south = hospital("south")
         south.run(1)
         fetched = north.agent.state.root / "model"
@@ -145,7 +70,7 @@ def test_agent_that_fails_at_its_start_still_reports_a_revocation(hospital, rele
 
     def restart(_polls):
         with pytest.raises(DataError):
-            Loop(Participant(north.agent), once=False).run()
+            Loop(Participant(north.agent, scans=False), once=True).run()
 
     north.run = restart
     revoke()
@@ -291,3 +216,48 @@ def test_damaged_images_end_the_first_start(hospital):
         file.write_bytes(file.read_bytes()[:100])
     with pytest.raises(DataError, match="cannot be decoded"):
         north.run()
+
+
+def test_restarted_member_retrains_without_damaged_new_images(hospital, release, receiver):
+    north = hospital("north")
+    north.run(1)
+    for file in north.files[:10]:
+        file.with_stem(f"new-{file.stem}").write_bytes(file.read_bytes()[:100])
+    north.restart()
+    north.run(2)
+    release(north)
+    north.run(1)
+    assert (north.first_vectors, north.status.failure) == (1, Cause.IMAGES)
+    assert any(vector.spec.start for vector in receiver.records.vectors())
+
+
+def test_restarted_member_waits_for_an_absent_share(hospital, release, tmp_path):
+    north = hospital("north")
+    north.run(1)
+    revoke = release(north)
+    share = north.folder.rename(tmp_path / "away")
+    north.restart()
+    revoke()
+    assert north.status.failure == Cause.IMAGES
+    share.rename(north.folder)
+    north.run()
+    assert (north.first_vectors, north.status.failure) == (1, "")
+
+
+def test_single_run_fails_after_a_failed_retraining_and_tells_the_aggregator(hospital, release, monkeypatch):
+    north = hospital("north")
+    north.run_once()
+    release(north)
+    monkeypatch.setattr("torch.save", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+    with pytest.raises(DiskFull):
+        north.run_once()
+    assert (north.status.failure, bool(north.status.visited)) == (Cause.DISK, True)
+
+
+def test_single_run_succeeds_if_its_retraining_is_only_postponed(hospital, release, monkeypatch, caplog):
+    north = hospital("north")
+    north.run_once()
+    release(north)
+    monkeypatch.setattr("agent.training.time_window.is_within_hours", lambda _: False)
+    north.run_once()
+    assert "waits for its hours" in caplog.text

@@ -1,0 +1,54 @@
+"""Deletes from the state folder what was computed from excluded images. Each step can be repeated after a crash."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from agent.data.training_history import delivered_vectors
+from agent.state_folder import StateFolder
+from datavector.artifacts.local_layers import local_layers_path
+from datavector.release import local_model_path
+from datavector.training.disk_usage import RESULT_FILE, TUNED_WEIGHTS_FILE
+from datavector.utils.fs import sha256_file
+
+
+def erase_caches_and_reports(state: StateFolder) -> None:
+    """Delete decoded pixels, features, logits and the local report."""
+    for suffix in ("json", "begun", "pixels", "part"):
+        _delete(state.images.glob(f"*.{suffix}"))
+    _delete([state.baselines, *state.local_heads.glob("*.npy"), *state.root.glob(f"{state.page.stem}.*")])
+    _delete(filter(Path.is_dir, state.visit.glob("*")))  # the activations of a killed evaluation
+
+
+def erase_local_heads(state: StateFolder) -> None:
+    """Delete the local heads, and their exports as far as that is permitted."""
+    _delete([state.local_heads])
+    for folder in state.release_folders():
+        with suppress(OSError):
+            local_model_path(Path(folder)).unlink()
+
+
+def erase_trainings(state: StateFolder) -> bool:
+    """Delete checkpoints and undelivered vectors, and return whether there were any.
+
+    The first training's record stays: it has no image data, and tells the next training to take another seed.
+    """
+    paths = {*state.training.glob("*"), *state.retrainings.glob("*/training"), *state.retrainings.glob("*/vector.*")}
+    paths.discard(state.training / RESULT_FILE)
+    if state.vector.is_file() and sha256_file(state.vector) in delivered_vectors(state):
+        paths.discard(state.training / TUNED_WEIGHTS_FILE)
+    else:
+        paths.update(filter(Path.exists, (state.vector, local_layers_path(state.vector))))
+    _delete(paths)
+    return bool(paths)
+
+
+def _delete(paths: Iterable[Path]) -> None:
+    for path in [*paths]:
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink(missing_ok=True)

@@ -1,0 +1,123 @@
+"""The tasks that run a release on the hospital's images: its evaluation, and its local head.
+
+Modules that need torchvision are imported after the preflight checks: the import takes seconds, and would delay errors.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from functools import cache, partial
+from typing import TYPE_CHECKING
+
+from agent.consent.answers import Answers
+from agent.consent.guard import ConsentGuard
+from agent.consent.roster import ALL_SPLITS, TRAINING_SPLITS
+from agent.data.training_history import TrainingHistory
+from agent.downloads.releases import export_local_head, fetched_releases
+from agent.identity import Identity
+from agent.participant.phases import (
+    Participating,
+)
+from agent.runtime import Agent
+from agent.training.finetune import TrainingInputs, load_images, report_progress
+from agent.transport.privacy_budget import PrivacyBudget
+from datavector.card_fields import read_about
+from datavector.data import DecodedImages
+from datavector.errors import ReleaseError
+from datavector.wire.poll_reply import PollReply
+from datavector.wire.v1.exchange_pb2 import VectorInfo
+
+if TYPE_CHECKING:
+    from agent.evaluation.evaluation_visit import Visitor
+    from agent.evaluation.private_visit import GuestVisitor
+
+logger = logging.getLogger(__name__)
+
+
+def evaluate_release(agent: Agent, phase: Participating, poll: PollReply, guard: ConsentGuard) -> bool:
+    """Evaluate the release that a poll names, and return whether that was done or declined, and not left for later."""
+    if not (poll.version and agent.settings.evaluation.enabled):
+        return False
+    if _must_skip(agent, create_visitor(agent, phase.inputs, phase.vector), poll):
+        return False
+    permit = guard.permit(ALL_SPLITS)
+    visitor = create_visitor(agent, replace(phase.inputs, images=permit.images), phase.vector)
+    if _must_skip(agent, visitor, poll):  # the check may have closed a guest's earlier answer
+        return False
+    with guard.sending(agent.client, permit):
+        logger.info("evaluation of %s: %s", poll.version, visitor.visit(poll, agent.state.visit))
+    return True
+
+
+def _must_skip(agent: Agent, visitor: Visitor | GuestVisitor, poll: PollReply) -> bool:
+    """Whether the release is not evaluated now. If so, log once why."""
+    if poll.version in Identity.read(agent.state).former_evaluations:
+        reason = f"{poll.version} was evaluated under this hospital's earlier name"
+    else:
+        reason = visitor.skip_reason(poll)
+    agent.status.update("evaluation", reason, logging.WARNING)
+    return bool(reason)
+
+
+def fit_missing_local_heads(agent: Agent, inputs: TrainingInputs, guard: ConsentGuard) -> None:
+    """Fit the heads of fetched releases, if they are to be exported, or if an exclusion may have erased them."""
+    from agent.evaluation.local_heads import LocalHeads
+
+    if not (agent.settings.export_local_head or Answers(agent.state).has_closed_any()):
+        return
+
+    @cache
+    def load_training() -> DecodedImages:
+        return load_images(agent, replace(inputs, images=guard.permit(TRAINING_SPLITS).images), ("train",))[0]
+
+    heads = LocalHeads(agent.state, inputs.base)
+    for version, release in fetched_releases(agent.state).items():
+        try:
+            if version not in agent.revoked and heads.fit_if_missing(release, load_training):
+                export_local_head(agent, release, version)
+        except (ReleaseError, OSError) as error:  # it may just have been replaced
+            agent.status.update(version, f"{version} gets no local head: {error}", logging.WARNING)
+
+
+def create_visitor(agent: Agent, inputs: TrainingInputs, vector_info: VectorInfo) -> Visitor | GuestVisitor:
+    """Create the object that evaluates releases on the images of `inputs`."""
+    from agent.evaluation.evaluation_visit import Visitor
+    from agent.evaluation.local_heads import LocalHeads
+    from agent.evaluation.private_visit import GuestVisitor
+    from datavector.training.device import choose_device
+    from datavector.training.precision import feature_dtype
+
+    settings = agent.settings
+    device = choose_device(settings.training.device)
+    if settings.privacy.as_guest:
+        return GuestVisitor(
+            budget=PrivacyBudget(settings.privacy.dp_max_auroc, settings.privacy.dp_max_queries),
+            answers=Answers(agent.state),
+            client=agent.client,
+            ledger=agent.state.ledger,
+            base=inputs.base,
+            load_images=lambda: load_images(agent, inputs, ("train",))[0],
+            report_progress=partial(report_progress, agent),
+            device=device,
+        )
+    # A hospital that has trained since has noted this in its history.
+    has_lost_history = not vector_info.sha256 and inputs.policy.HasField("last_vector")
+    return Visitor(
+        settings=settings.privacy,
+        max_per_day=settings.evaluation.max_per_day,
+        client=agent.client,
+        ledger=agent.state.ledger,
+        base=inputs.base,
+        vector=agent.state.vector if vector_info.sha256 else None,
+        announced=vector_info.class_counts or [0] * len(inputs.base.classes),  # older agents sent no class counts
+        load_images=lambda split: load_images(agent, inputs, (split,))[0],
+        held_out="test" if len(inputs.images.subset("test")) else "val",
+        records=inputs.images.records,
+        has_complete_history=TrainingHistory.read(agent.state).whole and not has_lost_history,
+        page=agent.state.page,
+        device=device,
+        about=read_about(settings.datasheet).stated() if settings.datasheet else {},
+        feature_dtype=feature_dtype(device, inputs.base, settings.training.precision),
+        local_heads=LocalHeads(agent.state, inputs.base) if inputs.base.head and vector_info.sha256 else None,
+    )

@@ -1,0 +1,218 @@
+"""The preflight check `data`: whether the agent keeps to its roster, or begins with the images that it has now."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from agent.consent.guard import vector_settings_digest
+from agent.consent.review import Review, find_loss
+from agent.data.splits import all_for_testing, assign_splits, choose_test_fraction, is_evaluation_only
+from agent.data.training_history import TrainingHistory, delivered_vectors, has_foreign_vector
+from agent.settings import AgentSettings
+from agent.state_folder import StateFolder, read_stored
+from agent.training.finetune import TrainingInputs
+from datavector.artifacts.base_model import BaseModel
+from datavector.data import ImageDataset
+from datavector.errors import DiskFull
+from datavector.training.disk_usage import (
+    ACTIVATION_CACHE_FILE,
+    RESULT_FILE,
+    activation_cache_bytes,
+    estimate_state_bytes,
+)
+from datavector.utils.console import format_count
+from datavector.wire.v1.exchange_pb2 import NextUpdate, PolicyInfo, VectorInfo
+
+REMOVED_IMAGES = (
+    "Images that were used in training are gone. `datavector lineage` lists the models that depend on them. "
+    "If a patient withdrew consent, run `datavector withdraw`."
+)
+
+
+class ImageChoice(NamedTuple):
+    """The images with their splits, and the text of the check's line.
+
+    Attributes:
+        new_roster: the images for the next roster, as the data have them; None if the roster stays.
+    """
+
+    inputs: TrainingInputs
+    summary: str
+    new_roster: ImageDataset | None = None
+
+
+def choose_images(settings: AgentSettings, base: BaseModel, policy: PolicyInfo, review: Review) -> ImageChoice:
+    """Choose the images, and check that they match the base model, and fit into the state folder once decoded."""
+    if not can_keep_roster(settings, base, policy, review):
+        return take_current_images(settings, base, policy, review)
+    if review.roster.is_training:  # or a training of several nights would never end
+        return keep_roster(settings, base, policy, review, until="the next vector, as a training has begun")
+    if _must_wait(settings, policy) or not calls_for_new_vector(review, policy.next_update):
+        return keep_roster(settings, base, policy, review, until=_describe_update(policy.next_update))
+    return take_current_images(settings, base, policy, review)
+
+
+def calls_for_new_vector(review: Review, update: NextUpdate) -> bool:
+    """Whether the images have changed enough. Routine exclusions begin no update, but take part in the next one."""
+    excluded_in = review.roster.excluded_in_update
+    has_next_update_begun = 0 < (excluded_in or 0) < update.number
+    return bool(review.added or review.is_edited or review.loss or has_next_update_begun)
+
+
+def can_keep_roster(settings: AgentSettings, base: BaseModel, policy: PolicyInfo, review: Review) -> bool:
+    """Whether the roster has a training, or a vector, that is still of use."""
+    roster = review.roster
+    state = StateFolder(settings.state)
+    is_same_task = (roster.base, roster.settings) == (base.digest, vector_settings_digest(settings))
+    if not (roster.has_training and is_same_task) or review.why_unusable(settings.privacy.min_class_size):
+        return False
+    if roster.is_training:
+        return settings.training.enabled and not roster.has_lost_training_images
+    is_withdrawn = (roster.base, roster.vector) in state.ledger.vectors(withdrawn=True)
+    if is_withdrawn or has_foreign_vector(state, policy) or not state.vector.is_file():
+        return False
+    # A vector with an excluded image cannot be sent again, so it is of use only while the aggregator has it.
+    return not roster.has_lost_training_images or _aggregator_has_vector(state, policy)
+
+
+def _aggregator_has_vector(state: StateFolder, policy: PolicyInfo) -> bool:
+    """Whether the first vector was delivered, and has not been lost or quarantined since, as far as is known."""
+    announced = read_stored(state.announcement, VectorInfo()) or VectorInfo()
+    names_last_vector = policy.HasField("next_update")  # older aggregators, and the policy of the last start, do not
+    is_missing = names_last_vector and policy.last_vector.sequence < announced.sequence
+    return announced.sha256 in delivered_vectors(state) and not is_missing
+
+
+def keep_roster(
+    settings: AgentSettings, base: BaseModel, policy: PolicyInfo, review: Review, *, until: str
+) -> ImageChoice:
+    """Go on with the roster's remaining images, in their splits. `until` says what new images are left for."""
+    images = review.remaining
+    summary = _check_for_training(settings, base, images) + _describe_waiting(review.added, base, until)
+    is_waiting = calls_for_new_vector(review, policy.next_update)
+    return ImageChoice(TrainingInputs(policy, base, images, has_waiting_images=is_waiting), summary)
+
+
+def take_current_images(settings: AgentSettings, base: BaseModel, policy: PolicyInfo, review: Review) -> ImageChoice:
+    """Split the current images anew. While new ones must wait, take only those of the last vector, if all are left."""
+    state = StateFolder(settings.state)
+    folder = settings.require_data().folder
+    history = TrainingHistory.read(state)
+    listed = review.current
+    if _must_wait(settings, policy):
+        listed = replace(listed, records=history.last_samples(listed.records, folder) or listed.records)
+    images, summary = _split_and_check(settings, base, policy, listed)
+    is_first_roster = not review.roster.base  # otherwise the guard has logged each exclusion
+    if is_first_roster and state.ledger.active_vectors() and history.has_removed_images(listed.records, folder):
+        summary += f" {REMOVED_IMAGES}"
+    waiting = len(review.current) - len(listed)
+    summary += _describe_waiting(waiting, base, _describe_update(policy.next_update))
+    can_train = settings.privacy.as_guest or images.can_train(settings.privacy.min_class_size)
+    inputs = TrainingInputs(policy, base, images, has_waiting_images=bool(waiting), can_train=can_train)
+    return ImageChoice(inputs, summary, new_roster=listed)
+
+
+def _must_wait(settings: AgentSettings, policy: PolicyInfo) -> bool:
+    """Whether new images wait for the next update. Offline bundles bring that word too late, so they never do there."""
+    return policy.next_update.new_images_wait and not settings.offline_dir
+
+
+def _describe_update(update: NextUpdate) -> str:
+    date = f"{datetime.fromtimestamp(min(update.not_before, 1 << 33), UTC):%Y-%m-%d %H:%M:%SZ}"
+    return "the next update, " + (
+        f"which can begin at {date}" if update.not_before else "which follows the running one"
+    )
+
+
+def _describe_waiting(count: int, base: BaseModel, until: str) -> str:
+    return f" Left for {until}: {format_count(count, f'new {base.classes.unit}')}." if count else ""
+
+
+def _split_and_check(
+    settings: AgentSettings, base: BaseModel, policy: PolicyInfo, listed: ImageDataset
+) -> tuple[ImageDataset, str]:
+    """Return the images with their splits, and a summary. Before the first training, record the test fraction."""
+    data = settings.require_data()
+    state = StateFolder(settings.state)
+    unit = base.classes.unit
+    if settings.privacy.as_guest:
+        _require_disk_space(state, base, listed)
+        patients = format_count(len({record.group for record in listed}), "patient")
+        return listed, " ".join((f"{format_count(len(listed), unit)} of {patients}.", *listed.notes))
+    if not (is_evaluation_only(settings) or state.has_trained):
+        state.test_split_marker.write_text(
+            str(choose_test_fraction(listed, data, base.recipe, state)), encoding="utf-8"
+        )
+    images = assign_splits(listed, settings, base.recipe)
+    if is_evaluation_only(settings):
+        images.require_known_labels()
+        return images, f"{format_count(len(images), unit)} to evaluate releases on"
+    if unused := len(listed) - len(images):
+        note = f"Not used: {format_count(unused, unit)} marked test, of patients whom this agent has trained on before."
+        images = replace(images, notes=[*images.notes, note])
+    if settings.training.enabled and not data.allow_fewer_images:
+        _require_no_data_loss(state, base, policy, images)
+    if images.can_train(settings.privacy.min_class_size):
+        return images, _check_for_training(settings, base, images)
+    images.summary().raise_for_faults()
+    if not state.vector.is_file():  # no release has seen any of these images
+        images = all_for_testing(images)
+    _require_disk_space(state, base, images)
+    return images, " ".join((f"{format_count(len(images), unit)}: too few to train on.", *images.notes))
+
+
+def _check_for_training(settings: AgentSettings, base: BaseModel, images: ImageDataset) -> str:
+    summary = images.summary().raise_for_faults()
+    cache_bytes = _training_cache_bytes(settings, base, len(images.image_refs))
+    _require_disk_space(StateFolder(settings.state), base, images, cache_bytes)
+    return " ".join((f"{summary}.", *images.notes, *map(str, summary.remarks)))
+
+
+def _training_cache_bytes(settings: AgentSettings, base: BaseModel, image_count: int) -> int:
+    """Estimate the further disk space for cached activations, and for the inputs that training processes share."""
+    from datavector.training.device import choose_device, count_processes  # imports torch, which takes seconds
+
+    training = settings.training
+    folder = StateFolder(settings.state).training
+    size = 0
+    if training.enabled and count_processes(training, choose_device(training.device)) > 1:
+        size += activation_cache_bytes(base, image_count) or estimate_state_bytes(0, image_count, base.input.size)
+    if not (folder / RESULT_FILE).is_file():
+        already_cached = sum(file.stat().st_size for file in folder.glob(ACTIVATION_CACHE_FILE.format("*")))
+        size += max(0, activation_cache_bytes(base, image_count) - already_cached)
+    return size
+
+
+def _require_disk_space(state: StateFolder, base: BaseModel, images: ImageDataset, extra_bytes: int = 0) -> None:
+    """Raise DiskFull unless the state folder has space for the decoded images plus `extra_bytes`."""
+    needed, freed = images.cache_requirements(base.input, state.images)
+    if shutil.disk_usage(state.root).free + freed < needed + extra_bytes:
+        raise DiskFull(state.root, needed=needed + extra_bytes)
+
+
+def _require_no_data_loss(state: StateFolder, base: BaseModel, policy: PolicyInfo, images: ImageDataset) -> None:
+    """Raise DataError if a class, or over a fifth of the images, is gone since the last vector was trained.
+
+    A vector from the remaining images would replace the better one, which the aggregator then erases permanently. There
+    is no check if the last vector was withdrawn.
+    """
+    last = read_stored(state.announcement, VectorInfo())
+    is_foreign = policy.HasField("last_vector") and has_foreign_vector(state, policy)
+    if last is None or is_foreign:
+        last = policy.last_vector
+    if last.base_digest != base.digest:
+        return
+    if (last.base_digest, last.sha256) in state.ledger.vectors(withdrawn=True):
+        return
+    # After a software downgrade, an older agent may have trained the last vector. It held out no test split, so its
+    # image counts are compared with all images.
+    is_in_history = is_foreign or TrainingHistory.read(state).trained in ("", last.sha256)
+    training = images.subset("train") if is_in_history else images
+    current_counts = training.class_counts
+    last_counts = zip(base.classes, last.class_counts, strict=False)
+    lost_classes = [label for label, count in last_counts if count and not current_counts[label]]
+    if loss := find_loss(last.sample_count, len(training), lost_classes, base.classes.unit):
+        raise loss

@@ -1,0 +1,109 @@
+"""Real agents with a tiny network, and an aggregator that merges when the test says so."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from agent.metrics import Metrics
+from agent.participant import Loop, Participant
+from agent.runtime import Agent
+from agent.settings import AgentSettings
+from agent.state_folder import StateFolder
+from aggregator.store.updates import UpdateRecords
+from datavector.artifacts.base_model import BaseModel
+from datavector.backbones.factory import build_model
+from datavector.errors import Interrupted
+from tests.conftest import build_once
+from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
+from tests.graph_cache import write_graph_cached
+from tests.integration.conftest import CLASSES, draw_images
+
+
+@pytest.fixture
+def receiver(start_receiver, tmp_path_factory, monkeypatch):
+    def make(folder):
+        model = small_base(folder, CLASSES)
+        write_graph_cached(model, build_model(model))
+
+    register_tiny_dinov2(monkeypatch)
+    monkeypatch.setattr("agent.training.image_watch.DAY", 0)
+    return start_receiver(BaseModel.load(build_once("recovery", tmp_path_factory, make)), poll_seconds=60)
+
+
+class Hospital:
+    """A running agent whose pauses take no time. The test acts while it sleeps."""
+
+    def __init__(self, agent: Agent, receiver) -> None:
+        self.agent = agent
+        self.folder = agent.settings.data.path
+        self._receiver = receiver
+        self.objectors = set()
+        self._patients = {}
+        self.restart()
+
+    def restart(self, **data) -> None:
+        """Begin as a new process does, with other settings under `data`, if any."""
+        settings = self.agent.settings
+        settings = settings.model_copy(update={"data": settings.data.model_copy(update=data)})
+        self.agent = Agent(settings, self.agent.client, Metrics())
+        self._loop = Loop(Participant(self.agent), once=False)
+
+    def run_once(self) -> None:
+        self.restart()
+        self.agent.stop.wait = Mock(return_value=False)
+        Loop(Participant(self.agent, scans=False), once=True).run()
+
+    def write_manifest(self, *objectors) -> None:
+        """List all files, with `consent` no for these and earlier objectors."""
+        self.objectors.update(objectors)
+        rows = ["file,label,patient,consent"]
+        for file in self.files:
+            patient = self._patients.setdefault(file.read_bytes(), f"patient{len(self._patients)}")
+            rows.append(f"{file},{file.parent.name},{patient},{'no' if file in self.objectors else 'yes'}")
+        (self.folder / "manifest.csv").write_text("\n".join(rows))
+
+    def run(self, polls: int = 3) -> None:
+        self.agent.stop.wait = Mock(side_effect=[*(polls - 1) * [False], True])
+        with pytest.raises(Interrupted):
+            self._loop.run()
+
+    @property
+    def files(self):
+        return sorted(self.folder.rglob("*.png"))
+
+    @property
+    def first_vectors(self) -> int:
+        specs = (vector.spec for vector in self._receiver.records.vectors())
+        return sum(spec.hospital == self.agent.client.hospital and not (spec.start or spec.top_up_of) for spec in specs)
+
+    @property
+    def status(self):
+        return UpdateRecords(self._receiver.store, "small").agents()[self.agent.client.hospital]
+
+    def relabel(self, count: int = 4) -> None:
+        for file in self.files[:count]:
+            file.rename(self.files[-1].with_name(f"corrected-{file.name}"))
+
+
+@pytest.fixture
+def hospital(receiver, connect, authority, tmp_path):
+    def make(name: str, *, watch: bool = True, epochs: int = 1) -> Hospital:
+        draw_images(tmp_path / name, seed=ord(name[0]), images=48)
+        settings = AgentSettings(
+            aggregator=receiver.address,
+            state=tmp_path / f"{name}-state",
+            tls={
+                "certificate": authority / f"{name}.crt",
+                "key": authority / f"{name}.key",
+                "ca": authority / "ca.crt",
+            },
+            data={"path": tmp_path / name, "watch": watch},
+            training={"epochs": epochs, "device": "cpu"},
+        )
+        settings.state.mkdir()
+        client = connect(receiver.address, name, ledger=StateFolder(settings.state).ledger)
+        return Hospital(Agent(settings, client, Metrics()), receiver)
+
+    return make
