@@ -11,7 +11,8 @@ TESTS   = pytest --numprocesses=$(shell expr $(CORES) + 1) --dist=worksteal --ba
 QUICK  := -m "not slow and not kubernetes"
 CORE   := tests/agent/training/test_finetune.py tests/datavector/training/test_full_fine_tuning.py \
           tests/agent/transport/test_upload.py tests/aggregator/receiver/test_uploads.py tests/aggregator/test_job.py \
-          tests/aggregator/embedded/test_reconciler.py tests/aggregator/control/planning/test_anonymity_cohorts.py
+          tests/aggregator/embedded/test_reconciler.py tests/aggregator/control/planning/test_anonymity_cohorts.py \
+          tests/agent/participant tests/agent/histories tests/agent/training/test_retraining.py
 
 export UV_CACHE_DIR ?= $(CURDIR)/.cache
 export UV_SYSTEM_CERTS := 1
@@ -47,7 +48,7 @@ test: $(READY)          ## what everybody can run, in minutes: real TLS, real pr
 	@rm -rf .tests-$@
 	@echo "Left to make test-all: many examples of each property, kills, outages, every page. Left to make e2e: Kubernetes."
 
-test-core: $(READY)     ## the slow tests of fine-tuning, upload, merge job, reconciler and cohorts
+test-core: $(READY)     ## the slow tests of training, consent, recovery, upload, merge job, reconciler and cohorts
 	$(BIN)/$(TESTS) -m "slow and not kubernetes" $(CORE)
 	@rm -rf .tests-$@
 

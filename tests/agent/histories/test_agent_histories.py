@@ -1,0 +1,246 @@
+"""Random histories of the real agent: its loop, state folder, ledger, trainer and transport. HISTORIES=300 runs more.
+
+Events happen while it sleeps, after an epoch, during an outage, and before a report or a bundle leaves.
+"""
+
+import errno
+import os
+import random
+import threading
+from contextlib import suppress
+from types import SimpleNamespace
+
+import pytest
+
+from agent.evaluation.evaluation_visit import Visitor
+from agent.metrics import Metrics
+from agent.participant import Loop, Participant
+from agent.runtime import Agent, connect, lock_state_folder
+from agent.settings import AgentSettings
+from agent.state_folder import StateFolder
+from agent.transport.disclosure_ledger import Ledger
+from datavector.artifacts.base_model import BASE_GRAPH_FILE
+from datavector.errors import DataVectorError, Interrupted, Unreachable
+from tests.agent.histories.archive import CLASSES, SIZE, Archive
+from tests.agent.histories.scripted_receiver import ScriptedReceiver
+from tests.agent.histories.witness import Witness, wrap
+from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
+
+pytestmark = pytest.mark.slow
+
+MODES = ("running", "once", "offline", "guest", "watching", "evaluating")
+EVENTS = 50
+MAX_OBJECTIONS = 8  # more could need data.allow_fewer_images
+CALM_POLLS = 15  # longer than the longest back-off
+
+
+class Killed(BaseException):
+    """Ends the agent as SIGKILL does: every later write of it fails too."""
+
+
+class History:
+    """One hospital, and what happens to it. A trouble lasts for a number of events."""
+
+    def __init__(self, seed, serving, relay, authority, folder, monkeypatch):
+        self.random = random.Random(seed)
+        self.mode = MODES[seed % len(MODES)]
+        self.trains = self.mode not in ("guest", "evaluating")
+        self.archive = Archive(folder / "images", has_manifest=not self.trains or self.random.random() < 0.7)
+        self.has_filter = bool(self.archive.manifest) and self.random.random() < 0.6
+        self.aggregator = serving.receiver
+        self.relay = relay
+        self.events_left = EVENTS
+        self.troubles = dict.fromkeys(("archive away", "outage", "full disk", "daytime"), 0)
+        self.writes_until_kill = None
+        self.settings = AgentSettings(
+            aggregator=serving.address,
+            offline_dir=folder / "stick" if self.mode == "offline" else None,
+            state=folder / "state",
+            tls={"certificate": authority / "north.crt", "key": authority / "north.key", "ca": authority / "ca.crt"},
+            data={
+                "path": self.archive.manifest if self.mode == "guest" else self.archive.folder,
+                "filter": {"consent": "yes"} if self.has_filter else {},
+                "watch": self.mode == "watching",
+            },
+            training={"enabled": self.mode != "evaluating", "epochs": 2, "batch_size": 32, "device": "cpu"},
+            privacy={"max_update_norm_ratio": 1000, "min_class_size": 2}
+            | ({"dp_max_auroc": 0.9, "dp_max_queries": 50} if self.mode == "guest" else {}),
+        )
+        for name in ("state", "stick"):
+            (folder / name).mkdir()
+        self.witness = Witness(monkeypatch, self.archive, self.aggregator.backbones, self.happen, self._on_call)
+        wrap(monkeypatch, os, "fsync", self._on_write)
+        for module in ("agent.training.time_window", "agent.participant.tasks"):
+            monkeypatch.setattr(f"{module}.is_within_hours", lambda _: not self.troubles["daytime"])
+        self._agent_thread = None
+
+    # --- Events
+
+    def happen(self):
+        """Let time pass, with one event."""
+        agent_thread = self._agent_thread
+        self._agent_thread = None  # the events' own writes never fail
+        self.troubles = {name: max(0, left - 1) * bool(self.events_left) for name, left in self.troubles.items()}
+        if not self.troubles["archive away"]:
+            self.archive.come_back()
+        if self.events_left:
+            self.events_left -= 1
+            self.random.choices((self._change_images, self._request, self._begin_trouble), (3, 4, 2))[0]()
+        self._agent_thread = agent_thread
+
+    def _choose(self, *events):
+        event = self.random.choice(events)
+        print("event:", event)
+        return event
+
+    def _change_images(self):
+        archive = self.archive
+        if archive.is_away:
+            return
+        number = self.random.choice(archive.consenting)
+        objections = ("objection", "objection", "renumbering") * (len(archive.excluded) < MAX_OBJECTIONS)
+        match self._choose(*objections, "new images", "renaming", "relabelling"):
+            case "objection":
+                archive.exclude(number, deletes_row=not self.has_filter or self.random.random() < 0.3)
+            case "renumbering":
+                archive.exclude_and_renumber(number)
+            case "new images":
+                archive.add(2)
+            case event:
+                archive.move(number, relabels=event == "relabelling")
+
+    def _request(self):
+        aggregator = self.aggregator
+        match self._choose("new backbone", "new head", "same version", "retraining", "top-up", "update"):
+            case "new backbone":
+                aggregator.to_evaluate = aggregator.publish()
+            case "new head":
+                aggregator.to_evaluate = aggregator.publish(same_backbone=True)
+            case "same version":
+                aggregator.to_evaluate = aggregator.reports[-1].version if aggregator.reports else None
+            case "retraining":
+                aggregator.to_train_from = aggregator.to_evaluate = aggregator.publish()
+            case "top-up":
+                aggregator.to_train_from = ""
+            case "update":
+                aggregator.update.number += aggregator.update.new_images_wait
+                aggregator.update.new_images_wait ^= True
+
+    def _begin_trouble(self):
+        trouble = self._choose(*self.troubles, "kill")
+        if trouble == "kill":
+            self.writes_until_kill = self.random.randint(1, 12)
+            return
+        if trouble == "archive away":
+            # Without a filter, an agent that has never worked with the archive cannot miss a part of it.
+            if self.archive.is_away or not (self.has_filter or self.witness.images_by_work):
+                return
+            self.archive.go_away()
+        self.troubles[trouble] = self.random.randint(1, 4)
+
+    def _on_write(self, _fsync, _descriptor):
+        if threading.current_thread() is not self._agent_thread:
+            return
+        if self.writes_until_kill is not None:
+            self.writes_until_kill -= 1
+            if self.writes_until_kill <= 0:
+                raise Killed
+        if self.troubles["full disk"]:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    def _on_call(self, *, is_reply):
+        is_reply_lost = is_reply and self.events_left and self.random.random() < 0.1
+        if self.troubles["outage"] or is_reply_lost:
+            raise Unreachable("an outage", remedy="wait")
+
+    # --- The agent
+
+    def run_agent(self, sleep):
+        """Run one process of the agent to its end. `sleep` returns whether it is stopped."""
+        once = self.mode in ("once", "offline")
+        print("the agent starts")
+        self._agent_thread = threading.current_thread()
+        try:
+            with (
+                lock_state_folder(StateFolder(self.settings.state)),
+                connect(self.settings, patience_seconds=None) as client,
+            ):
+                client._stopping = SimpleNamespace(wait=lambda _: self.happen(), is_set=bool)
+                agent = Agent(self.settings, client, Metrics())
+                agent.stop.wait = sleep
+                with suppress(Interrupted):
+                    Loop(Participant(agent, scans=not once), once=once).run()
+                self.happen()
+        except Killed:
+            self.writes_until_kill = None
+        except (DataVectorError, OSError) as error:
+            print("the agent exits:", error)
+            is_member = any(entry.state == "sent" and entry.what in ("vector", "visit") for entry in self._ledger())
+            assert once or not is_member, "a member's agent has ended"
+        finally:
+            self._agent_thread = None
+        self.happen()
+        self._carry_bundle()
+
+    def _ledger(self):
+        return StateFolder(self.settings.state).ledger.entries()
+
+    def _carry_bundle(self):
+        stick = self.settings.offline_dir
+        is_forgotten = self.events_left and self.random.random() < 0.3
+        if stick and (stick / "from-north.letter").is_file() and not is_forgotten:
+            self.relay.relay(stick / "from-north.letter", stick / "to-north.letter", lambda *_: None)
+
+    def run(self):
+        """Run the events, and then ask for one more contribution, from the process that is running by then."""
+        last_version = None
+        calm_polls = 0
+
+        def has_ended():
+            nonlocal last_version, calm_polls
+            if self.events_left or any(self.troubles.values()):
+                return False
+            self.writes_until_kill = None
+            last_version = last_version or self._ask_for_everything()
+            calm_polls += 1
+            has_contributed = self._has_contributed_to(last_version)
+            assert has_contributed or calm_polls <= CALM_POLLS, "the agent does not contribute again"
+            return has_contributed
+
+        if self.has_filter and self.random.random() < 0.3:  # the first export is late
+            self.archive.go_away()
+            self.troubles["archive away"] = 3
+        while not has_ended():
+            self.run_agent(sleep=lambda _: self.happen() or has_ended())
+
+    def _ask_for_everything(self):
+        self.aggregator.to_evaluate = self.aggregator.to_train_from = version = self.aggregator.publish()
+        return version
+
+    def _has_contributed_to(self, version):
+        field = {"guest": "guest", "evaluating": "validation"}.get(self.mode, "sums")
+        has_reported = any(report.version == version and report.HasField(field) for report in self.aggregator.reports)
+        has_retrained = any(vector.spec.start == version for vector in self.aggregator.resources.vectors())
+        return has_reported and has_retrained == self.trains
+
+
+@pytest.fixture
+def serving(start_receiver, tmp_path, monkeypatch):
+    register_tiny_dinov2(monkeypatch)
+    monkeypatch.setattr("tests.serving.Receiver", ScriptedReceiver)
+    monkeypatch.setattr("agent.training.image_watch.DAY", 0)
+    monkeypatch.setattr(Ledger, "recent", lambda *_: [])  # as if a day passed between tasks
+    monkeypatch.setattr(Visitor, "_write_local_report", lambda *_: None)  # it would take most of the time
+    base = small_base(tmp_path / "base", CLASSES, SIZE)
+    (base.path / BASE_GRAPH_FILE).touch()  # no Job runs here
+    serving = start_receiver(base, poll_seconds=60)
+    serving.receiver.begin(base)
+    return serving
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("HISTORIES", "12"))))
+def test_no_work_of_an_excluded_image_leaves_and_the_agent_recovers(
+    seed, serving, connect, authority, tmp_path, monkeypatch
+):
+    relay = connect(serving.address, "serving", reading=True)
+    History(seed, serving, relay, authority, tmp_path, monkeypatch).run()
