@@ -28,6 +28,7 @@ SMALLEST = {
     "archive": ("--images 40 --tasks evaluate", {}, "Peak anonymous memory"),
     "averaging": ("{data}/knee --updates 1", {"EPOCHS": 1}, "Best combination"),
     "case_training": ("cost 2", {}, "MiB"),
+    "consent": ("--images 40", {}, "DICOM folder"),
     "cpu": ("", {"STEPS": 4}, "Ratio"),
     "gpu": ("", {"NETWORKS": {"all": TINY, "last": TINY | {"blocks": 2}}, "GPU_ONLY_NETWORKS": {}}, "images/s"),
     "guarantee": ("--draws 20", {}, "0.7"),
