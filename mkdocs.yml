@@ -50,6 +50,7 @@ nav:
       - Benchmarks: benchmarks.md
   - Hospitals:
       - Operate the agent: hospital.md
+      - Patients' consent: consent.md
       - Prepare the data: data.md
   - Aggregator teams:
       - Create a base model: base-model.md

@@ -66,7 +66,8 @@ def test_backup_restores_the_local_head_and_an_empty_folder_does_no_harm(story):
     backup = StateFolder(state.root.rename(consortium.folder / "backup"))
     state.root.mkdir()
     for name in BACKUP_FILES:
-        shutil.copy(backup.root / name, state.root)
+        if (backup.root / name).exists():
+            shutil.copy(backup.root / name, state.root)
     output = consortium.agent("north", story.address, "--once", export_local_head=True).succeed()
     assert "no record of" not in output
     assert state.vector.read_bytes() == backup.vector.read_bytes()
