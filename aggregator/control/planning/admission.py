@@ -61,13 +61,15 @@ class Admission:
         """The vectors that wait for the next update. A withdrawal never waits."""
         if self.stage is Stage.MERGING:
             return ()
-        return tuple(
-            vector
-            for vector in self.vectors.oldest_first
-            if vector.status.stored_at
-            and vector.name not in self._taken
-            and (vector.spec.start is None or (self.is_closed and vector.spec.start in self.versions))
-        )
+        return tuple(filter(self._is_deferred, self.vectors.oldest_first))
+
+    def _is_deferred(self, vector: DataVector) -> bool:
+        if not vector.status.stored_at or vector.name in self._taken:
+            return False
+        if vector.spec.start is None:  # a new first vector would make all hospitals retrain again
+            return True
+        is_of_this_policy = vector.spec.start in self.versions
+        return self.is_closed and is_of_this_policy
 
     @cached_property
     def admitted(self) -> VectorIndex:

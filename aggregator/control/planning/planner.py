@@ -32,16 +32,12 @@ def update_scope(policy: str) -> str:
 
 
 def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[str] = ()) -> dict[str, list[Action]]:
-    """Return the next actions by scope, from the first of these stages that has any.
-
-    1. Revoke versions with a vector whose hospital has withdrawn consent. All revocations are attempted first.
-    2. Update the status of resources, on which the next stage depends.
-    3. Begin and end updates, which decide the inputs of the next versions.
-    4. Erase files, then build versions. Erasing comes first because it may free the disk space that they need.
+    """Return the next actions by scope, from the first step that has any. The caller executes them, and plans again.
 
     Args:
         failed_scopes: Scopes that have already failed in this round, and are skipped.
     """
+    # 1. Revoke the versions with withdrawn data. Nothing may delay that, not even a missing store.
     revocations: dict[str, list[Action]] = {}
     for version in snapshot.revoked:  # only those whose revocation is not saved yet
         scope = f"the revocation of {version.name}"
@@ -52,25 +48,33 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
     if STORE_SCOPE in failed_scopes:
         return {}
 
+    # 2. Update the status of resources, from which the later steps know what is usable.
     if STATUS_SCOPE not in failed_scopes:
         status_updates = list(_plan_status_updates(snapshot, now))
         if status_updates:
             return {STATUS_SCOPE: status_updates}
 
-    updates = {
-        scope: actions
-        for name, state in snapshot.policy_states.items()
-        if (scope := update_scope(name)) not in failed_scopes and (actions := _plan_safely(plan_update, state, now))
-    }
-    if updates and not snapshot.restore.on_hold:
+    # After a restore, the store may lack withdrawals. Steps 3 and 5 wait until hospitals could send them again.
+    states = {} if snapshot.restore.on_hold else snapshot.policy_states
+
+    # 3. Begin, advance and end each policy's update, which decides the inputs of its versions.
+    updates = {}
+    for name, state in states.items():
+        if update_scope(name) in failed_scopes:
+            continue
+        if actions := _plan_safely(plan_update, state, now):
+            updates[update_scope(name)] = actions
+    if updates:
         return updates
 
+    # 4. Erase files, which frees space for step 5. A policy that has failed may still need them.
     policy_names = {policy.name for policy in snapshot.policies}
     plan = _plan_cleanup(snapshot, now) if policy_names.isdisjoint(failed_scopes) else {}
     policyless_versions = (version for version in snapshot.versions if version.spec.policy_ref not in policy_names)
     plan[ORPHANS_SCOPE] = abandon_versions(policyless_versions, now)
-    if not snapshot.restore.on_hold:  # merging is paused for a while after a restore from a backup
-        plan |= {name: _plan_safely(plan_versions, state, now) for name, state in snapshot.policy_states.items()}
+
+    # 5. In the same pass, build, serve and retire each policy's versions.
+    plan |= {name: _plan_safely(plan_versions, state, now) for name, state in states.items()}
     return {scope: actions for scope, actions in plan.items() if scope not in failed_scopes}
 
 

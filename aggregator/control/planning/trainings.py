@@ -88,8 +88,11 @@ class TrainingPlan:
     def open_cohort(self, now: datetime) -> OpenCohort | None:
         """Return the earliest generation's incomplete cohort, unless expected members may still complete it."""
         row = next((row for row in self._open_generations(now) if row.waiting), None)
-        if row is None or row.number in self.waits(now) or self.policy.spec.suspend or self.resting_chain:
+        if row is None or row.number in self.waits(now):
             return None
+        if self.policy.spec.suspend or self.resting_chain:  # nothing would be merged
+            return None
+        # The next update comes first, and a deferred vector may complete the cohort in it.
         if self._is_between_updates(now) or self.admission.with_late_vector:
             return None
         uploaders = row.spare.union(row.waiting)
@@ -122,9 +125,8 @@ class TrainingPlan:
 
     def waits(self, now: datetime) -> dict[int, Wait]:
         """Return, by number, the generations that wait for expected members."""
-        latest = (
-            now + self.policy.spec.generations.max_wait + MAX_CLOCK_SKEW
-        )  # a later deadline comes from a wrong clock
+        # A later deadline comes from a wrong clock.
+        latest = now + self.policy.spec.generations.max_wait + MAX_CLOCK_SKEW
         return {number: wait for number, wait in self._deadlines.items() if now < wait.until <= latest}
 
     @property

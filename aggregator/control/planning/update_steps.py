@@ -15,6 +15,7 @@ from typing import NamedTuple
 from aggregator.control.planning.debounce import discard_future
 from aggregator.control.planning.final_head import MIN_HOSPITALS_FOR_HEAD
 from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.planning.slot_table import TableRow
 from aggregator.resources.update import StepName
 from aggregator.resources.version import ModelVersion, Phase, newest_served
 from aggregator.store.updates import Stage, Update
@@ -46,7 +47,8 @@ def current_step(state: PolicyState, now: datetime) -> Step | None:
         return Step(StepName.COLLECTING, admission.unanswered, until) if now < until else None
     if admission.stage is Stage.MERGING:
         return _merging_step(admission.update, state, now)
-    if not (state.hospitals and (state.agents or state.pending)):
+    expects_work = state.agents or state.pending  # from an agent that has ever polled, or from a job
+    if not (state.hospitals and expects_work):
         return None
     if state.existing_version and state.existing_version.status.phase is Phase.FAILED:
         return None
@@ -67,36 +69,59 @@ def _merging_step(update: Update, state: PolicyState, now: datetime) -> Step:
 
 
 def _finishing_steps(state: PolicyState, now: datetime) -> Iterator[Step]:
-    desired = state.desired_version
-    is_built = state.existing_version in state.ready
-    is_repair = state.update is not None and state.update.is_repair
+    """Yield the unfinished steps after the first merge in their order, including those whose time is over."""
+    # 1. Hospitals retrain from each generation that is built.
     for start, row in zip(state.built, state.training_plan.rows[1:], strict=False):
-        trainers = state.training_plan.trainers(row.number, now) & state.agents.keys()
-        is_incomplete = not row.merged or (is_repair and bool(row.waiting))
-        is_needed = is_incomplete and len(trainers | row.hospitals) >= state.min_cohort_size
-        is_needed |= bool((trainers & _hospitals_to_move(state)) - row.hospitals)
-        yield from _wait(StepName.RETRAINING, state, trainers, _same_backbone(state, start), now, is_needed=is_needed)
-    if state.training_plan.waits(now):
+        yield from _wait_for_retraining(state, start, row, now)
+    if state.training_plan.waits(now):  # for expected members; that wait has a deadline of its own
         yield Step(StepName.RETRAINING)
 
+    # 2. The newest vectors are merged.
+    desired = state.desired_version
     siblings = _same_backbone(state, desired)
     if not siblings:
         yield Step(StepName.RETRAINING if desired.spec.start else StepName.COLLECTING)
         return
-    contributors = set(state.visits.get(desired.spec.backbone_id, ()))
-    senders = _yet_to_evaluate(state, siblings).intersection(desired.hospitals) - contributors
-    is_needed = len(contributors) < MIN_HOSPITALS_FOR_HEAD <= len(contributors | senders)
-    yield from _wait(StepName.HEAD, state, senders, siblings, now, is_needed=is_needed)
-    if not (is_built and (version := state.existing_version)):
+
+    # 3. Hospitals send feature statistics of that backbone, and its final head is fitted.
+    yield from _wait_for_statistics(state, siblings, now)
+    version = state.existing_version
+    if version is None or version not in state.ready:
         yield Step(StepName.HEAD)
         return
 
+    # 4. Hospitals evaluate the model, unless clients have it already.
+    if not version.is_served:
+        yield from _wait_for_results(state, version, now)
+
+
+def _wait_for_retraining(state: PolicyState, start: ModelVersion, row: TableRow, now: datetime) -> Iterator[Step]:
+    trainers = state.training_plan.trainers(row.number, now) & state.agents.keys()
+    is_repair = state.update is not None and state.update.is_repair
+    # Otherwise a vector without a cohort can enter the next update. A repair is there to take it in now.
+    lacks_cohort = not row.merged or (is_repair and bool(row.waiting))
+    is_cohort_possible = len(trainers | row.hospitals) >= state.min_cohort_size
+    blocks_new_base = bool((trainers & _hospitals_to_move(state)) - row.hospitals)
+    is_needed = (lacks_cohort and is_cohort_possible) or blocks_new_base
+    return _wait(StepName.RETRAINING, state, trainers, _same_backbone(state, start), now, is_needed=is_needed)
+
+
+def _wait_for_statistics(state: PolicyState, siblings: Collection[ModelVersion], now: datetime) -> Iterator[Step]:
+    desired = state.desired_version
+    contributors = set(state.visits.get(desired.spec.backbone_id, ()))
+    senders = _yet_to_evaluate(state, siblings).intersection(desired.hospitals) - contributors
+    lacks_head = len(contributors) < MIN_HOSPITALS_FOR_HEAD
+    is_head_possible = len(contributors | senders) >= MIN_HOSPITALS_FOR_HEAD
+    return _wait(StepName.HEAD, state, senders, siblings, now, is_needed=lacks_head and is_head_possible)
+
+
+def _wait_for_results(state: PolicyState, version: ModelVersion, now: datetime) -> Iterator[Step]:
+    # A hospital outside the model may have come only once, so it counts only if it has connected during this update.
+    evaluators = _yet_to_evaluate(state, [version]) & {*version.hospitals, *state.admission.present}
     gate = state.policy.spec.gate
     lacks_results = gate is not None and len(state.evaluators.get(version.name, ())) < gate.min_hospitals
-    is_needed = lacks_results or version.name not in state.versions_with_thresholds
-    if not version.is_served:
-        evaluators = _yet_to_evaluate(state, [version]) & {*version.hospitals, *state.admission.present}
-        yield from _wait(StepName.THRESHOLDS, state, evaluators, [version], now, is_needed=is_needed)
+    lacks_thresholds = version.name not in state.versions_with_thresholds
+    return _wait(StepName.THRESHOLDS, state, evaluators, [version], now, is_needed=lacks_results or lacks_thresholds)
 
 
 def _hospitals_to_move(state: PolicyState) -> set[str]:
@@ -116,7 +141,11 @@ def _wait(
     *,
     is_needed: bool,
 ) -> Iterator[Step]:
-    """Yield the step if it waits for these hospitals' work on one of the `versions`, or has waited in vain."""
+    """Yield the step if it waits for these hospitals' work on one of the `versions`, or has waited in vain.
+
+    Args:
+        is_needed: Whether the step has no result without them. It then waits for absent hospitals too, and longer.
+    """
     update = state.admission.update
     assert update  # noqa: S101  it has steps
     offered_at = min(version.status.ready_at or now for version in versions)

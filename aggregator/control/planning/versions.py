@@ -40,22 +40,29 @@ TRANSIENT_RETRY_DELAY = timedelta(seconds=30)
 
 
 def plan_versions(state: PolicyState, now: datetime) -> list[Action]:
-    """Return a policy's next actions, in execution order.
-
-    Job failures are recorded first, then the desired version is created, and then the existing versions advance.
-    Nothing happens during the grace period after a restore or outage, in which hospitals resend withdrawals of consent.
-    """
+    """Return a policy's next actions, in execution order."""
+    # 1. After a restore or an outage, give hospitals time to resend their withdrawals.
     if now < state.replay_grace_until:
         return [WakeAt(state.replay_grace_until)]
-    job_updates = _record_job_problems(state, now) or _supersede_without_weights(state, now)
-    if job_updates:
-        return job_updates
+
+    # 2. Record failed jobs and lost weights, which change what must be built.
+    if problems := _record_job_problems(state, now) or _supersede_without_weights(state, now):
+        return problems
+
+    # 3. Create the desired version once it is due. That changes the versions, so the later steps wait for a new pass.
     creation = _plan_desired_version(state, now)
-    if creation and not isinstance(creation[0], WakeAt):
+    if not all(isinstance(action, WakeAt) for action in creation):
         return creation
+
+    # 4. Start the jobs of Pending versions, or apply their reports.
     builds = [action for version in state.pending for action in _advance_pending(version, state, now)]
+
+    # 5. Record evaluation results, and serve what the gate lets pass.
+    decisions = plan_gate(state, now)
+
+    # 6. Retire old versions, and wake up at the next deadline.
     retirements = _retire_left_behind(state, now) or _enforce_history_limit(state, now)
-    return [*creation, *builds, *plan_gate(state, now), *retirements, *_deadlines(state, now)]
+    return [*creation, *builds, *decisions, *retirements, *_deadlines(state, now)]
 
 
 def plan_gate(state: PolicyState, now: datetime) -> list[Action]:
@@ -107,7 +114,7 @@ def _record_job_problems(state: PolicyState, now: datetime) -> list[Action]:
         retry_at = version.status.retry_at
         failure = state.failures.get(version.name)
         trouble = state.troubles.get(version.name)
-        if failure and (retry_at is None or retry_at <= failure.at):
+        if failure and (retry_at is None or retry_at <= failure.at):  # a later retry means that it is recorded
             updated.append(apply_job_failure(version, failure))
         elif trouble:
             if (stuck := version.with_message(*trouble, now=now)) is not version:
@@ -157,15 +164,18 @@ def _plan_desired_version(state: PolicyState, now: datetime) -> list[Action]:
     model from ever becoming Ready.
     """
     spec = state.policy.spec
-    if state.spec_error or spec.suspend or len(state.hospitals) < spec.trigger.min_hospitals:
+    is_paused = state.spec_error or spec.suspend
+    if is_paused or len(state.hospitals) < spec.trigger.min_hospitals:
         return []
     desired = state.desired_version
     existing = state.existing_version
+    # A Failed version counts as existing too: the same inputs would fail again.
     if existing is not None and existing.status.phase is not Phase.SUPERSEDED:
         return [*_supersede_other_pending(existing, state, now), *_promote_to_newest(existing, state, now)]
     has_healthy_build = any(version.name in state.reports or not version.has_trouble for version in state.pending)
     step = current_step(state, now)
-    if has_healthy_build or (step and step.delays_merge):
+    would_be_interim = step is not None and step.delays_merge
+    if has_healthy_build or would_be_interim:
         return []
     due_at = merge_due_at(state, now)
     if due_at is not None and now < due_at:
@@ -302,7 +312,8 @@ def _apply_gate(state: PolicyState, now: datetime) -> list[Action]:
                 hold_reason = gate_failure_reason(version, served, gate, state.bases, state.evaluation_results)
             hold_reason = hold_reason or _regression_reason(version, state)
         condition = version.condition(SERVED)
-        if condition.reason and condition.message != hold_reason:
+        has_decision_changed = condition.reason and condition.message != hold_reason
+        if has_decision_changed:
             caveat = gate_caveat(version, gate, state.bases, state.evaluation_results)
             actions.append(
                 SaveStatus(
