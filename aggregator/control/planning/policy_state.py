@@ -9,6 +9,7 @@ Version names are hashes of the dicts that are built here. Their keys, and which
 from __future__ import annotations
 
 import hashlib
+import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -30,11 +31,11 @@ from aggregator.control.planning.release_gate import ResultsByHospital
 from aggregator.control.planning.revocation import mark_withdrawn, revoke_affected
 from aggregator.control.planning.slot_table import SlotTable, TableRow, last_generation
 from aggregator.control.planning.trainings import TrainingPlan
-from aggregator.control.planning.update_start import UpdateStart, why_begin
+from aggregator.control.planning.update_start import StartFacts, UpdateStart, why_begin
 from aggregator.control.planning.vector_index import VectorIndex, replacement_order, sort_by_digest
 from aggregator.resources.common import UNIX_EPOCH, Metadata
 from aggregator.resources.policy import MergePolicy
-from aggregator.resources.vector import DataVector
+from aggregator.resources.vector import QUARANTINED, DataVector
 from aggregator.resources.version import (
     ModelVersion,
     Phase,
@@ -43,7 +44,7 @@ from aggregator.resources.version import (
     newest_ready,
     newest_served,
 )
-from aggregator.store.updates import AgentStatus, Update
+from aggregator.store.updates import AdminChoices, AgentStatus, Update
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.training_recipe import CNN_RECIPE
 from datavector.errors import ConfigError
@@ -182,14 +183,10 @@ class PolicyState:
 
     @cached_property
     def admission(self) -> Admission:
-        versions = {
-            version.name: version
-            for version in self.versions
-            if self.base
-            and version.spec.base_model_ref == self.base.digest
-            and version.status.phase is not Phase.REVOKED
-        }
-        update = self.update if self.update and self.base and self.update.base == self.base.digest else None
+        base = self.base.digest if self.base else None
+        of_base = (version for version in self.versions if version.spec.base_model_ref == base)
+        versions = {version.name: version for version in of_base if version.status.phase is not Phase.REVOKED}
+        update = self.update if self.update and self.update.base == base else None
         return Admission(
             self.policy, update, self.agents, VectorIndex.wrap(self.vectors if self.base else ()), versions
         )
@@ -205,7 +202,35 @@ class PolicyState:
 
     @cached_property
     def next_start(self) -> UpdateStart:
-        return why_begin(self)
+        facts = StartFacts(
+            revoked=self.revoked_names,
+            failed=frozenset(version.name for version in self.versions if version.status.phase is Phase.FAILED),
+            lost=self.lost_inputs,
+            choices=self.admin_choices,
+            first_body=self.collected_body,
+            has_deferred_work=bool(self.hospitals_awaiting_update),
+            had_other_base=self.update is not self.admission.update,
+        )
+        return why_begin(self.admission, facts)
+
+    @cached_property
+    def admin_choices(self) -> AdminChoices:
+        spec = self.policy.spec
+        minimums = (self.min_cohort_size, spec.trigger.min_hospitals, spec.generations.min_hospitals)
+        accepted = (vector for vector in self.admission.vectors.usable if vector.accepted)
+        return AdminChoices(
+            settings=json.dumps([self.method, self.table.last_generation, *minimums], sort_keys=True),
+            accepted=frozenset(vector.name for vector in accepted if vector.condition(QUARANTINED).reason),
+        )
+
+    @cached_property
+    def lost_inputs(self) -> frozenset[str]:
+        """The current model's vectors that are lost or quarantined, and the released backbones that are rebuilt."""
+        model = self.admission.current_model
+        lost = {entry.data_vector for entry in model.summed_inputs} if model else set()
+        lost -= {vector.name for vector in self.vectors if vector.status.erased_at or vector.is_usable}
+        rebuilt = {version.spec.backbone_id for version in self.pending} & self.released.keys()
+        return frozenset(lost | (rebuilt - {version.spec.backbone_id for version in self.ready}))
 
     @cached_property
     def table(self) -> SlotTable:

@@ -6,18 +6,13 @@ read as `PolicyState.next_start`.
 
 from __future__ import annotations
 
-import json
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from aggregator.control.planning.admission import Admission
 from aggregator.resources.common import MAX_CLOCK_SKEW, UNIX_EPOCH
 from aggregator.resources.update import Outcome, UpdateReason
-from aggregator.resources.vector import QUARANTINED
-from aggregator.resources.version import Phase
 from aggregator.store.updates import AdminChoices, Stage, Update
-
-if TYPE_CHECKING:
-    from aggregator.control.planning.policy_state import PolicyState
 
 
 class UpdateStart(NamedTuple):
@@ -40,73 +35,78 @@ class UpdateStart(NamedTuple):
         return until if self.pace and self.last_start - MAX_CLOCK_SKEW <= now < until else None
 
 
-def why_begin(state: PolicyState) -> UpdateStart:
-    """Return the most urgent reason for another update.
+class StartFacts(NamedTuple):
+    """The state of a policy's model, which `why_begin` compares with the record of the last update.
 
-    The receiver's state has no feature statistics, so it may get None for LATE_WORK. The pace is the same for both.
+    Attributes:
+        revoked, failed: The names of the versions in these phases.
+        lost: The model's inputs that are lost or quarantined.
+        first_body: The backbone that the admitted first vectors give; empty while one of them lacks a cohort.
+        has_deferred_work: Whether a vector or feature statistics wait for the next update. The receiver knows no
+            statistics, so it may get no reason in place of LATE_WORK. The pace is the same for both.
+        had_other_base: Whether the last update was of another base model.
     """
-    admission = state.admission
+
+    revoked: frozenset[str]
+    failed: frozenset[str]
+    lost: frozenset[str]
+    choices: AdminChoices
+    first_body: str
+    has_deferred_work: bool
+    had_other_base: bool
+
+
+def why_begin(admission: Admission, facts: StartFacts) -> UpdateStart:
+    """Return the most urgent reason for another update."""
     update = admission.update
+
+    # 1. Reasons that replace a running update, because its model is no longer wanted.
     if update is None:
-        return UpdateStart(_reason_without_record(state), interrupts=True)
-    if state.revoked_names - update.revoked:
+        return UpdateStart(_reason_without_record(admission, facts), interrupts=True)
+    if facts.revoked - update.revoked:
         return UpdateStart(UpdateReason.WITHDRAWAL, interrupts=True)
-    if not update.is_open and _has_admin_acted(update, state):
+    if not update.is_open and _has_admin_acted(update, facts):  # an open update takes the action in
         return UpdateStart(UpdateReason.ADMIN_ACTION, interrupts=True)
+
+    # 2. Reasons that wait for its end, but not for the pace.
     has_ended = update.stage is Stage.ENDED
-    if has_ended and lost_inputs(state) - update.lost:
+    if has_ended and facts.lost - update.lost:  # a running update deals with a loss itself
         return UpdateStart(UpdateReason.INPUT_LOST)
     if admission.joiners:
         return UpdateStart(UpdateReason.JOINING_HOSPITAL)
 
+    # 3. Routine reasons.
+    has_other_first_vectors = has_ended and facts.first_body != update.first_body
     reason = None
     if admission.with_new_data:
         reason = UpdateReason.NEW_DATA
-    elif state.hospitals_awaiting_update or (has_ended and state.collected_body != update.first_body):
+    elif facts.has_deferred_work or has_other_first_vectors:
         reason = UpdateReason.LATE_WORK
-    if _lacks_first_model(update, state):
+
+    # 4. These wait for the pace, once there is a model to use meanwhile.
+    if _lacks_first_model(update, admission):
         return UpdateStart(UpdateReason.FIRST_MODEL if reason else None)
-    pace = timedelta(seconds=state.policy.spec.trigger.min_interval_seconds or 0)
+    pace = timedelta(seconds=admission.policy.spec.trigger.min_interval_seconds or 0)
     return UpdateStart(reason, pace=pace, last_start=update.started_at)
 
 
-def admin_choices(state: PolicyState) -> AdminChoices:
-    spec = state.policy.spec
-    minimums = (state.min_cohort_size, spec.trigger.min_hospitals, spec.generations.min_hospitals)
-    accepted = (vector for vector in state.admission.vectors.usable if vector.accepted)
-    return AdminChoices(
-        settings=json.dumps([state.method, state.table.last_generation, *minimums], sort_keys=True),
-        accepted=frozenset(vector.name for vector in accepted if vector.condition(QUARANTINED).reason),
-    )
-
-
-def lost_inputs(state: PolicyState) -> frozenset[str]:
-    """Name the current model's vectors that are lost or quarantined, and the released backbones that are rebuilt."""
-    model = state.admission.current_model
-    lost = {entry.data_vector for entry in model.summed_inputs} if model else set()
-    lost -= {vector.name for vector in state.vectors if vector.status.erased_at or vector.is_usable}
-    rebuilt = {version.spec.backbone_id for version in state.pending} & state.released.keys()
-    return frozenset(lost | (rebuilt - {version.spec.backbone_id for version in state.ready}))
-
-
-def _reason_without_record(state: PolicyState) -> UpdateReason:
-    if state.update:
+def _reason_without_record(admission: Admission, facts: StartFacts) -> UpdateReason:
+    if facts.had_other_base:
         return UpdateReason.NEW_BASE_MODEL
-    return UpdateReason.NEW_DATA if state.admission.has_final_model else UpdateReason.FIRST_MODEL
+    return UpdateReason.NEW_DATA if admission.has_final_model else UpdateReason.FIRST_MODEL
 
 
-def _has_admin_acted(update: Update, state: PolicyState) -> bool:
+def _has_admin_acted(update: Update, facts: StartFacts) -> bool:
     """Whether a failed version was deleted, a vector accepted, or the policy changed in a way that alters the model."""
-    if update.choices is None:
-        return state.collected_body != update.first_body and not lost_inputs(state)
-    failed = (version.name for version in state.versions if version.status.phase is Phase.FAILED)
-    if update.failed_version and update.failed_version not in failed:
-        return True
-    choices = admin_choices(state)
-    return choices.settings != update.choices.settings or bool(choices.accepted - update.choices.accepted)
+    if update.choices is None:  # DataVector 0.17 recorded none, so only their effect shows
+        return facts.first_body != update.first_body and not facts.lost
+    has_deleted_failure = bool(update.failed_version) and update.failed_version not in facts.failed
+    has_accepted_vector = bool(facts.choices.accepted - update.choices.accepted)
+    return has_deleted_failure or has_accepted_vector or facts.choices.settings != update.choices.settings
 
 
-def _lacks_first_model(update: Update, state: PolicyState) -> bool:
+def _lacks_first_model(update: Update, admission: Admission) -> bool:
     """A provisional head counts if the update had nothing left to wait for: small consortia never get another."""
-    model = state.admission.current_model
-    return model is None or (not model.has_final_head and update.outcome in (Outcome.FAILED, Outcome.TIMED_OUT))
+    model = admission.current_model
+    was_cut_short = update.outcome in (Outcome.FAILED, Outcome.TIMED_OUT)
+    return model is None or (was_cut_short and not model.has_final_head)

@@ -7,10 +7,9 @@ from datetime import datetime, timedelta
 
 from aggregator.control.planning.actions import Action, SaveUpdate
 from aggregator.control.planning.policy_state import PolicyState
-from aggregator.control.planning.update_start import admin_choices, lost_inputs
 from aggregator.control.planning.update_steps import current_step, has_timed_out
 from aggregator.control.planning.versions import plan_gate
-from aggregator.resources.common import MAX_CLOCK_SKEW
+from aggregator.resources.common import MAX_CLOCK_SKEW, UNIX_EPOCH
 from aggregator.resources.update import Outcome, UpdateReason
 from aggregator.resources.version import ModelVersion, Phase, newest_ready
 from aggregator.store.updates import Stage, Update
@@ -18,11 +17,13 @@ from aggregator.store.updates import Stage, Update
 
 def plan_update(state: PolicyState, now: datetime) -> list[Action]:
     """Record how far the update has come. This precedes the policy's other actions, whose inputs it decides."""
-    if state.base is None or state.spec_error or not state.vectors or now < state.replay_grace_until:
+    has_inputs = state.base is not None and bool(state.vectors)
+    is_paused = state.spec_error or now < state.replay_grace_until
+    if is_paused or not has_inputs:
         return []
     recorded = state.update
     changes = []
-    for _ in Stage:
+    for _ in Stage:  # an update can pass through all stages at once
         if (update := _advance(state, now)) is None:
             break
         state = replace(state, update=update)
@@ -31,26 +32,44 @@ def plan_update(state: PolicyState, now: datetime) -> list[Action]:
 
 
 def _advance(state: PolicyState, now: datetime) -> Update | None:
-    """Return the update in its next stage, or None if it stays as it is."""
+    """Return the update in its next stage, or None if it stays as it is.
+
+    COLLECTING -> MERGING -> FINISHING -> ENDED. An update that asks nobody for new images begins at MERGING.
+    """
     admission = state.admission
     update = admission.update
-    if update and update.failed_version and now >= _expiry(update, state):
-        return update.model_copy(update={"failed_version": ""})
-    start = state.next_start
-    if update is None or start.interrupts:
+    if update is None:
         return _begin(state, now)
+
+    # 1. Forget a failed version before the retention deletes it, which would look like a request to retry.
+    if update.failed_version and now >= _expiry(update, state):
+        return update.model_copy(update={"failed_version": ""})
+
+    # 2. A withdrawal or an administrator's action replaces the update, whose model is no longer wanted.
+    start = state.next_start
+    if start.interrupts:
+        return _begin(state, now)
+
+    # 3. Complete a record of DataVector 0.17, so that later actions of administrators are noticed.
     if update.choices is None:
-        return update.model_copy(update={"choices": admin_choices(state)})
-    if update.stage is Stage.ENDED:
-        return _begin(state, now) if start.reason and not start.paced_until(now) else None
-    if update.stage is Stage.MERGING:
-        return _close(update, state, now)
-    reopened = update.model_copy(update={"stage": Stage.MERGING})
-    if state.collected_body != update.first_body:  # after a quarantine or a lost file
-        return reopened
-    if update.stage is Stage.COLLECTING:
-        return reopened if admission.stage is Stage.MERGING or current_step(state, now) is None else None
-    return reopened if admission.joiners and not update.replaces_final_model else _end(update, state, now)
+        return update.model_copy(update={"choices": state.admin_choices})
+
+    # 4. Leave the current stage if its work is done.
+    merging = update.model_copy(update={"stage": Stage.MERGING})
+    match update.stage:
+        case Stage.ENDED:
+            is_next_due = start.reason and not start.paced_until(now)
+            return _begin(state, now) if is_next_due else None
+        case Stage.MERGING:
+            return _close(update, state, now)
+        case _ if state.collected_body != update.first_body:  # a first vector was quarantined or lost: merge the rest
+            return merging
+        case Stage.COLLECTING:
+            have_all_answered = admission.stage is Stage.MERGING
+            return merging if have_all_answered or current_step(state, now) is None else None
+        case Stage.FINISHING:
+            takes_joiner = admission.joiners and not update.replaces_final_model  # clients get interim models meanwhile
+            return merging if takes_joiner else _end(update, state, now)
 
 
 def _expiry(update: Update, state: PolicyState) -> datetime:
@@ -64,14 +83,17 @@ def _begin(state: PolicyState, now: datetime) -> Update:
     admission = state.admission
     start = state.next_start
     is_urgent = start.interrupts or start.reason is UpdateReason.INPUT_LOST
-    asks_members = admission.with_new_data - admission.joiners or state.policy.spec.trigger.min_interval_seconds
+    # A joiner alone is no reason to ask all members for new images, unless their next chance is an interval away.
+    has_member_sent_data = bool(admission.with_new_data - admission.joiners)
+    asks_members = has_member_sent_data or state.policy.spec.trigger.min_interval_seconds
+    can_wait = admission.has_final_model and not is_urgent
     return Update(
         number=previous.number + 1 if previous else 1,
         base=state.base.digest,
         reason=start.reason,
         follows=(previous.follows or previous.number) if previous and is_urgent else None,
-        choices=admin_choices(state),
-        stage=Stage.COLLECTING if asks_members and admission.has_final_model and not is_urgent else Stage.MERGING,
+        choices=state.admin_choices,
+        stage=Stage.COLLECTING if asks_members and can_wait else Stage.MERGING,
         started_at=now,
         replaces_final_model=admission.has_final_model,
         first_body=previous.first_body if previous else "",
@@ -95,20 +117,20 @@ def _close(update: Update, state: PolicyState, now: datetime) -> Update | None:
         for vector in newest
         if not (vector.spec.start or vector.status.erased_at) and vector.has_consent
     )
-    return update.model_copy(update={**changes, "members": members, "choices": admin_choices(state)})
+    return update.model_copy(update={**changes, "members": members, "choices": state.admin_choices})
 
 
 def _end(update: Update, state: PolicyState, now: datetime) -> Update | None:
     """End the update once clients have got its final model, or it has nothing left to wait for."""
-    newest = newest_ready(state.versions)
-    result = newest if newest and update.replaces_final_model and _is_result(newest, update) else None
-    if result is None and (current_step(state, now) or plan_gate(state, now)):
+    result = _served_result(update, state)
+    is_unfinished = result is None and (current_step(state, now) or plan_gate(state, now))
+    if is_unfinished:
         return None
     inputs = {vector.name for vector in state.admission.admitted if vector.status.stored_at}
     inputs |= {visit.digest for visits in state.visits.values() for visit in visits.values()}
     outcome = Outcome.SERVED if result else _outcome(update, state, now)
     failed_version = state.desired_version.name if outcome is Outcome.FAILED else ""
-    changes = {"outcome": outcome, "ended_at": now, "failed_version": failed_version, "lost": lost_inputs(state)}
+    changes = {"outcome": outcome, "ended_at": now, "failed_version": failed_version, "lost": state.lost_inputs}
     # Late work must give no second model. Deferring a late vector can uncover late statistics of the result's backbone.
     while True:
         ended = update.model_copy(update={**changes, "stage": Stage.ENDED, "inputs": update.inputs | inputs})
@@ -118,9 +140,13 @@ def _end(update: Update, state: PolicyState, now: datetime) -> Update | None:
         inputs -= late
 
 
-def _is_result(version: ModelVersion, update: Update) -> bool:
-    is_new = version.status.ready_at is not None and version.status.ready_at > update.merged_at
-    return is_new and version.is_served and version.has_final_head
+def _served_result(update: Update, state: PolicyState) -> ModelVersion | None:
+    """Return the update's final model once it has replaced another. A first one may still improve within its update."""
+    newest = newest_ready(state.versions)
+    if newest is None or not update.replaces_final_model:
+        return None
+    is_new = (newest.status.ready_at or UNIX_EPOCH) > update.merged_at
+    return newest if is_new and newest.is_served and newest.has_final_head else None
 
 
 def _outcome(update: Update, state: PolicyState, now: datetime) -> Outcome:
