@@ -82,6 +82,17 @@ def approve(
 
 
 @app.command(rich_help_panel=AGGREGATOR_PANEL)
+def retry(
+    version: Annotated[str, typer.Argument(help="Name of the version, as `datavector status` shows it.")],
+    store: Annotated[Path, typer.Option(help="The aggregator's store.")],
+) -> None:
+    """Merge again after a version has failed. In a cluster, delete the ModelVersion instead."""
+    from aggregator.embedded.registry import retry as retry_version
+
+    typer.echo(retry_version(store, version))
+
+
+@app.command(rich_help_panel=AGGREGATOR_PANEL)
 def unblock(
     name: Annotated[str, typer.Argument(help="Hospital, reader or `serial=...`, as listed in the file `denied`.")],
     store: Annotated[Path, typer.Option(help="The store of an aggregator in a cluster.")],

@@ -14,7 +14,7 @@ _COMMANDS_BY_EXTRA = {
     "pacs": ("results",),
     "agent": ("agent", "check", "evaluate"),
     "aggregator": (
-        "aggregator", "accept", "approve", "backup", "base import", "restore", "status", "unblock",
+        "aggregator", "accept", "approve", "backup", "base import", "restore", "retry", "status", "unblock",
     ),
     "base": ("base",),
     "client": ("certs", "lineage", "rejoin", "relay", "release", "withdraw"),
