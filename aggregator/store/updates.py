@@ -21,6 +21,8 @@ from datavector.utils.fs import write_json
 
 Record = TypeVar("Record", bound=FrozenModel)
 
+REPAIRS = (UpdateReason.ADMIN_ACTION, UpdateReason.INPUT_LOST)
+
 
 class Stage(StrEnum):
     """How far an update is, which decides the inputs that it takes."""
@@ -55,6 +57,7 @@ class Update(FrozenModel):
         revoked: The versions that were Revoked when it began.
         reason, choices, outcome: None in a record of DataVector 0.17. `choices` are those at `merged_at`.
         follows: If it began without notice, as after a withdrawal or a remedy, the last update that did not.
+        interval_start: If it is a repair, the start of the last update that was none, from which the pace counts.
         members: The hospitals that had a first vector at `merged_at`, even a quarantined one.
         failed_version: The version whose failure has ended it, until that resource expires.
         lost: The served model's inputs that were already lost when it ended.
@@ -73,6 +76,7 @@ class Update(FrozenModel):
     reason: UpdateReason | None = None
     choices: AdminChoices | None = None
     follows: int | None = None
+    interval_start: datetime | None = None
     members: frozenset[str] = frozenset()
     outcome: Outcome | None = None
     ended_at: datetime = UNIX_EPOCH
@@ -82,7 +86,7 @@ class Update(FrozenModel):
     @property
     def is_repair(self) -> bool:
         """Whether it only completes or rebuilds the previous update's model, and so asks for no new images."""
-        return self.reason in (UpdateReason.ADMIN_ACTION, UpdateReason.INPUT_LOST)
+        return self.reason in REPAIRS
 
     @property
     def is_open(self) -> bool:

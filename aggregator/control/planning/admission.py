@@ -36,7 +36,7 @@ class Admission:
     @property
     def stage(self) -> Stage:
         """The update's stage. Collecting ends with the last answer, even before that is recorded."""
-        if self.update is None or (self.update.stage is Stage.COLLECTING and not self.unanswered):
+        if self.update is None or (self.update.stage is Stage.COLLECTING and not self.awaited(self.unanswered)):
             return Stage.MERGING
         return self.update.stage
 
@@ -139,12 +139,24 @@ class Admission:
         silent = {name for name, agent in self.agents.items() if agent.answered != number}
         return silent.intersection(vector.spec.hospital for vector in self.vectors.usable) - self.uploaders
 
+    def awaited(self, hospitals: set[str]) -> set[str]:
+        """Return those of the hospitals for which a step waits although it could do without them."""
+        expected = self.policy.spec.expected_members or hospitals
+        return hospitals.intersection(expected)
+
+    @cached_property
+    def _departed(self) -> set[str]:
+        """The hospitals that have withdrawn all their vectors."""
+        with_consent = {vector.spec.hospital for vector in self.vectors.oldest_first}
+        return {vector.spec.hospital for vector in self.vectors} - with_consent
+
     @cached_property
     def present(self) -> set[str]:
-        """The hospitals that have connected since the update began, or since the one that it repairs."""
+        """The hospitals that have connected since the update began, or the one that it repairs, and not withdrawn."""
         number = self.update.number if self.update else 0
         first = (self.update.follows or number) if self.update and self.update.is_repair else number
-        return self.uploaders | {name for name, agent in self.agents.items() if first <= agent.connected <= number}
+        connected = {name for name, agent in self.agents.items() if first <= agent.connected <= number}
+        return (self.uploaders | connected) - self._departed
 
 
 def _data_edition(vector: DataVector) -> tuple[str, int]:

@@ -87,7 +87,7 @@ def why_begin(admission: Admission, facts: StartFacts) -> UpdateStart:
     if _lacks_first_model(update, admission):
         return UpdateStart(UpdateReason.FIRST_MODEL if reason else None)
     pace = timedelta(seconds=admission.policy.spec.trigger.min_interval_seconds or 0)
-    return UpdateStart(reason, pace=pace, last_start=update.started_at)
+    return UpdateStart(reason, pace=pace, last_start=update.interval_start or update.started_at)
 
 
 def _reason_without_record(admission: Admission, facts: StartFacts) -> UpdateReason:

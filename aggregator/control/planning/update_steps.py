@@ -2,8 +2,9 @@
 
     collecting first vectors -> retraining -> final head -> thresholds
 
-A step waits `generations.waitSeconds` for the hospitals that have connected during the update. It waits longer only
-while it lacks the minimum for a result, such as a cohort, and some agent can still supply that.
+A step waits `generations.waitSeconds` for the hospitals that have connected during the update; if the policy lists
+`expectedMembers`, only for these. It waits longer, and for others too, only while it lacks the minimum for a result,
+such as a cohort, and some agent can still supply that.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ def current_step(state: PolicyState, now: datetime) -> Step | None:
         return None
     if admission.stage is Stage.COLLECTING:
         until = discard_future(admission.update.started_at, now) + state.policy.spec.generations.max_wait
-        return Step(StepName.COLLECTING, admission.unanswered, until) if now < until else None
+        return Step(StepName.COLLECTING, admission.awaited(admission.unanswered), until) if now < until else None
     if admission.stage is Stage.MERGING:
         return _merging_step(admission.update, state, now)
     expects_work = state.agents or state.pending  # from an agent that has ever polled, or from a job
@@ -120,6 +121,8 @@ def _wait_for_results(state: PolicyState, version: ModelVersion, now: datetime) 
     evaluators = _yet_to_evaluate(state, [version]) & {*version.hospitals, *state.admission.present}
     gate = state.policy.spec.gate
     lacks_results = gate is not None and len(state.evaluators.get(version.name, ())) < gate.min_hospitals
+    if not lacks_results:
+        evaluators = state.admission.awaited(evaluators)
     lacks_thresholds = version.name not in state.versions_with_thresholds
     return _wait(StepName.THRESHOLDS, state, evaluators, [version], now, is_needed=lacks_results or lacks_thresholds)
 
@@ -151,7 +154,7 @@ def _wait(
     offered_at = min(version.status.ready_at or now for version in versions)
     since = discard_future(max(offered_at, update.merged_at), now)
     max_wait = state.policy.spec.generations.max_wait
-    present = hospitals & state.admission.present
+    present = state.admission.awaited(hospitals & state.admission.present)
     if present and now < since + max_wait:
         yield Step(name, present, since + max_wait, delays_merge=update.replaces_final_model)
     elif is_needed and hospitals:

@@ -12,7 +12,7 @@ from aggregator.control.planning.versions import plan_gate
 from aggregator.resources.common import MAX_CLOCK_SKEW, UNIX_EPOCH
 from aggregator.resources.update import Outcome, UpdateReason
 from aggregator.resources.version import ModelVersion, Phase, newest_ready
-from aggregator.store.updates import Stage, Update
+from aggregator.store.updates import REPAIRS, Stage, Update
 
 
 def plan_update(state: PolicyState, now: datetime) -> list[Action]:
@@ -87,11 +87,15 @@ def _begin(state: PolicyState, now: datetime) -> Update:
     has_member_sent_data = bool(admission.with_new_data - admission.joiners)
     asks_members = has_member_sent_data or state.policy.spec.trigger.min_interval_seconds
     can_wait = admission.has_final_model and not is_urgent
+    interval_start = None
+    if previous and start.reason in REPAIRS:  # it asks for no new images, which would wait for a second interval
+        interval_start = previous.interval_start or previous.started_at
     return Update(
         number=previous.number + 1 if previous else 1,
         base=state.base.digest,
         reason=start.reason,
         follows=(previous.follows or previous.number) if previous and is_urgent else None,
+        interval_start=interval_start,
         choices=state.admin_choices,
         stage=Stage.COLLECTING if asks_members and can_wait else Stage.MERGING,
         started_at=now,

@@ -9,6 +9,7 @@ from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.update_steps import Step, current_step
 from aggregator.control.status.update_status import STEP_ACTIVITIES, TIME_FORMAT, format_names
 from aggregator.resources.update import Outcome, StepName, UpdateReason, UpdateStatus
+from aggregator.resources.version import newest_ready
 from aggregator.store.updates import Stage, Update
 
 # Reasons of events.
@@ -50,9 +51,10 @@ def update_status(state: PolicyState, now: datetime) -> UpdateStatus | None:
     previous = state.policy.status.update
     if update is None:
         return None
+    outcome = _current_outcome(update, state)
     if update.stage is Stage.ENDED:
         step = Step(StepName.ENDED)
-        progress = OUTCOMES[update.outcome]
+        progress = OUTCOMES[outcome]
     elif not state.spec_error and (current := current_step(state, now)):
         step, wait = _explain_step(current, state, now)
         progress = f"is {STEP_ACTIVITIES[step.name]}: it waits {wait}"
@@ -68,9 +70,16 @@ def update_status(state: PolicyState, now: datetime) -> UpdateStatus | None:
         step_started_at=update.ended_at if update.outcome else first_seen_at,
         awaited_hospitals=tuple(sorted(step.hospitals)) or None,
         waits_until=step.until,
-        outcome=update.outcome,
+        outcome=outcome,
         message=f"{_describe_start(update)}, and {progress}",
     )
+
+
+def _current_outcome(update: Update, state: PolicyState) -> Outcome | None:
+    """A model that was held back at the update's end may have been approved, or have passed the gate, since."""
+    newest = newest_ready(state.admission.versions.values())
+    is_served_now = update.outcome is Outcome.HELD_BACK and newest is not None and newest.is_served
+    return Outcome.SERVED if is_served_now else update.outcome
 
 
 def _explain_step(step: Step, state: PolicyState, now: datetime) -> tuple[Step, str]:

@@ -80,6 +80,11 @@ class BadDays(Consortium):
         elif event == "withdrawal" and len(self.members) > 2:
             self.excuses.append((aggregator.now, UpdateReason.WITHDRAWAL))
             self.withdraw(hospital)
+        elif event == "harmless edit":
+            self.excuses.append((aggregator.now, UpdateReason.ADMIN_ACTION))
+            generations = self.policy.spec.generations
+            minimum = None if generations.min_hospitals else 2  # which is what None stands for
+            self.edit_policy(generations=generations.model_copy(update={"min_hospitals": minimum}))
         elif event == "absence":
             self.offline.add(hospital)
         elif event in ("remedy", "method"):
@@ -107,6 +112,7 @@ class BadDays(Consortium):
         state = self.aggregator.state
         step = current_step(state, self.aggregator.now)
         assert not (step and step.name is StepName.THRESHOLDS and state.existing_version.is_served)
+        assert not (step and set(step.hospitals) - self.members), "a step waits for a hospital that has withdrawn"
         finals = [version for version in state.ready if version.has_final_head and version.spec.generation]
         newest = newest_ready(finals)
         if self.candidate and self.aggregator.versions[self.candidate.name].status.phase is not Phase.REVOKED:
@@ -117,8 +123,12 @@ class BadDays(Consortium):
 
     def assert_paced(self) -> None:
         """An early update's reason must be true, by this history's own account."""
+        last_regular = self.aggregator.updates[1]
         for earlier, later in pairwise(self.aggregator.updates.values()):
-            if later.started_at - earlier.started_at >= PACE:
+            is_early = later.started_at - last_regular.started_at < PACE
+            if not later.is_repair:
+                last_regular = later
+            if not is_early:
                 continue
             assert later.reason in {*UpdateReason} - {UpdateReason.NEW_DATA, UpdateReason.LATE_WORK}
             if later.reason is UpdateReason.FIRST_MODEL:
@@ -138,6 +148,8 @@ def test_history_with_faults_and_remedies_keeps_every_promise(seed):
     for event in (rng.choice(events[:3]), *rng.choices(events, k=rng.randint(2, 4))):
         history.happen(event)
         history.run(rng.choice((HOUR, 5 * HOUR, 2 * DAY, 12 * DAY, 31 * DAY)))
+        if seed % 3 == 0:
+            history.happen("harmless edit")
     history.repair(changes_method=False)
     history.assert_paced()
     history.candidate = None
@@ -294,3 +306,37 @@ def test_corrected_vector_after_a_failed_merge_does_not_wait_for_the_pace():
     aggregator.delete(aggregator.versions[aggregator.state.update.failed_version])
     consortium.run(DAY)
     assert consortium.editions_in(consortium.served) == {"a": 3, "b": 2, "c": 2}
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_neither_a_hospital_that_leaves_nor_a_harmless_edit_delays_new_images(seed):
+    rng = random.Random(seed)
+    consortium = founded("abcd", expectedMembers=[*"abcd"], **PACED)
+    aggregator = consortium.aggregator
+    deadline = aggregator.state.update.started_at + PACE + 2 * DAY
+    for agent in consortium.agents.values():
+        agent.edition += 1
+    for event in rng.sample(("edit", "edit", "lost file", rng.choice(("leaves", "withdraws"))), 3):
+        consortium.run(rng.choice((HOUR, 2 * DAY, 9 * DAY)))
+        if event == "edit":
+            minimum = 5 - consortium.policy.spec.trigger.min_hospitals
+            consortium.edit_policy(trigger={**PACED["trigger"], "minHospitals": minimum})
+        elif event == "lost file":
+            aggregator.files.blobs.discard("c-2")
+        elif event == "leaves":
+            consortium.offline.add("d")
+            consortium.edit_policy(expectedMembers=[*"abc"])
+        else:
+            consortium.withdraw("d")
+    consortium.run(deadline - aggregator.now)
+    assert consortium.served.has_final_head
+    assert [consortium.editions_in(consortium.served)[name] for name in "abc"] == [2, 2, 2]
+
+
+def test_update_has_the_outcome_served_after_a_late_approval():
+    consortium = founded(gate={}, **PACED)
+    aggregator = consortium.aggregator
+    assert update_status(aggregator.state, aggregator.now).outcome is Outcome.HELD_BACK
+    consortium.edit_policy(gate={"approved": aggregator.state.version_to_evaluate.name})
+    consortium.run(HOUR)
+    assert update_status(aggregator.state, aggregator.now).outcome is Outcome.SERVED
