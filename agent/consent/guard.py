@@ -25,7 +25,8 @@ from agent.consent.answers import Answers
 from agent.consent.erasure import erase_caches_and_reports, erase_local_heads, erase_trainings
 from agent.consent.review import Review, review_images
 from agent.consent.roster import Roster
-from agent.consent.samples import describe_samples, digest
+from agent.consent.samples import NO_PATIENT, describe_samples, digest
+from agent.data.splits import assign_splits
 from agent.data.training_history import TrainingHistory
 from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
@@ -48,7 +49,7 @@ EARLIER_UPLOADS = (
 
 
 class WorkOutdated(DataVectorError):
-    """An image that a task has read is excluded or replaced now. The task must be done again."""
+    """An image that a task has read is excluded now, or its file has changed. The task must be done again."""
 
 
 class RosterOutdated(DataVectorError):
@@ -79,20 +80,27 @@ class ConsentGuard:
         self._update = update
 
     def permit(self, splits: tuple[str, ...]) -> Permit:
-        """Return the images that a task may read now. Raise RosterOutdated if they are of no use."""
+        """Run `check`, and return the images that a task may read now. Raise RosterOutdated if they are of no use."""
         review = self.check()
         if reason := review.why_unusable(self._settings.privacy.min_class_size):
             raise RosterOutdated(reason, remedy="starting again with the current images")
+        roster = review.roster
+        if roster.vector and not roster.has_lost_training_images and self._update > roster.update:
+            roster.model_copy(update={"update": self._update}).write(self._state)
         return Permit(review.remaining, review.roster, splits)
 
     @contextmanager
     def sending(self, client: Client, permit: Permit) -> Iterator[None]:
-        """Within the block, the client raises WorkOutdated instead of sending, if the permit has lost an image."""
+        """Within the block, the client raises WorkOutdated instead of sending, if the permit's files have changed.
+
+        A renaming counts too: the task may have read another patient's image under the old name. It is then repeated,
+        and the trainer reuses its result if the pixels are the same.
+        """
 
         def require_same_images() -> None:
-            if self.check().roster.content_digest(permit.splits) != permit.roster.content_digest(permit.splits):
+            if self.check().roster.files(permit.splits) != permit.roster.files(permit.splits):
                 raise WorkOutdated(
-                    "nothing is sent, as images were excluded or replaced meanwhile", remedy="the work is done again"
+                    "nothing is sent, as images were excluded or changed meanwhile", remedy="the work is done again"
                 )
 
         with client.checking(require_same_images):
@@ -106,6 +114,9 @@ class ConsentGuard:
             self._stop_repeats()
         if review.excluded:
             self._erase(review)
+        if any(sample.patient == NO_PATIENT for sample in review.replaced):
+            erase_caches_and_reports(self._state)
+            erase_local_heads(self._state)
         if not (self._state.manifest_marker.exists() or is_image_folder(self._data.path)):
             with atomic_write(self._state.manifest_marker) as file:
                 file.write(b"While this file exists, the agent does not read its images without a manifest.\n")
@@ -149,7 +160,9 @@ class ConsentGuard:
         review = review_images(self._state, roster, self._data, self._base.classes, self._update)
         is_withdrawn = (roster.base, roster.vector) in self._state.ledger.vectors(withdrawn=True)
         has_work_to_lose = settings.training.enabled and roster.base == self._base.digest and not is_withdrawn
-        if has_work_to_lose and not self._data.allow_fewer_images and (loss := review.loss):
+        is_suspicious = has_work_to_lose and not self._data.allow_fewer_images and review.loss(review.remaining)
+        # New images may make up for the loss, as in an export of the last twelve months.
+        if is_suspicious and (loss := review.loss(assign_splits(review.current, settings, self._base.recipe))):
             raise loss
         return review
 

@@ -44,15 +44,14 @@ class Review:
     relabelled: int
     is_edited: bool
 
-    @property
-    def loss(self) -> ConsentUnknown | None:
-        """The error for a loss, since the first training began, that needs `data.allow_fewer_images`."""
+    def loss(self, images: ImageDataset) -> ConsentUnknown | None:
+        """Return an error if `images` have so much less than the first training that a drive may be unmounted."""
         if not self.roster.has_training:
             return None
-        class_counts = self.current.class_counts
+        training = images.subset("train")
+        class_counts = training.class_counts
         lost_classes = [label for label in self.roster.training_classes if not class_counts[label]]
-        count = len(self.remaining.subset("train")) + self.added
-        return find_loss(self.roster.training_size, count, lost_classes, self.current.classes.unit)
+        return find_loss(self.roster.training_size, len(training), lost_classes, images.classes.unit)
 
     def why_unusable(self, min_patients: int) -> str:
         """Say why the agent cannot go on with the remaining images; "" if it can."""
@@ -87,7 +86,7 @@ def review_images(state: StateFolder, roster: Roster, data: Data, classes: Class
 
     changes: dict[str, object] = {"samples": samples, "has_replaced_files": roster.has_replaced_files or bool(replaced)}
     if roster.has_lost_training_images or any(sample.split in TRAINING_SPLITS for sample in excluded):
-        changes["excluded_in_update"] = roster.excluded_in_update or update
+        changes |= {"has_lost_training_images": True, "update": roster.update or update}
     roster = roster.model_copy(update=changes)
     remaining = [replace(listing.record, split=sample.split) for sample, listing in kept if sample.split]
     return Review(
@@ -109,7 +108,7 @@ def find_loss(before: int, now: int, lost_classes: Sequence[str], unit: str) -> 
     lost = f", none of {format_list(lost_classes)}" if lost_classes else ""
     return ConsentUnknown(
         f"{format_count(before, unit)} went into this hospital's last vector, and now there are {now}{lost}",
-        remedy="check that the drive is mounted, with all its folders, then start again; if the images were "
+        remedy="check that the drive is mounted, with all its folders; if the images were "
         "removed on purpose, set data.allow_fewer_images = true",
     )
 
@@ -138,5 +137,5 @@ def _read_index(state: StateFolder, data: Data, classes: Classes, *, is_guest: b
     raise ConsentUnknown(
         f"{data.path} has no {MANIFEST_FILE}, but this agent has used a manifest, which may have left patients out",
         remedy="check that the drive is mounted and the export has ended; to use every image of the folder from now "
-        f"on, delete {state.manifest_marker}",
+        f"on, remove any data.filter, and delete {state.manifest_marker}",
     )

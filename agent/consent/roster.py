@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from agent.consent.samples import Sample, digest
+from agent.consent.samples import Sample
 from agent.state_folder import StateFolder, read_stored
 from datavector.utils.fs import atomic_write
 from datavector.wire.v1.exchange_pb2 import VectorInfo
@@ -29,8 +29,9 @@ class Roster(BaseModel):
         training_size, training_classes: what the training split had at first, without suppressed classes.
         is_training: whether the first training has begun, and has not ended.
         vector: the SHA-256 of its result; "" until then.
-        excluded_in_update: the aggregator's update in which an image of that training was first excluded; 0 while that
-            number is unknown, and None if none is excluded.
+        has_lost_training_images: whether an image of that training is excluded.
+        update: the aggregator's last update for which the agent has worked with all these images, or else the one in
+            which it noticed their loss; 0 if that is unknown.
         has_replaced_files: whether a file has other content now, under the same name and patient.
     """
 
@@ -46,7 +47,8 @@ class Roster(BaseModel):
     training_classes: tuple[str, ...] = ()
     is_training: bool = False
     vector: str = ""
-    excluded_in_update: int | None = None
+    has_lost_training_images: bool = False
+    update: int = 0
     has_replaced_files: bool = False
 
     @classmethod
@@ -71,13 +73,9 @@ class Roster(BaseModel):
         """Whether a first training, finished or not, rests on these images."""
         return self.is_training or bool(self.vector)
 
-    @property
-    def has_lost_training_images(self) -> bool:
-        return self.excluded_in_update is not None
-
-    def content_digest(self, splits: tuple[str, ...]) -> str:
-        """A digest that changes when an image of these splits is excluded or replaced."""
-        return digest(*(sample.content for sample in self.samples if sample.split in splits))
+    def files(self, splits: tuple[str, ...]) -> list[tuple[str, str]]:
+        """The names and stamps of these splits' samples, which change if one is excluded, renamed or written again."""
+        return [(sample.name, sample.stamp) for sample in self.samples if sample.split in splits]
 
 
 def record_training(state: StateFolder, *, vector: str = "") -> None:

@@ -121,6 +121,9 @@ def digest(*parts: str) -> str:
     return hashlib.sha256("\0".join(parts).encode(errors="surrogateescape")).hexdigest()[:16]
 
 
+NO_PATIENT = digest("")
+
+
 def _stamp(path: Path) -> str:
     try:
         status = path.stat()

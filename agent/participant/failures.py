@@ -86,12 +86,20 @@ class Rule(NamedTuple):
     once: Reaction
 
 
-RETRY, START_OVER, EXIT, PAUSE, STAND_BY, RETRY_BRIEFLY, FAIL, POSTPONE = Reaction
+RETRY = Reaction.RETRY
+START_OVER = Reaction.START_OVER
+EXIT = Reaction.EXIT
+PAUSE = Reaction.PAUSE
+STAND_BY = Reaction.STAND_BY
+RETRY_BRIEFLY = Reaction.RETRY_BRIEFLY
+FAIL = Reaction.FAIL
+POSTPONE = Reaction.POSTPONE
 ANY = None
 AggregatorError = InternalError | Refused | TryAgain | Unreachable
 DiskError = DiskFull | OSError
 
 # The first matching row applies. A stop signal, and an error that is no DataVectorError or OSError, end the agent.
+# ConsentUnknown is a DataError, GpuBusy is a TryAgain, and NotReady and NotFound are Refused.
 # fmt: off
 RULES = (
     #    task                   error                       member      newcomer    --once

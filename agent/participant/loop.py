@@ -189,8 +189,9 @@ class Loop:
         rule = find_rule(activity, error)
         if self._once:
             return rule.once
-        is_member = rule.member is rule.newcomer or has_ever_delivered(self._agent.state)
-        return rule.member if is_member else rule.newcomer
+        if rule.member is rule.newcomer:  # the ledger need not be readable then
+            return rule.member
+        return rule.member if has_ever_delivered(self._agent.state) else rule.newcomer
 
     def _report(self, activity: Activity, retry: Retry, error: Exception) -> None:
         """Log an error that does not end the agent, unless it repeats the last one, and count it in the metrics."""

@@ -230,8 +230,8 @@ class Participant:
     # --- Later tasks
 
     def _guard(self, phase: Prepared) -> ConsentGuard:
-        update = phase.watch.update if isinstance(phase, Participating) else phase.inputs.policy.next_update
-        return ConsentGuard(self.agent.settings, phase.inputs.base, update.number)
+        update = phase.watch.update.number if isinstance(phase, Participating) else 0  # a first vector may wait for one
+        return ConsentGuard(self.agent.settings, phase.inputs.base, update)
 
     def _check_base(self, policy: PolicyInfo) -> None:
         """Start over if the policy has another base model, but not if it is gone or has none."""

@@ -48,7 +48,8 @@ def choose_images(settings: AgentSettings, base: BaseModel, policy: PolicyInfo, 
     """Choose the images, and check that they match the base model, and fit into the state folder once decoded."""
     if not can_keep_roster(settings, base, policy, review):
         return take_current_images(settings, base, policy, review)
-    if review.roster.is_training:  # or a training of several nights would never end
+    is_announced = (base.digest, review.roster.vector) in StateFolder(settings.state).ledger.vectors()
+    if not is_announced:  # or a training of several nights would never end
         return keep_roster(settings, base, policy, review, until="the next vector, as a training has begun")
     if _must_wait(settings, policy) or not calls_for_new_vector(review, policy.next_update):
         return keep_roster(settings, base, policy, review, until=_describe_update(policy.next_update))
@@ -57,9 +58,9 @@ def choose_images(settings: AgentSettings, base: BaseModel, policy: PolicyInfo, 
 
 def calls_for_new_vector(review: Review, update: NextUpdate) -> bool:
     """Whether the images have changed enough. Routine exclusions begin no update, but take part in the next one."""
-    excluded_in = review.roster.excluded_in_update
-    has_next_update_begun = 0 < (excluded_in or 0) < update.number
-    return bool(review.added or review.is_edited or review.loss or has_next_update_begun)
+    has_next_update_begun = 0 < review.roster.update < update.number
+    has_outdated_vector = review.roster.has_lost_training_images and has_next_update_begun
+    return bool(review.added or review.is_edited or review.loss(review.remaining) or has_outdated_vector)
 
 
 def can_keep_roster(settings: AgentSettings, base: BaseModel, policy: PolicyInfo, review: Review) -> bool:

@@ -9,6 +9,7 @@ import datavector.training.train
 from agent.consent.guard import EARLIER_UPLOADS
 from agent.consent.review import ConsentUnknown
 from agent.participant.preparation import preview_images
+from agent.training import retraining
 from aggregator.resources.version import newest_served
 from datavector.artifacts.base_model import BaseModel
 from datavector.data import ImageDataset
@@ -213,3 +214,38 @@ def test_training_restarts_only_for_its_own_images(consenting, trainings, caplog
     north.run_once()
     assert (north.first_vectors, "epoch 1 of" in caplog.text) == (1, bool(reason))
     assert (f"starts from the beginning, because {reason}" in caplog.text) == bool(reason)
+
+
+def test_work_that_read_an_objector_under_another_name_is_not_sent(north, trainings, monkeypatch, tmp_path):
+    objector, other, *_ = trainings[0]
+    north.write_manifest(objector)
+    fine_tune = retraining.fine_tune
+    vectors = []
+
+    def swap_names_and_train(*arguments, **options):
+        if not vectors:
+            parked = objector.rename(tmp_path / "parked")
+            other.rename(objector)
+            north.objectors = {parked.rename(other)}
+            north.write_manifest()
+        images, sha256 = fine_tune(*arguments, **options)
+        vectors.append(sha256)
+        return images, sha256
+
+    monkeypatch.setattr(retraining, "fine_tune", swap_names_and_train)
+    north.run_once()
+    sent = {sha256 for _, sha256 in north.agent.state.ledger.vectors()}
+    assert [sha256 in sent for sha256 in vectors] == [False, True]
+
+
+def test_objection_between_updates_replaces_the_vector_in_the_next_one(consenting, receiver, trainings):
+    north, south = (consenting(name) for name in ("north", "south"))
+    for member in 4 * (north, south):
+        member.run_once()
+        receiver.reconcile()
+    north.write_manifest(trainings[0][0])
+    add_image(south)
+    for member in (south, north):
+        member.run_once()
+        receiver.reconcile()
+    assert north.first_vectors == 2
