@@ -114,4 +114,9 @@ CONSORTIA = {
         sizes={"large": 2562, "small-1": 49, "small-2": 49},
         agent_settings={"data.test": 0, "data.validation": 0.001},
     ),
+    "skin-2000": replace(
+        SKIN,
+        sizes={"large": 2002, "small-1": 101, "small-2": 101},
+        agent_settings={"data.test": 0, "data.validation": 0.001},
+    ),
 }

@@ -16,7 +16,7 @@ import numpy as np
 
 from aggregator.pipeline.head_refit import HeadRefit, evaluate_merged, evaluate_start_model, fit_head, hospital_heads
 from aggregator.pipeline.ood_check import fit_and_check_detector
-from aggregator.pipeline.screening import find_harmful_vectors
+from aggregator.pipeline.screening import StatisticsRule, find_harmful_vectors
 from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion, VersionInput
 from aggregator.store.files import Store
@@ -36,7 +36,7 @@ from datavector.release.pooled_results import evaluate_reference_set
 from datavector.release.schema import Lineage
 from datavector.release.write import write_release
 from datavector.utils.cpu_memory import thread_map
-from datavector.utils.fs import sha256_file
+from datavector.utils.fs import sha256_file, write_json
 
 
 @dataclass(frozen=True)
@@ -119,11 +119,11 @@ class VersionBuilder:
 
     def _find_outliers(self, entries: Sequence[VersionInput], gram: DoubleArray) -> list[str]:
         paths = [self.vectors[entry.data_vector].path for entry in entries]
-        if not self.base.recipe.mode.is_full_fine_tuning:
-            return find_outliers(gram, batchnorm_delta_norms(self.base, paths))
-        head_norms = np.array([head.norm for head in hospital_heads(self.base, paths)])
         max_case_images = self.base.classes.max_images
         steps = np.array([self.base.recipe.expected_steps(entry.sample_count, max_case_images) for entry in entries])
+        if not self.base.recipe.mode.is_full_fine_tuning:
+            return find_outliers(gram, batchnorm_delta_norms(self.base, paths), steps)
+        head_norms = np.array([head.norm for head in hospital_heads(self.base, paths)])
         return find_fully_tuned_outliers(gram, head_norms, steps)
 
     def merge(self, output: Path, exclude: Set[str] = frozenset()) -> None:
@@ -179,12 +179,21 @@ class VersionBuilder:
             stored_projection,
             guests,
             spec.rare_classes or (),
+            self._statistics_rule(),
         )
         replace_tensors(self.weights_path, self.base, refit.head)
         store.save_projection(spec.backbone_id, refit.projection)
         if refit.frame:
             guest_store.save_clipping(spec.backbone_id, refit.frame)
         return refit
+
+    def _statistics_rule(self) -> StatisticsRule:
+        """Return today's rule, unless an older DataVector has released the backbone."""
+        backbone = self.version.spec.backbone_id
+        marker = self.store.screening_marker(backbone)
+        if backbone not in self.store.released_vectors():
+            write_json(marker, StatisticsRule.HARM.name, mode=0o600)
+        return StatisticsRule.HARM if marker.exists() else StatisticsRule.SEPARATION
 
     def screen_new_vectors(self, results: EvaluationResults | None) -> dict[str, str]:
         """Return {vector name: reason} for the never released vectors that make the model much less accurate.
@@ -250,7 +259,7 @@ class VersionBuilder:
             lineage=cast(Lineage, lineage | report),
             ood_detector=detector,
         )
-        return report
+        return {**report, "excluded": dict(refit.excluded)}  # each hospital is told its own entry
 
 
 def _require_start_weights(store: Store, start_version: str) -> Path:

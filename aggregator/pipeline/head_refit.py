@@ -9,15 +9,18 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+from types import MappingProxyType
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from aggregator.control.planning.final_head import MIN_HOSPITALS_FOR_HEAD, degrees_of_freedom, missing_statistics_reason
 from aggregator.pipeline.reference_set import ReferenceSet, embed_for_screening
-from aggregator.pipeline.screening import find_contradicting_hospitals
+from aggregator.pipeline.screening import StatisticsRule, find_contradicting_hospitals
+from aggregator.pipeline.swapped_classes import find_swapped_classes
 from aggregator.pipeline.untrained_classes import find_untrained, suppress
 from aggregator.resources.version import HeadReport
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
@@ -73,6 +76,7 @@ class HeadRefit:
         features: The head's inputs for the whole reference set, shape (images, features).
         frame: The centre and clipping norm for guests' DP queries; None if guests cannot be queried.
         untrained: The classes or findings of which the head has seen no example. It never predicts them.
+        excluded: Why the statistics of a hospital or guest are not used, by name.
     """
 
     head: Mapping[str, FloatArray]
@@ -83,6 +87,15 @@ class HeadRefit:
     features: FloatArray | None = None
     frame: ClippingFrame | None = None
     untrained: Sequence[str] = ()
+    excluded: Mapping[str, str] = field(default_factory=dict)
+
+
+class FinalHead(NamedTuple):
+    """The head that statistics give, which may be the provisional one, and the reason for each that is excluded."""
+
+    head: LinearHead
+    report: HeadReport
+    excluded: Mapping[str, str]
 
 
 def fit_head(
@@ -94,6 +107,7 @@ def fit_head(
     projection: FloatArray | None = None,
     guests: GuestStatistics = NO_GUESTS,
     rare_classes: Collection[int] = (),
+    rule: StatisticsRule = StatisticsRule.HARM,
 ) -> HeadRefit:
     """Fit the provisional head, and then the final head if there are feature statistics.
 
@@ -111,7 +125,7 @@ def fit_head(
     if not base.head:
         report = HeadReport(kind="merged", note="the model has no single linear head")
         return HeadRefit({}, np.empty((0, 0), dtype=np.float32), report, None, None)
-    merged = MergedModel.load(base, weights)
+    merged = replace(MergedModel.load(base, weights), rule=rule)
     reference = merged.reference
     classes = one_vs_rest_classes(base.classes)
     head, report = merged.fit_provisional_head()
@@ -124,18 +138,21 @@ def fit_head(
     if reference and frame is None and len(projection):
         frame = ClippingFrame.fit(*reference.train.labelled_features(head, projection))
     results = reference.held_out.evaluate(head) if reference else None
+    excluded: Mapping[str, str] = {}
     if statistics:
-        final_head, final_report = merged.fit_final_head(head, report, projection, statistics, guests)
+        statistics = {name: without_padding(sums) for name, sums in statistics.items()}
+        excluded = merged.screen(head, projection, statistics)
+        final_head, final_report, excluded = merged.fit_final_head(
+            head, report, projection, statistics, guests, excluded
+        )
         if reference and classes.is_case_level:
             final_head = reference.train.calibrate_bias(final_head)
         final_results = reference.held_out.evaluate(final_head) if reference else None
         drop = _significant_drop(results, final_results, base.classes.softmax_size)
         if drop:
-            note = (
-                f"the hospitals' feature statistics are excluded: they cost {drop:.0%} of balanced accuracy on the "
-                "reference set"
-            )
-            report = report.model_copy(update={"note": note})
+            cost = f"they cost {drop:.0%} of balanced accuracy on the reference set"
+            report = report.model_copy(update={"note": f"the hospitals' feature statistics are excluded: {cost}"})
+            excluded = {**dict.fromkeys(statistics, f"together with all others, {cost}"), **excluded}
         else:
             head = final_head
             report = final_report
@@ -147,7 +164,9 @@ def fit_head(
         results = reference.held_out.evaluate(head)
     screening_results = reference.for_screening(base.recipe).evaluate(head) if reference else None
     features = reference.full.features if reference else None
-    return HeadRefit(head.tensors(base), projection, report, results, screening_results, features, frame, untrained)
+    return HeadRefit(
+        head.tensors(base), projection, report, results, screening_results, features, frame, untrained, excluded
+    )
 
 
 def _has_examples(
@@ -192,6 +211,7 @@ class MergedModel:
     reference: ReferenceSet | None
     bias_retention: float
     recipe: Recipe
+    rule: StatisticsRule = StatisticsRule.HARM
 
     @classmethod
     def load(cls, base: BaseModel, weights: Path) -> MergedModel:
@@ -253,54 +273,89 @@ class MergedModel:
         weights = [head.weight for head in heads]
         return choose_projection(provisional_head.weight, weights, features, dimensions, classes.softmax_size)
 
+    def screen(
+        self, provisional_head: LinearHead, projection: FloatArray, statistics: Mapping[str, FeatureStatistics]
+    ) -> dict[str, str]:
+        """Return the hospitals whose statistics, without padding, must be excluded, as {hospital: reason}."""
+        if not self.reference:
+            return {}
+        suspects = self._find_suspects(self.reference, provisional_head, projection, statistics)
+        if self.rule is StatisticsRule.SEPARATION:
+            return suspects
+        reference = self.reference.full
+        classes = one_vs_rest_classes(provisional_head.classes)
+        excluded = find_swapped_classes(statistics, reference.feature_statistics(provisional_head, projection), classes)
+
+        def evaluate(without: Mapping[str, str]) -> EvaluationResults:
+            report = HeadReport(kind="site")
+            head = self.fit_final_head(provisional_head, report, projection, statistics, screened_out=without).head
+            return reference.evaluate(reference.calibrate_bias(head) if classes.is_case_level else head)
+
+        # Other faults, such as extreme values or a single class under a wrong name, must show in the head's accuracy.
+        for name, suspicion in suspects.items():
+            if name in excluded or len(statistics) - len(excluded) <= MIN_HOSPITALS_FOR_HEAD:
+                continue
+            if _significant_drop(evaluate(excluded | {name: ""}), evaluate(excluded), reference.classes.softmax_size):
+                excluded[name] = f"{suspicion}, and the head is far less accurate with them"
+        return excluded
+
+    def _find_suspects(
+        self,
+        reference: ReferenceSet,
+        provisional_head: LinearHead,
+        projection: FloatArray,
+        statistics: Mapping[str, FeatureStatistics],
+    ) -> dict[str, str]:
+        """Return the hospitals that separate two classes much less, or much more, than the reference set does."""
+        classes = one_vs_rest_classes(provisional_head.classes)
+        features, labels = reference.full.labelled_features(provisional_head, projection)
+        reference_statistics = reference.train.feature_statistics(provisional_head, projection)
+        # Only the reference set completes a hospital's statistics here: another hospital may be wrong.
+        completed = {
+            name: impute_missing_dimensions([sums, reference_statistics], classes.softmax_size)[0]
+            for name, sums in statistics.items()
+        }
+        weight = provisional_head.project(projection.T).weight
+        excluded = find_contradicting_hospitals(
+            weight, features, labels, completed, classes, sampling_error=not self.recipe.mode.is_legacy
+        )
+        for name in excluded:
+            if statistics[name].dimensions < min(degrees_of_freedom(classes), len(projection)):
+                excluded[name] += ", perhaps only because the hospital is too small to send enough dimensions"
+        return excluded
+
     def fit_final_head(
         self,
         provisional_head: LinearHead,
         provisional_report: HeadReport,
         projection: FloatArray,
         statistics: Mapping[str, FeatureStatistics],
-        guests: GuestStatistics,
-    ) -> tuple[LinearHead, HeadReport]:
+        guests: GuestStatistics = NO_GUESTS,
+        screened_out: Mapping[str, str] = MappingProxyType({}),
+    ) -> FinalHead:
         """Fit a head on the pooled feature statistics of hospitals, guests and the reference set.
 
-        Statistics that contradict the reference set are excluded. If too few remain, the provisional head is returned.
+        Guests that contradict the reference set are excluded. If too few hospitals remain, the provisional head stays.
 
         Args:
             projection: The projection in which the statistics were computed, shape (dimensions, features).
-            statistics: Projected feature statistics by hospital.
+            statistics: Projected feature statistics by hospital, without padding.
+            screened_out: The result of `screen`.
         """
         reference = self.reference
         classes = one_vs_rest_classes(provisional_head.classes)
-        statistics = {name: without_padding(sums) for name, sums in statistics.items()}
+        excluded = dict(screened_out)
         if not reference:
             dimensions = max(sums.dimensions for sums in statistics.values())
             if dimensions < min(degrees_of_freedom(classes), len(projection)):
                 note = "the hospitals' feature statistics have too few dimensions to separate all classes"
-                return provisional_head, provisional_report.model_copy(update={"note": note})
+                return FinalHead(provisional_head, provisional_report.model_copy(update={"note": note}), excluded)
             projection = projection[:dimensions]
         projected_head = provisional_head.project(projection.T)
-        excluded: dict[str, str] = {}  # reason by hospital or guest
         reference_statistics: list[FeatureStatistics] = []
         if reference:
-            features, labels = reference.full.labelled_features(provisional_head, projection)
             # Without the reference set's statistics, accuracy on skin lesions was 4 points lower.
             reference_statistics = [reference.train.feature_statistics(provisional_head, projection)]
-            # For screening, only the reference set completes a hospital's statistics: another hospital may be wrong.
-            screened = {
-                name: impute_missing_dimensions([sums, *reference_statistics], classes.softmax_size)[0]
-                for name, sums in statistics.items()
-            }
-            excluded = find_contradicting_hospitals(
-                projected_head.weight,
-                features,
-                labels,
-                screened,
-                classes,
-                sampling_error=not self.recipe.mode.is_legacy,
-            )
-            for name in excluded:
-                if statistics[name].dimensions < min(degrees_of_freedom(classes), len(projection)):
-                    excluded[name] += ", perhaps only because the hospital is too small to send enough dimensions"
         accepted = {name: sums for name, sums in statistics.items() if name not in excluded}
         has_enough_hospitals = len(accepted) >= MIN_HOSPITALS_FOR_HEAD
         completed = impute_missing_dimensions([*accepted.values(), *reference_statistics], classes.softmax_size)
@@ -310,9 +365,14 @@ class MergedModel:
         if reference and has_enough_hospitals and guests.frame:
             noise_free = pool_statistics([*accepted.values(), *reference_statistics])
             guest_statistics, noise_stds = effective_statistics_by_guest(guests, noise_free, classes.softmax_size)
-            excluded |= find_contradicting_hospitals(
-                projected_head.weight, features, labels, guest_statistics, classes, noise_stds
-            )
+            if self.rule is StatisticsRule.SEPARATION:
+                features, labels = reference.full.labelled_features(provisional_head, projection)
+                excluded |= find_contradicting_hospitals(
+                    projected_head.weight, features, labels, guest_statistics, classes, noise_stds
+                )
+            else:
+                whole_reference = reference.full.feature_statistics(provisional_head, projection)
+                excluded |= find_swapped_classes(guest_statistics, whole_reference, classes, noise_stds)
             guest_statistics = {name: sums for name, sums in guest_statistics.items() if name not in excluded}
 
         note = "; ".join(f"the feature statistics of {name} are excluded: {why}" for name, why in excluded.items())
@@ -321,7 +381,7 @@ class MergedModel:
         pooled = pool_statistics(weighted) if weighted else None
         if pooled is None or not is_solvable(pooled, classes.softmax_size):
             note = note or "the hospitals' feature statistics cover only one class"
-            return provisional_head, provisional_report.model_copy(update={"note": note})
+            return FinalHead(provisional_head, provisional_report.model_copy(update={"note": note}), excluded)
 
         penalty = CASE_LEVEL_RIDGE_PENALTY if self._has_older_case_rules else self.recipe.head_ridge
         if any(statistics[name].dimensions < len(projection) for name in accepted):
@@ -336,7 +396,7 @@ class MergedModel:
             images=sum(count_images(sums.counts, classes.softmax_size) for sums in accepted.values()),
             note=note,
         )
-        return head, report
+        return FinalHead(head, report, excluded)
 
     def solve_final_head(
         self, prior: LinearHead, participants: Sequence[FeatureStatistics], penalty: float

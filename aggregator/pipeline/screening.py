@@ -7,6 +7,7 @@ reference set. It is about 1 if the labels agree, and negative if they are swapp
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence, Set
+from enum import Enum, auto
 from itertools import permutations
 from types import MappingProxyType
 from typing import NamedTuple
@@ -21,7 +22,7 @@ from datavector.head.ridge import FeatureStatistics
 from datavector.labels import Classes
 from datavector.merge.vector_set import DoubleArray
 
-# Limits of a hospital's separation. bench/README.md#faulty-hospitals says what they miss.
+# Limits of a hospital's separation. Many honest hospitals break them, so today they only name suspects.
 MIN_SEPARATION = 0.2
 MIN_SINGLE_CLASS_SEPARATION = 0.45  # if the hospital has only one class of the pair
 MAX_SEPARATION = 3.0
@@ -32,6 +33,13 @@ FULL_STRICTNESS_CLASS_IMAGES = 40
 # Tolerances, in standard deviations of a class mean: for the sampling of patients, and for a guest's DP noise.
 SAMPLING_TOLERANCE_STDS = 2
 NOISE_TOLERANCE_STDS = 3
+
+
+class StatisticsRule(Enum):
+    """The rule that excludes hospitals' feature statistics. A backbone keeps its rule, so that a rebuild is exact."""
+
+    SEPARATION = auto()  # until DataVector 0.18: `find_contradicting_hospitals`
+    HARM = auto()  # two classes are reversed, or the head is far less accurate: `MergedModel.screen`
 
 
 def find_harmful_vectors(

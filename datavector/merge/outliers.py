@@ -16,14 +16,16 @@ MIN_VECTORS_FOR_COSINES = 4  # Of three hospitals, two with similar images would
 MAX_NORM_RATIO = 3.0  # Relative to the median.
 MAX_ROBUST_Z_SCORE = 5.0
 MAD_TO_STD = 1.4826  # Converts a median absolute deviation to the standard deviation of a normal distribution.
+# A norm grows as the steps to a power between these two: a random walk has 0.5, and a straight line 1.
+MIN_GROWTH_EXPONENT = 0.5
+MAX_GROWTH_EXPONENT = 0.75
+MAX_NORM_GROWTH = 5.0  # Caps that growth, because a hospital could overstate its dataset size, and so its steps.
 MAX_BATCHNORM_NORM_RATIO = 100.0  # Lenient, because BatchNorm statistics differ with the imaging devices.
 # A vector's mean cosine to the others, divided by the median of that over all vectors, must reach this. Random noise
 # gives about 0.001, and a flipped sign gives a negative ratio.
 MIN_COSINE_RATIO = 0.1
 
 # Limits for fully fine-tuned backbones, whose honest vectors are nearly orthogonal.
-NORM_GROWTH_EXPONENT = 0.75  # A norm may grow as steps to this power: a random walk has 0.5, a straight line 1.
-MAX_NORM_GROWTH = 5.0  # Caps that growth, because a hospital could overstate its dataset size, and so its steps.
 MAX_HEAD_NORM_RATIO = 10.0
 MAX_NOISE_COSINE = 0.002  # Ten times the cosine of noise in 21 million dimensions. Honest vectors reach 0.02 or more.
 MIN_PEER_AGREEMENT = 0.02  # A direction is judged only if the other vectors have this mean cosine among themselves.
@@ -31,12 +33,13 @@ MIN_PEER_AGREEMENT = 0.02  # A direction is judged only if the other vectors hav
 NEGLIGIBLE_NORM_RATIO = 0.05
 
 
-def find_outliers(gram: DoubleArray, batchnorm_norms: DoubleArray) -> list[str]:
+def find_outliers(gram: DoubleArray, batchnorm_norms: DoubleArray, train_steps: DoubleArray) -> list[str]:
     """Screen the vectors by norm and direction.
 
     Args:
         gram: Inner products of the vectors, `(num_vectors, num_vectors)`.
         batchnorm_norms: Norms of their BatchNorm deltas, which `gram` excludes.
+        train_steps: Length of each hospital's training, in any common unit.
 
     Returns:
         For each vector, why it is an outlier, or "" if it is not.
@@ -53,7 +56,7 @@ def find_outliers(gram: DoubleArray, batchnorm_norms: DoubleArray) -> list[str]:
         return ""
 
     return [
-        _check_norm(norms, index)
+        _check_norm(norms, train_steps, index)
         or _check_component_norm("BatchNorm statistics", batchnorm_norms, index, MAX_BATCHNORM_NORM_RATIO)
         or check_direction(index)
         for index in range(num_vectors)
@@ -63,8 +66,8 @@ def find_outliers(gram: DoubleArray, batchnorm_norms: DoubleArray) -> list[str]:
 def find_fully_tuned_outliers(gram: DoubleArray, head_norms: DoubleArray, train_steps: DoubleArray) -> list[str]:
     """Screen the vectors of fully fine-tuned backbones by norm and direction.
 
-    A larger hospital takes more steps, so its vector may be longer. Hospitals with different patients barely agree in
-    direction, so a direction is an outlier only if it opposes the others or is orthogonal to all of them.
+    Hospitals with different patients barely agree in direction, so a direction is an outlier only if it opposes the
+    others or is orthogonal to all of them.
 
     Args:
         gram: Inner products of the vectors, `(num_vectors, num_vectors)`.
@@ -76,7 +79,6 @@ def find_fully_tuned_outliers(gram: DoubleArray, head_norms: DoubleArray, train_
     """
     num_vectors = len(gram)
     norms = np.sqrt(np.diag(gram))
-    allowed_growth = np.clip((train_steps / np.median(train_steps)) ** NORM_GROWTH_EXPONENT, 1, MAX_NORM_GROWTH)
     mean_cosines = _mean_cosines(gram)
     pairwise_cosines = cosine_matrix(gram)
 
@@ -92,7 +94,7 @@ def find_fully_tuned_outliers(gram: DoubleArray, head_norms: DoubleArray, train_
         return ""
 
     return [
-        _check_norm(norms, index, allowed_growth[index])
+        _check_norm(norms, train_steps, index)
         or _check_component_norm("head", head_norms, index, MAX_HEAD_NORM_RATIO)
         or check_direction(index)
         for index in range(num_vectors)
@@ -106,16 +108,20 @@ def _mean_cosines(gram: DoubleArray) -> DoubleArray:
     return means
 
 
-def _check_norm(norms: DoubleArray, index: int, allowed_growth: float = 1.0) -> str:
-    """Return a reason if the vector is zero or much longer than the others, otherwise ""."""
+def _check_norm(norms: DoubleArray, train_steps: DoubleArray, index: int) -> str:
+    """Return a reason if the vector is zero, or much longer than the others would be after its steps; otherwise ""."""
     if norms[index] == 0:
         return "it is all zeros: nothing was learnt"
-    median = float(np.median(norms))
-    robust_std = MAD_TO_STD * float(np.median(np.abs(norms - median)))
-    limit = max(median * MAX_NORM_RATIO * allowed_growth, median + MAX_ROBUST_Z_SCORE * robust_std)
+    ratios = train_steps[index] / train_steps
+    growth = np.maximum(ratios**MIN_GROWTH_EXPONENT, ratios**MAX_GROWTH_EXPONENT)  # in this vector's favour
+    comparable = norms * np.clip(growth, 1 / MAX_NORM_GROWTH, MAX_NORM_GROWTH)
+    median = float(np.median(comparable))
+    robust_std = MAD_TO_STD * float(np.median(np.abs(comparable - median)))
+    limit = max(median * MAX_NORM_RATIO, median + MAX_ROBUST_Z_SCORE * robust_std)
     if len(norms) < MIN_VECTORS_FOR_NORMS or median <= 0 or norms[index] <= limit:
         return ""
-    return f"its norm is {norms[index] / median:.3g} times the median of {len(norms)} vectors"
+    allowance = "" if (ratios == 1).all() else ", allowing for their steps"
+    return f"its norm is {norms[index] / median:.3g} times the median of {len(norms)} vectors{allowance}"
 
 
 def _check_component_norm(component: str, norms: DoubleArray, index: int, max_ratio: float) -> str:

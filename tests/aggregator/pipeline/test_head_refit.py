@@ -19,7 +19,7 @@ from datavector.artifacts.training_recipe import full_fine_tuning_recipe
 from datavector.artifacts.vector import write_vector
 from datavector.head.linear import LinearHead
 from datavector.head.nested_statistics import leading_dimensions, pad
-from datavector.head.ridge import FeatureStatistics, compute_feature_statistics
+from datavector.head.ridge import FeatureStatistics, class_means, compute_feature_statistics
 from datavector.labels import Classes
 from datavector.merge.apply_vector import write_local_weights
 from datavector.release.graph.onnx_graph import extract_features
@@ -102,6 +102,15 @@ def test_head_refit_pools_statistics_of_different_dimensions_and_excludes_swappe
     images, labels = synthetic_images(200, 99)
     logits = extract_features(base, base.path / BASE_WEIGHTS_FILE, images) @ result.head["head.weight"].T
     assert ((logits + result.head["head.bias"]).argmax(axis=1) == labels).mean() > 0.8
+
+
+def test_extreme_statistics_of_one_class_are_excluded_for_their_harm(base):
+    projection = refit(base, [36]).projection
+    statistics = {name: hospital_statistics(base, projection, seed, 3) for seed, name in enumerate(("north", "south"))}
+    first, second = class_means(statistics["north"])
+    far = compute_feature_statistics(np.tile(second + 100 * (second - first), (100, 1)), np.zeros(100, dtype=int), 2)
+    result = refit(base, [36], statistics | {"east": far})
+    assert (result.report.hospitals.keys(), result.excluded.keys()) == ({"north", "south"}, {"east"})
 
 
 def test_head_without_reference_set_uses_only_dimensions_that_hospitals_sent(base):

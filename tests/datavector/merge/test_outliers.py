@@ -11,7 +11,9 @@ NOISE = 1.4 * RNG.standard_normal(5000)
 
 def screen(*vectors, statistics=None):
     rows = np.stack(vectors)
-    return find_outliers(rows @ rows.T, np.ones(len(rows)) if statistics is None else np.array(statistics))
+    return find_outliers(
+        rows @ rows.T, np.ones(len(rows)) if statistics is None else np.array(statistics), np.ones(len(rows))
+    )
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 5])
@@ -93,7 +95,7 @@ def test_honest_fully_tuned_vectors_are_not_flagged_as_outliers(vector, changes)
     ("vector", "changes", "expected_message"),
     [
         (10 * CLINICS[0], {}, "norm is 10 times"),
-        (100 * CLINICS[0], {"steps": 1e8}, "norm is 100 times"),
+        (100 * CLINICS[0], {"steps": 1e8}, "norm is 20 times"),
         (-CLINICS[0], {}, "cosine to the others is -0.080"),
         (CLINICS[4], {}, "cosine to the others is 0.000"),
         (CLINICS[0], {"head": 50.0}, "head is 50 times"),
@@ -103,3 +105,10 @@ def test_honest_fully_tuned_vectors_are_not_flagged_as_outliers(vector, changes)
 )
 def test_faulty_fully_tuned_vectors_are_flagged_with_reason(vector, changes, expected_message):
     assert expected_message in screen_clinics(vector, **changes)
+
+
+@pytest.mark.parametrize("screen", [find_outliers, find_fully_tuned_outliers])
+@pytest.mark.parametrize(("norms", "outliers"), [((4, 1, 1), []), ((40, 1, 1), [0]), ((4, 1, 10), [2])])
+def test_large_hospital_neither_is_an_outlier_nor_hides_one(screen, norms, outliers):
+    reasons = screen(np.diag(np.square(norms)).astype(float), np.ones(3), np.array([680, 32, 32]))
+    assert [index for index, reason in enumerate(reasons) if reason] == outliers
