@@ -4,6 +4,7 @@ import hashlib
 from contextlib import contextmanager
 
 import datavector.training.train
+from agent.consent import guard
 from agent.evaluation import evaluation_visit, private_visit
 from agent.training import finetune
 from agent.transport import offline_spool
@@ -40,6 +41,7 @@ class Witness:
             (evaluation_visit.Visitor, "visit", self._visit),
             (private_visit.GuestVisitor, "visit", self._visit),
             (Client, "complete_visit", self._complete_visit),
+            (guard, "erase_caches_and_reports", self._erase),
             (Connection, "unary", self._unary),
             (offline_spool, "write_bundle", self._write_bundle),
         ):
@@ -74,6 +76,10 @@ class Witness:
             self.images_by_work[sha256_of(report)] = self._read
         self._meanwhile()
         return complete(client, report, base)
+
+    def _erase(self, erase, state):
+        assert not self._archive.is_away, "work is discarded although consent cannot be checked"
+        erase(state)
 
     def _unary(self, unary, client, method, request, reply_type):
         self._on_call(is_reply=False)
