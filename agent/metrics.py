@@ -44,6 +44,12 @@ class Metrics:
             "Revoked releases among those that this hospital has fetched.",
             registry=self.registry,
         )
+        self.left_out = Gauge(
+            "datavector_agent_left_out",
+            "This hospital's quarantined vectors, and the current versions that leave out its statistics or results.",
+            ["work"],
+            registry=self.registry,
+        )
         self.last_poll = Gauge(
             "datavector_agent_last_look_timestamp_seconds",
             "Unix time of the last successful poll for revocations.",

@@ -17,6 +17,7 @@ from datavector.artifacts.base_model import DIGEST_PATTERN
 from datavector.errors import DataVectorError, DiskFull, Interrupted, UsageError, rebuild_error
 from datavector.utils.console import format_list, print_line
 from datavector.utils.fs import claim_folder
+from datavector.wire.v1.exchange_pb2 import WithdrawReply
 
 WITHDRAW_RETRY_SECONDS = 300  # long enough for an aggregator restart, short enough for a waiting person
 
@@ -60,7 +61,7 @@ def withdraw(
         if reply.vectors:
             print_line(f"withdrawn: {', '.join(reply.vectors)}; revoked: {', '.join(reply.revoked_versions) or 'none'}")
         raise _other_name_error(state, agent.client.hospital, unlisted)
-    print_line(f"withdrawn: {', '.join(reply.vectors) or 'nothing was there'}")
+    print_line(f"withdrawn: {_describe_uploads(reply) or 'nothing was there'}")
     none_revoked = "no model contained it"
     if PrivacyBudget.from_ledger(state.ledger.entries()):  # the hospital sends only differentially private statistics
         none_revoked += (
@@ -81,10 +82,17 @@ def print_uses(settings: AgentSettings) -> None:
     if unlisted := find_unlisted(state, client.hospital, reply.vectors):
         raise _other_name_error(state, client.hospital, unlisted)
     print_line(
-        f"this hospital's images have contributed to: {', '.join(reply.vectors) or 'nothing that the aggregator has'}"
+        f"this hospital's images have contributed to: {_describe_uploads(reply) or 'nothing that the aggregator has'}"
     )
     print_line(f"models that contain it, unless revoked: {', '.join(reply.revoked_versions) or 'none'}")
     print_line("`datavector withdraw` withdraws all of that; `datavector agent ledger` shows everything that was sent")
+
+
+def _describe_uploads(reply: WithdrawReply) -> str:
+    """Name the vectors; or the evaluated versions, for a hospital that has only evaluated."""
+    if reply.vectors or not reply.results:
+        return ", ".join(reply.vectors)
+    return f"the evaluation results of {', '.join(reply.results)}"
 
 
 def _other_name_error(state: StateFolder, hospital: str, unlisted: Collection[SentVector]) -> DataVectorError:
@@ -105,7 +113,7 @@ def _describe_consequences(settings: AgentSettings, base_digest: str) -> str:
             reply = client.withdraw(base_digest, preview=True)
     except DataVectorError as error:
         return f"what this revokes is not known now: {error.message}"
-    vectors = ", ".join(reply.vectors) or "nothing is there"
+    vectors = _describe_uploads(reply) or "nothing is there"
     versions = ", ".join(reply.revoked_versions) or "no model"
     return f"this permanently withdraws: {vectors}\nand revokes: {versions}"
 

@@ -13,17 +13,22 @@ from agent.transport.disclosure_ledger import Entry, EntryKind
 from datavector.artifacts.base_model import BaseModel
 from datavector.utils.fs import write_json
 
+MAX_CORRECTED_VERSIONS = 32  # the served version may be older than many that a gate holds back
+
 
 class _Record(pydantic.BaseModel):
     """The content of `answers.json`.
 
     Attributes:
         closed_entries: the length of the ledger at the last exclusion.
+        corrected_entries, labels: its length when labels were last corrected, and a digest of the labels then.
         backbones: by version, a digest of the weights from which its feature statistics are computed.
     """
 
     format: Literal["datavector-answers/1"] = "datavector-answers/1"
     closed_entries: int = 0
+    corrected_entries: int = 0
+    labels: str = ""
     backbones: dict[str, str] = {}
 
 
@@ -37,6 +42,30 @@ class Answers:
         record = self._read()
         record.closed_entries = len(self._state.ledger.entries())
         self._write(record)
+
+    def note_corrected_labels(self, labels: str) -> None:
+        record = self._read()
+        if record.labels != labels:
+            record.labels = labels
+            record.corrected_entries = len(self._state.ledger.entries())
+            self._write(record)
+
+    def corrected_versions(self) -> list[str]:
+        """Return the latest versions that were evaluated before labels were corrected, but after the last exclusion."""
+        record = self._read()
+        if record.corrected_entries <= record.closed_entries:
+            return []
+        entries = self._state.ledger.entries()
+        reports = [(index, entry) for index, entry in enumerate(entries) if entry.what == EntryKind.VISIT]
+        # An offline report is "written" first, and "sent" with the reply, perhaps after the correction.
+        written = {entry.sha256 for _, entry in reports if entry.state == "written"}
+        positions = {
+            entry.version: index
+            for index, entry in reports
+            if entry.state == ("written" if entry.sha256 in written else "sent")
+        }
+        outdated = [version for version, index in positions.items() if index < record.corrected_entries]
+        return [version for version in outdated[-MAX_CORRECTED_VERSIONS:] if not self.is_version_closed(version)]
 
     def has_closed_any(self) -> bool:
         return self._read().closed_entries > 0

@@ -117,6 +117,8 @@ class ConsentGuard:
         if any(sample.patient == NO_PATIENT for sample in review.replaced):
             erase_caches_and_reports(self._state)
             erase_local_heads(self._state)
+        if review.corrected_labels:
+            Answers(self._state).note_corrected_labels(review.corrected_labels)
         if not (self._state.manifest_marker.exists() or is_image_folder(self._data.path)):
             with atomic_write(self._state.manifest_marker) as file:
                 file.write(b"While this file exists, the agent does not read its images without a manifest.\n")

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from agent.consent.roster import TRAINING_SPLITS, Roster
-from agent.consent.samples import Listing, Sample, match
+from agent.consent.samples import Listing, Sample, digest, match
 from agent.settings import Data
 from agent.state_folder import StateFolder
 from datavector.data import MANIFEST_FILE, ImageDataset, is_image_folder
@@ -32,6 +32,7 @@ class Review:
         excluded, replaced: the samples that have left the data, or have other content, since the roster was written.
         added: the number of current images that are not on the roster.
         relabelled: the number of the first training's images that have another label now.
+        corrected_labels: a digest of the new labels, in any split; "" if there are none.
         is_edited: whether any image has another label, patient or split in the data, or other content.
     """
 
@@ -42,6 +43,7 @@ class Review:
     replaced: Sequence[Sample]
     added: int
     relabelled: int
+    corrected_labels: str
     is_edited: bool
 
     def loss(self, images: ImageDataset) -> ConsentUnknown | None:
@@ -81,7 +83,7 @@ def review_images(state: StateFolder, roster: Roster, data: Data, classes: Class
     excluded = [sample for sample, listing in pairs if not listing]
     samples = tuple(_refresh(sample, listing) for sample, listing in kept)
     replaced = [old for (old, _), new in zip(kept, samples, strict=True) if old.content != new.content]
-    relabelled = [sample for sample, listing in kept if sample.labels != listing.labels]
+    relabelled = [sample._replace(labels=listing.labels) for sample, listing in kept if sample.labels != listing.labels]
     is_regrouped = any(sample.grouping != listing.grouping for sample, listing in kept)
 
     changes: dict[str, object] = {"samples": samples, "has_replaced_files": roster.has_replaced_files or bool(replaced)}
@@ -97,6 +99,7 @@ def review_images(state: StateFolder, roster: Roster, data: Data, classes: Class
         replaced=replaced,
         added=len({listing for listing in listings if listing.stamp} - {listing for _, listing in kept}),
         relabelled=sum(sample.split in TRAINING_SPLITS for sample in relabelled),
+        corrected_labels=digest(*(sample.content + sample.labels for sample in relabelled)) if relabelled else "",
         is_edited=bool(relabelled) or is_regrouped or roster.has_replaced_files,
     )
 

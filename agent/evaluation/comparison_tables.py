@@ -53,7 +53,7 @@ def write_tables(comparison: Comparison, page: Path) -> None:
         "format": FORMAT,
         "version": comparison.version,
         "unit": comparison.total_noun,
-        "notes": [note for note in (comparison.note, comparison.patient_id_warning) if note],
+        "notes": [*filter(None, (comparison.note, comparison.patient_id_warning, comparison.contradiction_warning))],
         "own_model_lacks": comparison.untrained_classes(),
         "decisions": {
             label: {"with_class": with_class._asdict(), "without_class": without_class._asdict()}

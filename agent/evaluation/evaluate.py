@@ -110,6 +110,8 @@ def evaluate(
     )
     if base:
         comparison = _add_baselines(comparison, base, state, device, page.parent)
+    if warning := comparison.contradiction_warning:
+        print_line(f"warning: {warning}")
     _print_decisions(comparison)
     _print_comparison(comparison)
     comparison.write(page)

@@ -36,6 +36,7 @@ from agent.evaluation.threshold_check import OperatingPoints, ThresholdResult, e
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages
 from datavector.evaluation.classification import format_with_margin
+from datavector.evaluation.contradictions import describe_contradiction, find_contradicted_classes
 from datavector.evaluation.decisions import MIN_GOOD_SENSITIVITY, ClassDecisions, DecisionCounts
 from datavector.evaluation.patient_counts import (
     EvaluationResults,
@@ -352,6 +353,15 @@ class Comparison:
         # The aggregator's own scoring function is reused; it returns its metrics under the key "site".
         scores = [(title, evaluate_reference_set(counts)["site"]) for title, counts in rows]
         return [(title, score) for title, score in scores if score]
+
+    @property
+    def contradiction_warning(self) -> str:
+        """Say on which classes the release is clearly worse than chance; "" if there are none."""
+        contradicted = find_contradicted_classes(self._count(RELEASE))
+        if not contradicted:
+            return ""
+        finding = describe_contradiction(contradicted, self.classes.output_names)
+        return f"Here {finding}. Check that no labels are swapped; if they are right, do not use the model here."
 
     def untrained_classes(self) -> list[str]:
         """List the classes or findings that the local model was not trained on."""

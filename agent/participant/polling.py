@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import logging
 
+from agent.consent.answers import Answers
 from agent.downloads.releases import delete_local_heads, fetched_releases, log_revoked
 from agent.identity import Identity
+from agent.participant.notices import report_notices
 from agent.runtime import Agent
 from datavector.errors import ArtifactError, DiskFull, InternalError, Refused, TryAgain, Unreachable
 from datavector.wire.poll_reply import PollReply
@@ -46,6 +48,7 @@ def poll_aggregator(
         repeats_withdrawals=not settings.offline_dir,
         limits=None if settings.offline_dir else limits,
         images_read_for=None if settings.offline_dir else images_read_for,
+        corrected=() if settings.privacy.as_guest else Answers(agent.state).corrected_versions(),
     )
     poll = PollReply.from_message(message)
     agent.metrics.last_poll.set_to_current_time()
@@ -61,7 +64,10 @@ def poll_aggregator(
         for sha256 in ledger.record_aggregator_withdrawals(poll.withdrawn_vectors):
             logger.warning("the aggregator has withdrawn vector %s of this hospital", sha256[:16])
         unconfirmed = set(ledger.vectors(withdrawn=True)) - poll.withdrawn_vectors
-        agent.withdrawal_replay.update(is_missing=bool(unconfirmed - Identity.read(agent.state).former_vectors))
+        unconfirmed -= Identity.read(agent.state).former_vectors
+        has_withdrawn_results = not poll.evaluated.isdisjoint(ledger.withdrawn_results())
+        agent.withdrawal_replay.update(is_missing=bool(unconfirmed) or has_withdrawn_results)
+    report_notices(agent, poll.notices)
     return poll
 
 

@@ -90,6 +90,7 @@ class Client(Connection):
         repeats_withdrawals: bool = False,
         limits: AgentLimits | None = None,
         images_read_for: int | None = None,
+        corrected: Iterable[str] = (),
     ) -> BeginVisitReply:
         """Poll for a release to evaluate. The reply's version is empty if there is no new one.
 
@@ -101,6 +102,7 @@ class Client(Connection):
             repeats_withdrawals: the caller repeats withdrawals that the reply lacks, and so confirms a restored store.
             limits: what the agent declines.
             images_read_for: the update for which it has looked for new images; None if it will not look.
+            corrected: versions that it would evaluate again, with corrected labels.
         """
         request = BeginVisitRequest(
             policy=policy,
@@ -110,6 +112,7 @@ class Client(Connection):
             repeats_withdrawals=repeats_withdrawals,
             limits=limits,
             images_read_for=images_read_for,
+            corrected=corrected,
         )
         return self.with_retries(lambda: self.unary("BeginVisit", request, BeginVisitReply))
 
@@ -245,13 +248,13 @@ class Client(Connection):
         Raises:
             OtherVersion: the aggregator is so old that it would also withdraw later vectors. Nothing was withdrawn.
         """
-        if withdrawn := self._require_ledger(EntryKind.WITHDRAWAL).vectors(withdrawn=True):
-            self._withdraw(
-                EntryKind.WITHDRAWAL_REPLAY,
-                "RepeatWithdrawal",
-                WithdrawRequest(sent=_to_messages(withdrawn), only_sent=True),
-            )
-        return bool(withdrawn)
+        ledger = self._require_ledger(EntryKind.WITHDRAWAL)
+        vectors = _to_messages(ledger.vectors(withdrawn=True))
+        results = ledger.withdrawn_results()
+        if vectors or results:
+            request = WithdrawRequest(sent=vectors, results=results, only_sent=True)
+            self._withdraw(EntryKind.WITHDRAWAL_REPLAY, "RepeatWithdrawal", request)
+        return bool(vectors or results)
 
     def _withdraw(self, what: str, method: str, request: WithdrawRequest) -> WithdrawReply:
         """Send a withdrawal, a preview or a replay.

@@ -220,6 +220,18 @@ class Ledger:
                 withdrawn_since[entry.base, entry.sha256] = None
         return list(withdrawn_since if withdrawn else sent)
 
+    def withdrawn_results(self) -> list[str]:
+        """Return the versions whose evaluation results were withdrawn, and not sent again after a rejoin."""
+        bases: dict[str, str] = {}  # by version
+        withdrawn: set[str] = set()
+        for entry in self.entries():
+            if entry.what == EntryKind.VISIT and "validation" in (entry.payload or ()):
+                bases[entry.version] = entry.base
+                withdrawn.discard(entry.version)
+            elif entry.what == EntryKind.WITHDRAWAL:
+                withdrawn.update(version for version, base in bases.items() if entry.base in ("", base))
+        return sorted(withdrawn)
+
     def announcements(self, base: str) -> list[Mapping[str, Any]]:
         """Return the latest announcement of each active vector of a base model."""
         active = self.active_vectors()

@@ -179,15 +179,15 @@ class StoreFiles:
 
     def record_evaluations(self, version: ModelVersion) -> ModelVersion:
         """Write all evaluation results so far into a version's release, and return the version with their scores."""
+        self.store.erase_withdrawn_evaluations(version.name)
         if self.store.signing:  # fail early: a release that cannot be signed again must not be modified
             load_chain_and_key(self.store.signing.certificate, self.store.signing.key)
         evaluations = self.store.load_evaluations(version.name)
-        if not evaluations:  # the files were damaged and have been removed
-            return version
+        original = (self.store.report(version.name) or {}).get("evaluation")
         # Feature statistics come from hospitals (`visits`) and from DP-only participants (`guests`).
         head_contributors = (visit.hospital for visit in (*version.spec.visits, *version.spec.guests))
         contributors = frozenset((*version.hospitals, *head_contributors))
-        evaluation = update_evaluation(self.store.release(version.name), evaluations, contributors)
+        evaluation = update_evaluation(self.store.release(version.name), evaluations, contributors, original)
         return version.with_status(evaluation=parse_evaluation(evaluation))
 
     def erase_version(self, name: str, version: ModelVersion | None) -> None:

@@ -48,6 +48,7 @@ from aggregator.resources.version import Phase, served_by_policy
 from aggregator.store.disk_reserve import ensure_reserve
 from aggregator.store.files import Store
 from aggregator.store.inbox import VIEW_FILE, Inbox, View, Withdrawal, effective_withdrawals
+from aggregator.store.result_withdrawals import ResultWithdrawals
 from datavector.errors import ApiConflict, ApiRejected, ApiUnavailable, DataVectorError, ObjectsLost, StoreMissing
 from datavector.serving.status_overview import is_heartbeat_stale, record_default_model, record_heartbeat
 from datavector.utils.log import LogFields
@@ -260,6 +261,7 @@ class Reconciler:
         """
         with _isolate_errors(errors, "withdrawals"):
             self._inbox.rewrite_lost_withdrawals()
+        members = {vector.spec.hospital for vector in snapshot.vectors if vector.has_consent}
         uploaded = sorted(self._inbox.names())
         try:
             for name in uploaded:
@@ -272,6 +274,8 @@ class Reconciler:
                     if vector.has_consent:
                         self.registry.withdraw(vector)
                     else:
+                        if vector.spec.hospital not in members:  # an administrator has withdrawn its last vector
+                            ResultWithdrawals(self.store.root).record(vector.spec.hospital)
                         self._inbox.withdraw(Withdrawal.from_vector(vector, utc_now()))
                         call = {"hospital": vector.spec.hospital, "method": "Withdraw", "vectors": vector.name}
                         logger.info(LogFields({**call, "outcome": "done", "by": "the object's consent"}))

@@ -16,16 +16,18 @@ from aggregator.control.planning.snapshot import Snapshot
 from aggregator.control.planning.vector_index import VectorIndex
 from aggregator.control.registry import Registry
 from aggregator.resources.base_model import BaseModelResource
-from aggregator.resources.common import utc_now
+from aggregator.resources.common import UNIX_EPOCH, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
+from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store
 from aggregator.store.inbox import Inbox, effective_withdrawals
 from aggregator.store.private_statistics import GuestStore
 from aggregator.store.restore_hold import HOLD_DURATION, RestoreState
+from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.updates import UpdateRecords
 from datavector.artifacts.base_model import BaseModel
-from datavector.release.lineage import has_thresholds
+from datavector.release.lineage import contradicting_hospitals, has_thresholds
 
 
 def take_snapshot(
@@ -84,6 +86,7 @@ def take_snapshot(
         blobs=blobs,
         bodies_with_statistics=store.visited_backbones(),
         withdrawn=frozenset(withdrawn),
+        withdrawn_results=_find_withdrawn_results(store, versions),
         running=running,
         stopping=frozenset(jobs.stopping()),
     )
@@ -93,6 +96,24 @@ def take_snapshot(
     silent_hospitals = tuple(sorted(store.active_hospitals() - uploaders))
     snapshot = _with_policy_states(snapshot, store, jobs, previous.policy_states, silent_hospitals)
     return replace(snapshot, releases=store.releases())  # read last: a job writes the release before its report
+
+
+def _find_withdrawn_results(store: Store, versions: Collection[ModelVersion]) -> dict[str, frozenset[str]]:
+    """Return, by version, the hospitals whose withdrawn evaluation results are still in its files or its status."""
+    withdrawals = ResultWithdrawals(store.root)
+    by_version = {}
+    for version in versions:
+        status = version.status
+        hospitals = {*status.evaluation.hospitals} if status.evaluation else set()
+        sent_at = None  # the file tells
+        if status.phase is not Phase.READY:  # its files are erased
+            sent_at = int((status.ready_at or UNIX_EPOCH).timestamp() * 1e9)
+        elif store.weights(version.name).is_file():  # unlike one in the format datavector-release/2
+            hospitals |= store.evaluators(version.name)
+        folder = f"versions/{version.name}/evaluations"
+        if withdrawn := frozenset(name for name in hospitals if withdrawals.covers(f"{folder}/{name}.json", sent_at)):
+            by_version[version.name] = withdrawn
+    return by_version
 
 
 def _is_file_lost(vector: DataVector, blobs: Collection[tuple[str, str]]) -> bool:
@@ -155,6 +176,7 @@ def _read_policy_state(
         for name in ready_names:
             evaluations = store.load_evaluations(name)
             evaluation_results[name] = {hospital: evaluation.counts for hospital, evaluation in evaluations.items()}
+    contradictions = {name: store.contradictions(name) for name in ready_names if name not in without_weights}
     records = UpdateRecords(store, policy.name)
     return replace(
         state,
@@ -167,6 +189,12 @@ def _read_policy_state(
         # Skip versions in the old format datavector-release/2, which have no weights at this path: their evaluation
         # files describe other models.
         evaluators={name: store.evaluators(name) for name in ready_names if name not in without_weights},
+        contradictions=contradictions,
+        with_outdated_results=frozenset(
+            name
+            for name in contradictions
+            if contradicting_hospitals(store.release(name)) != contradictions[name].keys()
+        ),
         versions_with_thresholds=frozenset(
             name for name in (*ready_names, *reports) if has_thresholds(store.release(name))
         ),

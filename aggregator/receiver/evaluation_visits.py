@@ -6,19 +6,22 @@ that are reduced by a *projection* matrix.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from aggregator.receiver.metrics import Metrics
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
+from aggregator.store.result_withdrawals import ALL_VERSIONS, ResultWithdrawals
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
+from datavector.evaluation.contradictions import find_contradicted_classes
+from datavector.evaluation.patient_counts import PatientEvaluation
 from datavector.head.linear import one_vs_rest_counts
 from datavector.head.nested_statistics import allowed_dimensions, pad
 from datavector.utils.console import format_count
 from datavector.wire.evaluation_visits import from_statistics_message, parse_evaluation
-from datavector.wire.v1.exchange_pb2 import VisitReport
+from datavector.wire.v1.exchange_pb2 import VisitReport, WithdrawRequest
 
 
 class EvaluationVisits:
@@ -42,11 +45,28 @@ class EvaluationVisits:
             self._settings_digests[hospital] = digest
             self._visits_without_results = {visit for visit in self._visits_without_results if visit[1] != hospital}
 
-    def is_due(self, hospital: str, version: ModelVersion) -> bool:
-        """Return True if the hospital has not visited the version yet."""
+    def is_due(self, hospital: str, version: ModelVersion, corrected: Collection[str] = ()) -> bool:
+        """Whether the hospital has not visited the version yet, or has `corrected` results that are left out."""
         if (version.name, hospital) in self._visits_without_results:
             return False
+        if version.name in corrected and hospital in self._store.contradictions(version.name):
+            return True
         return hospital not in self._store.evaluators(version.name)
+
+    def withdraw(self, hospital: str, request: WithdrawRequest) -> list[str]:
+        """Record the withdrawal of a hospital's results, which the reconciler erases, and return their versions."""
+        withdrawals = ResultWithdrawals(self._store.root)
+        stored = withdrawals.versions_with_results(hospital).keys()
+        scopes = {ALL_VERSIONS}
+        if request.only_sent:  # a repetition, which must spare what was sent after a rejoin
+            scopes = stored & set(request.results)
+        elif request.base_digest:
+            versions = self._resources.versions()
+            scopes = {version.name for version in versions if version.spec.base_model_ref == request.base_digest}
+        if not request.preview:
+            for scope in scopes:
+                withdrawals.record(hospital, scope)
+        return sorted(stored if ALL_VERSIONS in scopes else stored & scopes)
 
     def requested_projection(self, hospital: str, version: ModelVersion) -> FloatArray | None:
         """Return the projection in which a hospital should compute feature statistics, or None if none are needed.
@@ -72,7 +92,7 @@ class EvaluationVisits:
     def complete(self, hospital: str, version: ModelVersion, base: BaseModel, report: VisitReport) -> str:
         """Store a hospital's evaluation results and feature statistics.
 
-        Earlier submissions are never overwritten, so an agent can safely retry after a lost reply.
+        An agent can safely retry after a lost reply: only results that are left out are replaced, by ones that are not.
 
         Args:
             base: The version's base model.
@@ -98,13 +118,18 @@ class EvaluationVisits:
             uses.append("feature statistics accepted: its sums make the next version's head, with another hospital's")
         if evaluation is None:
             self._visits_without_results.add((version.name, hospital))
-        elif hospital not in self._store.evaluators(version.name):
+        elif self._accepts(hospital, version, evaluation):
             self._store.save_evaluation(version.name, hospital, evaluation)
             self._metrics.visits.labels("counts").inc()
             noun = evaluation.patient_ids.noun(base.classes.unit)
             uses.append(f"results for {format_count(evaluation.counts.patients, noun)} accepted")
         self._wake()
         return "; ".join(uses) or "nothing new"
+
+    def _accepts(self, hospital: str, version: ModelVersion, evaluation: PatientEvaluation) -> bool:
+        if hospital in self._store.contradictions(version.name):
+            return not find_contradicted_classes(evaluation.counts)
+        return hospital not in self._store.evaluators(version.name)
 
     def _max_announced_counts(self, hospital: str, base: BaseModel) -> list[int]:
         """Return, per class, the largest training image count among the hospital's vectors of this base model."""

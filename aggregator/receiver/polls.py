@@ -15,7 +15,7 @@ from aggregator.control.planning.trainings import TrainingRequest
 from aggregator.receiver.training_requests import RetrainingCoordinator
 from aggregator.resources.version import ModelVersion, newest_served
 from aggregator.store.updates import AgentStatus, Stage
-from datavector.wire.causes import read_cause
+from datavector.wire.causes import Cause, read_cause
 from datavector.wire.v1.exchange_pb2 import BeginVisitRequest, NextUpdate
 
 
@@ -48,7 +48,12 @@ def version_to_offer(state: PolicyState, is_due: Callable[[ModelVersion], bool])
 
 
 def status_after_visit(status: AgentStatus, version: str, refusal: str = "") -> AgentStatus:
-    return status.model_copy(update={"visited": version, "visit_refusal": read_cause(refusal)})
+    changes = {"visited": version, "visit_refusal": read_cause(refusal), "evaluation_refusal": ""}
+    return status.model_copy(update=changes)
+
+
+def status_after_withdrawal(status: AgentStatus) -> AgentStatus:
+    return status.model_copy(update={"evaluation_refusal": Cause.WITHDRAWAL.value})
 
 
 def next_update(hospital: str, state: PolicyState, now: datetime) -> NextUpdate:
@@ -100,6 +105,9 @@ def _status_after_poll(status: AgentStatus, poll: BeginVisitRequest, state: Poli
         "evaluation_refusal": read_cause(limits.evaluation_refusal),
         "failure": read_cause(limits.failure),
     }
+    is_standing_by = status.evaluation_refusal == Cause.WITHDRAWAL and not poll.HasField("limits")
+    if is_standing_by:
+        del changes["evaluation_refusal"]
     if update := state.admission.update:
         changes["connected"] = update.number
         if update.is_open and (not poll.HasField("images_read_for") or poll.images_read_for == update.number):

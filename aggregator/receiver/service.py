@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
@@ -29,8 +29,15 @@ from aggregator.receiver.access_log import LastSeen
 from aggregator.receiver.auth import RAW_REQUESTS, Call, CallGate, GatedHandler, Handler, read_only_error
 from aggregator.receiver.evaluation_visits import EvaluationVisits
 from aggregator.receiver.metrics import Metrics
+from aggregator.receiver.notices import notices_for
 from aggregator.receiver.offline import BundleProcessor
-from aggregator.receiver.polls import answer_poll, next_update, status_after_visit, version_to_offer
+from aggregator.receiver.polls import (
+    answer_poll,
+    next_update,
+    status_after_visit,
+    status_after_withdrawal,
+    version_to_offer,
+)
 from aggregator.receiver.private_visits import GuestVisits
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.receiver.tls_credentials import ReloadingCredentials
@@ -45,6 +52,7 @@ from aggregator.settings import Limits, ReceiverSettings
 from aggregator.store.files import Store, find_bases
 from aggregator.store.inbox import VIEW_FILE
 from aggregator.store.restore_hold import RestoreHold, RestoreState
+from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.updates import AgentStatus, UpdateRecords
 from datavector.artifacts.base_model import DIGEST_PATTERN, DISTRIBUTED_FILES, BaseModel
 from datavector.errors import (
@@ -421,11 +429,23 @@ class Receiver:
                     "the withdrawal contains an invalid digest", remedy="use a matching version of the agent"
                 )
         vectors, versions = self._uploads.withdraw(call.hospital, request)
+        results = self._evaluation_visits.withdraw(call.hospital, request)
         if not request.preview:
+            if not request.only_sent:
+                await self._stop_waiting_for(call.hospital, request.base_digest)
             self._restore_hold.confirm(call.hospital, call.written_at)
             self._wake()
             call.add_log_fields(vectors=vectors, revoked=versions, reason=request.reason)
-        return WithdrawReply(vectors=vectors, revoked_versions=versions)
+        return WithdrawReply(vectors=vectors, revoked_versions=versions, results=results)
+
+    async def _stop_waiting_for(self, hospital: str, base_digest: str) -> None:
+        """Tell the planner of a withdrawal, which no vector shows if the hospital only evaluates."""
+        for policy in self.resources.policies():
+            with suppress(DataVectorError, OSError):  # nothing may keep a withdrawal from being confirmed
+                status = UpdateRecords(self.store, policy.name).agents().get(hospital)
+                base = await self._policy_base(policy)
+                if status and base and base_digest in ("", base.digest):
+                    self._save_agent(policy.name, hospital, status_after_withdrawal(status))
 
     async def _preview_withdrawal(self, request: WithdrawRequest, call: Call) -> WithdrawReply:
         request.preview = True
@@ -453,6 +473,8 @@ class Receiver:
             revoked=self.resources.revoked_among(request.held),
             withdrawn=Withdrawn(vectors=self.resources.withdrawn_vectors(hospital)) if hospital else None,
         )
+        if hospital:
+            reply.evaluated.extend(sorted(ResultWithdrawals(self.store.root).versions_with_results(hospital)))
         with_work = deepcopy(reply)
         try:
             await self._offer_work(with_work, hospital, request, is_agent=is_agent)
@@ -473,9 +495,12 @@ class Receiver:
             policy_name = request.policy or self._default_policy_name()
         except NotFound:  # revocations are reported even without a default policy
             return
+        state = await self._policy_state(policy_name)
+        if state:
+            reply.notices.extend(notices_for(hospital, state, self.store))
         if request.guest:
             await self._offer_dp_query(reply, hospital, newest_ready(self._offered_versions(policy_name)))
-        elif state := await self._policy_state(policy_name):
+        elif state:
             reply.alone = hospital in state.policy.status.alone  # its vector waits for a cohort
             reply.next_update.CopyFrom(next_update(hospital, state, utc_now()))
             if request.HasField("limits"):
@@ -485,17 +510,19 @@ class Receiver:
                 self._save_agent(policy_name, hospital, answer.status)
                 if answer.training:
                     await self._offer_training(reply, hospital, answer.training, state)
-            await self._offer_evaluation(reply, hospital, state)
+            await self._offer_evaluation(reply, hospital, state, request.corrected)
 
     def _save_agent(self, policy_name: str, hospital: str, status: AgentStatus) -> None:
         with suppress(DataVectorError, OSError):  # on a full disk, the agent must still learn of revocations
             if UpdateRecords(self.store, policy_name).save_agent(hospital, status):
                 self._wake()
 
-    async def _offer_evaluation(self, reply: BeginVisitReply, hospital: str, state: PolicyState) -> None:
+    async def _offer_evaluation(
+        self, reply: BeginVisitReply, hospital: str, state: PolicyState, corrected: Collection[str]
+    ) -> None:
         """Add to `reply` the version that the hospital has yet to evaluate, if there is one."""
         visits = self._evaluation_visits
-        version = version_to_offer(state, lambda version: visits.is_due(hospital, version))
+        version = version_to_offer(state, lambda version: visits.is_due(hospital, version, corrected))
         if version is None or not await self._offer_weights(reply, version):
             return
         # In the protocol, `familiar` is the out-of-distribution detector, and `directions` the matrix that projects

@@ -45,6 +45,7 @@ class Phase(StrEnum):
 TERMINAL_PHASES = (Phase.SUPERSEDED, Phase.FAILED, Phase.REVOKED)
 
 SERVED = "Served"  # condition type; absent from a version that was never held back from clients
+RESULTS_WITHDRAWN = "ResultsWithdrawn"  # condition type; absent unless evaluation results were erased
 APPROVED = "Approved"  # reason of the Served condition after a manual approval
 
 # Reasons of the Ready condition of a Pending version whose last attempt failed.
@@ -174,7 +175,8 @@ class VersionStatus(FrozenModel):
     conditions: tuple[Condition, ...] = Field(
         default=(),
         description="Ready: the release is built. Served: it has passed the release gate; absent if it was never held "
-        "back. Revoked: an input was withdrawn. Stalled: the version is Superseded, Failed or Revoked.",
+        "back. Revoked: an input was withdrawn. Stalled: the version is Superseded, Failed or Revoked. "
+        "ResultsWithdrawn: evaluation results were erased.",
     )
 
 

@@ -66,6 +66,7 @@ from aggregator.store.files import (
 )
 from aggregator.store.inbox import VIEW_FILE, Inbox, without_void
 from aggregator.store.mount_check import require_mounted
+from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.verifying_reader import VerifyingReader
 from datavector.errors import ArtifactError, ConfigError, NotFound, StoreMissing, TryAgain, UsageError
 from datavector.utils.console import format_count, format_list, print_line, progress
@@ -331,7 +332,8 @@ class BackupRepository:
             if manifest.name not in retained_names:
                 self._target.remove(f"copies/{manifest.name}.json")
         manifests = [manifest for manifest in manifests if manifest.name in retained_names]
-        purged = [_without_withdrawn(manifest, withdrawn) for manifest in manifests]
+        results = ResultWithdrawals(root)
+        purged = [_without_withdrawn(manifest, withdrawn, results) for manifest in manifests]
 
         unreferenced = list_blob_sizes(self._target).keys() - referenced_digests(purged)
         # Keep the blobs of an interrupted run, or a backup over a slow link might never finish.
@@ -573,8 +575,14 @@ def _withdrawn_data(root: Path, lineage: Lineage) -> WithdrawnData:
     return lineage.withdrawn_data(without_void(Inbox(root).withdrawn(), lineage).keys())
 
 
-def _without_withdrawn(manifest: BackupManifest, withdrawn: WithdrawnData) -> BackupManifest:
-    files = {path: entry for path, entry in manifest.files.items() if not withdrawn.covers_path(path)}
+def _without_withdrawn(
+    manifest: BackupManifest, withdrawn: WithdrawnData, results: ResultWithdrawals
+) -> BackupManifest:
+    files = {
+        path: entry
+        for path, entry in manifest.files.items()
+        if not (withdrawn.covers_path(path) or results.covers(path, entry.mtime_ns))
+    }
     return replace(manifest, files=files)
 
 
@@ -586,6 +594,7 @@ def _consented_paths(root: Path) -> list[str]:
     lineage = _read_store_lineage(root)
     finished |= {version.name for version in lineage.versions if version.phase == Phase.READY}
     withdrawn = _withdrawn_data(root, lineage)
+    results = ResultWithdrawals(root)
 
     def is_unfinished(path: str) -> bool:
         match path.split("/"):
@@ -593,7 +602,7 @@ def _consented_paths(root: Path) -> list[str]:
                 return version not in finished and name != "version.json"
         return False
 
-    return [path for path in paths if not (withdrawn.covers_path(path) or is_unfinished(path))]
+    return [path for path in paths if not (withdrawn.covers_path(path) or results.covers(path) or is_unfinished(path))]
 
 
 def _changed_file_digests(root: Path, backed_up: Mapping[str, FileEntry]) -> set[str]:

@@ -127,6 +127,7 @@ class Inbox:
         return {
             *self._inbox_folder.glob("*.json"),
             *self._withdrawals_folder.glob("*.json"),
+            *self._withdrawals_folder.glob("results.*"),
             *self._store.glob(STORE_MARKER),
         }
 

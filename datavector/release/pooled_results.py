@@ -21,6 +21,7 @@ from datavector.evaluation.classification import (
     proportion_margin,
     split_by_softmax_group,
 )
+from datavector.evaluation.contradictions import find_contradicted_classes, plausible
 from datavector.evaluation.patient_counts import (
     EvaluationResults,
     PatientEvaluation,
@@ -80,11 +81,9 @@ def evaluate_reference_set(counts: EvaluationResults | None) -> Evaluation:
         "groups": [],
     }
     if counts and counts.patients:
-        return {
-            **evaluation,
-            "site": cast(ReferenceMetrics, _dataset_metrics(counts)),
-            **_pooled_results([counts], counts.scores),
-        }
+        details = _pooled_results([counts], counts.scores)
+        _choose_thresholds(details["byClass"], [counts])
+        return {**evaluation, "site": cast(ReferenceMetrics, _dataset_metrics(counts)), **details}
     return evaluation
 
 
@@ -105,6 +104,7 @@ def add_hospital_results(
     )
     reference = evaluation["site"]
     details = _pooled_results(results, pooled_scores)
+    _choose_thresholds(details["byClass"], plausible(results))
     # The first hospital results overwrite "byClass", so save the reference set's thresholds ("points") from there.
     if reference and "points" not in reference:
         by_class = () if evaluation["hospitals"] else evaluation.get("byClass", ())  # the oldest releases lack the key
@@ -168,6 +168,7 @@ def _hospital_metrics(
         "countsPeople": evaluation.people is not None,
         "byClass": by_class,
         "about": dict(evaluation.about),
+        "contradicted": [*find_contradicted_classes(results)],
     }
 
 
@@ -308,16 +309,28 @@ def _class_results(
         "aurocWithin": _rounded(stratified_auroc(capped_strata(np.array(hospitals, dtype=np.float64)))),
         "elsewhere": _rounded(auroc_prediction_interval(hospitals)),
         "expected": round(float(summed.sum(axis=0) @ BIN_CENTRES), 1),
-        "calibration": _calibration(hospitals),
-        "points": {
+        "calibration": None,
+        "points": {},
+    }
+
+
+def _choose_thresholds(by_class: Sequence[ClassResults], results: Sequence[EvaluationResults]) -> None:
+    """Fill in each class's thresholds and calibration from these results."""
+    pooled = pool_scores(results)
+    if pooled is None:
+        return
+    outputs = range(len(pooled))[results[0].classes.output_slice]
+    for class_results, index in zip(by_class, outputs, strict=True):
+        hospitals = [result.scores[index] for result in results if result.scores is not None]
+        class_results["calibration"] = _calibration(hospitals)
+        class_results["points"] = {
             name: {
                 "threshold": float(f"{point.threshold:.6g}"),
                 "sensitivity": [round(number, 4) for number in point.sensitivity],
                 "specificity": [round(number, 4) for number in point.specificity],
             }
-            for name, point in operating_points(*pooled).items()
-        },
-    }
+            for name, point in operating_points(*pooled[index]).items()
+        }
 
 
 def _subgroup_results(groups: Sequence[Mapping[Subgroup, ScoreHistograms]], classes: Classes) -> list[SubgroupResults]:

@@ -106,6 +106,7 @@ class HospitalMetrics(Metrics):
     patients: PatientFlowCounts | None  # None from older agents
     countsPeople: NotRequired[bool]  # otherwise `patients` of a single-label model counts patient-label pairs
     byClass: list[HospitalClassResults]
+    contradicted: NotRequired[list[int]]  # classes that are clearly worse than chance; it then chooses no thresholds
     about: dict[str, str]  # the hospital's description of its images; see `datavector.card_fields`
 
 

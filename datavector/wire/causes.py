@@ -18,6 +18,7 @@ class Cause(StrEnum):
     DISK = "a full or failing disk"
     GPU = "a busy GPU"
     AGGREGATOR = "the aggregator's answer"
+    WITHDRAWAL = "its withdrawal"
     OTHER = "see its log"
 
 

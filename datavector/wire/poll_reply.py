@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from datavector.wire.v1.exchange_pb2 import BeginVisitReply, FileInfo, Frame, Network, NextUpdate
+from datavector.wire.v1.exchange_pb2 import BeginVisitReply, FileInfo, Frame, Network, NextUpdate, Notice
 
 
 def start_label(version: str, replaced_sequence: int) -> str:
@@ -74,6 +74,8 @@ class PollReply:
             does not say, as older ones do not; an empty set means that it knows of no withdrawal.
         poll_seconds: the time until the next poll.
         next_update: whether new images are wanted now; empty from older aggregators.
+        notices: the hospital's work that is not used.
+        evaluated: the versions of which the aggregator has the hospital's evaluation results.
     """
 
     version: str
@@ -89,6 +91,8 @@ class PollReply:
     withdrawn_vectors: frozenset[tuple[str, str]] | None
     poll_seconds: int
     next_update: NextUpdate
+    notices: tuple[Notice, ...]
+    evaluated: frozenset[str]
 
     @property
     def retrains_from_release(self) -> bool:
@@ -111,6 +115,8 @@ class PollReply:
             withdrawn_vectors=_withdrawn_vectors(message),
             poll_seconds=message.poll_seconds,
             next_update=message.next_update,
+            notices=tuple(message.notices),
+            evaluated=frozenset(message.evaluated),
         )
 
 

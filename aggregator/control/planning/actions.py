@@ -62,7 +62,7 @@ class RecordReleases(Action):
 
 
 class RecordEvaluations(VersionAction):
-    """Write hospitals' evaluation results into a version's status and release."""
+    """Erase withdrawn evaluation results, and write the others into a version's status and release."""
 
 
 class RunJob(VersionAction):

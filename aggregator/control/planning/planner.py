@@ -17,6 +17,7 @@ from aggregator.control.planning.retention import plan_erasure
 from aggregator.control.planning.snapshot import Snapshot
 from aggregator.control.planning.updates import plan_update
 from aggregator.control.planning.versions import abandon_versions, plan_versions, supersede
+from aggregator.control.planning.withdrawn_results import plan_result_erasure
 from aggregator.resources.version import Phase
 
 # Scopes that concern no single policy or resource. Policy names cannot contain spaces, so these never collide.
@@ -54,10 +55,15 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
         if status_updates:
             return {STATUS_SCOPE: status_updates}
 
-    # After a restore, the store may lack withdrawals. Steps 3 and 5 wait until hospitals could send them again.
+    # 3. Erase withdrawn evaluation results, also during the hold after a restore, so that they are never served again.
+    erasures = {scope: [action] for scope, action in _plan_result_erasures(snapshot, now) if scope not in failed_scopes}
+    if erasures:
+        return erasures
+
+    # After a restore, the store may lack withdrawals. Steps 4 and 6 wait until hospitals could send them again.
     states = {} if snapshot.restore.on_hold else snapshot.policy_states
 
-    # 3. Begin, advance and end each policy's update, which decides the inputs of its versions.
+    # 4. Begin, advance and end each policy's update, which decides the inputs of its versions.
     updates = {}
     for name, state in states.items():
         if update_scope(name) in failed_scopes:
@@ -67,13 +73,13 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
     if updates:
         return updates
 
-    # 4. Erase files, which frees space for step 5. A policy that has failed may still need them.
+    # 5. Erase files, which frees space for step 6. A policy that has failed may still need them.
     policy_names = {policy.name for policy in snapshot.policies}
     plan = _plan_cleanup(snapshot, now) if policy_names.isdisjoint(failed_scopes) else {}
     policyless_versions = (version for version in snapshot.versions if version.spec.policy_ref not in policy_names)
     plan[ORPHANS_SCOPE] = abandon_versions(policyless_versions, now)
 
-    # 5. In the same pass, build, serve and retire each policy's versions.
+    # 6. In the same pass, build, serve and retire each policy's versions.
     plan |= {name: _plan_safely(plan_versions, state, now) for name, state in states.items()}
     return {scope: actions for scope, actions in plan.items() if scope not in failed_scopes}
 
@@ -123,6 +129,14 @@ def _plan_status_updates(snapshot: Snapshot, now: datetime) -> Iterator[Action]:
         updated_base = with_base_model_status(base, available=base.spec.artifact_digest in snapshot.bases, now=now)
         if updated_base is not base:
             yield SaveStatus(updated_base)
+
+
+def _plan_result_erasures(snapshot: Snapshot, now: datetime) -> Iterator[tuple[str, Action]]:
+    gates = {policy.name: policy.spec.gate for policy in snapshot.policies}
+    for version in snapshot.versions:
+        if hospitals := snapshot.withdrawn_results.get(version.name):
+            action = plan_result_erasure(version, hospitals, gates.get(version.spec.policy_ref), now)
+            yield f"the results of {version.name}", action
 
 
 def _plan_cleanup(snapshot: Snapshot, now: datetime) -> dict[str, list[Action]]:

@@ -74,6 +74,8 @@ class PolicyState:
         visits: Hospitals' feature statistics, by backbone_id and hospital.
         guests: Guests' feature statistics that are not withdrawn, by backbone_id and guest.
         evaluators: The hospitals that have evaluated each Ready version.
+        contradictions: By Ready version and hospital, the classes on which its results contradict the model.
+        with_outdated_results: The Ready versions whose release leaves out other results than these.
         versions_with_thresholds: The versions whose release has a decision threshold for at least one class.
         evaluation_results: The evaluation results of each Ready version; loaded only if the policy has a release gate.
         running: The versions with a running job.
@@ -99,6 +101,8 @@ class PolicyState:
     visits: Mapping[str, Mapping[str, Visit]] = field(default_factory=dict)
     guests: Mapping[str, Mapping[str, Visit]] = field(default_factory=dict)
     evaluators: Mapping[str, frozenset[str]] = field(default_factory=dict)
+    contradictions: Mapping[str, Mapping[str, tuple[int, ...]]] = field(default_factory=dict)
+    with_outdated_results: frozenset[str] = frozenset()
     versions_with_thresholds: frozenset[str] = frozenset()
     evaluation_results: Mapping[str, ResultsByHospital] = field(default_factory=dict)
     running: frozenset[str] = frozenset()

@@ -9,6 +9,7 @@ that clients currently get, or None.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
@@ -20,6 +21,7 @@ from aggregator.resources.policy import GateCriterion, MergePolicy, ReleaseGate
 from aggregator.resources.version import ModelVersion
 from datavector.artifacts.base_model import BaseModel
 from datavector.evaluation.class_pairs import describe_unranked_pairs, find_unranked_pairs
+from datavector.evaluation.contradictions import plausible
 from datavector.evaluation.patient_counts import EvaluationResults
 from datavector.evaluation.roc import MIN_PATIENTS, ScoreHistograms, StratifiedScores, at_threshold, operating_points
 from datavector.release.pooled_results import pool_scores, stratify_scores
@@ -40,6 +42,12 @@ class _ClassScores(NamedTuple):
         scores = (self.results[name].scores for name in hospitals)
         histograms = [by_class[self.class_index] for by_class in scores if by_class is not None]
         return np.sum(histograms, axis=0) if histograms else np.zeros((2, 1), dtype=np.int64)
+
+    def threshold(self) -> float | None:
+        """Return the high-sensitivity threshold that clients get from these results, if they suffice for one."""
+        pooled = pool_scores(plausible(self.results.values()))
+        points = {} if pooled is None else operating_points(*pooled[self.class_index])
+        return points["screening"].threshold if points else None
 
     def stratified(self, hospitals: Collection[str]) -> StratifiedScores:
         """Return the scores at each of these hospitals, at least one of which must have histograms."""
@@ -175,10 +183,11 @@ def _check_criterion(criterion: GateCriterion, scores: _ClassScores, served: _Cl
     """
     if shortage := _describe_shortage(criterion, scores, scores.results):
         return f"it was evaluated on {shortage}"
-    served_pooled = pool_scores([*served.results.values()]) if served else None
-    served_points = operating_points(*served_pooled[served.class_index]) if served and served_pooled is not None else {}
-    threshold = (served_points or operating_points(*scores.histograms(scores.results)))["screening"].threshold
     metric_name = f"its {criterion.measure} for {criterion.label}"
+    thresholds = (version.threshold() for version in (served, scores) if version)
+    threshold = next((value for value in thresholds if value is not None), math.nan)
+    if math.isnan(threshold) and criterion.measure != "auroc":
+        return f"{metric_name} cannot be measured, as too few results can choose a threshold"
     scope = " within hospitals" if criterion.measure == "auroc" else ""
 
     if criterion.least is not None:

@@ -46,6 +46,7 @@ class Snapshot:
         blobs: (hospital, SHA-256) of each vector file in the store.
         bodies_with_statistics: The backbones for which the store has feature statistics.
         withdrawn: The digests of all withdrawn vectors and guest statistics.
+        withdrawn_results: By version, the hospitals whose withdrawn evaluation results it still has.
         running: The versions with a running job.
         stopping: The versions whose running job was asked to stop.
         policy_states: The state of each policy, by policy name.
@@ -70,6 +71,7 @@ class Snapshot:
     blobs: Collection[tuple[str, str]] = ()
     bodies_with_statistics: Collection[str] = ()
     withdrawn: frozenset[str] = frozenset()
+    withdrawn_results: Mapping[str, frozenset[str]] = field(default_factory=dict)
     running: frozenset[str] = frozenset()
     stopping: frozenset[str] = frozenset()
     policy_states: Mapping[str, PolicyState] = field(default_factory=dict)

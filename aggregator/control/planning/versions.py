@@ -25,6 +25,7 @@ from aggregator.control.planning.release_gate import (
     unfinished_move_reason,
 )
 from aggregator.control.planning.update_steps import current_step
+from aggregator.control.planning.withdrawn_results import approval_reason
 from aggregator.resources.version import (
     JOB_FAILED,
     SERVED,
@@ -290,7 +291,8 @@ def _record_new_evaluations(state: PolicyState) -> list[Action]:
     for version in state.ready:
         evaluation = version.status.evaluation
         recorded = evaluation.hospitals if evaluation else {}
-        if state.evaluators.get(version.name, frozenset()) - recorded.keys():
+        has_new_results = state.evaluators.get(version.name, frozenset()) - recorded.keys()
+        if has_new_results or version.name in state.with_outdated_results:
             actions.append(RecordEvaluations(version.name))
     return actions
 
@@ -309,7 +311,8 @@ def _apply_gate(state: PolicyState, now: datetime) -> list[Action]:
             approver = gate.approved_by or "a person"
         else:
             if gate:
-                hold_reason = gate_failure_reason(version, served, gate, state.bases, state.evaluation_results)
+                failure = gate_failure_reason(version, served, gate, state.bases, state.evaluation_results)
+                hold_reason = approval_reason(version) or failure
             hold_reason = hold_reason or _regression_reason(version, state)
         condition = version.condition(SERVED)
         has_decision_changed = condition.reason and condition.message != hold_reason

@@ -17,6 +17,7 @@ from aggregator.control.planning.input_status import QUARANTINE_REMEDY
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.update_steps import current_step
 from aggregator.control.planning.vector_index import VectorIndex
+from aggregator.control.status.result_notices import describe_results
 from aggregator.control.status.update_progress import update_status
 from aggregator.control.status.update_status import (
     MAX_NAMES_IN_MESSAGE,
@@ -122,7 +123,7 @@ def explain_wait(state: PolicyState, now: datetime) -> WaitReason:
     missing = () if 0 in state.training_plan.waits(now) else sorted(state.training_plan.missing_members)
     missing_notice = f"missing members: {format_list(missing, MAX_NAMES_IN_MESSAGE)}" if missing and state.base else ""
     clauses = (*describe_update(state, now), *trainings, *describe_declined_evaluations(state), missing_notice)
-    reason = reason._replace(message=_join(reason.message, *clauses))
+    reason = reason._replace(message=_join(reason.message, *clauses, *describe_results(state)))
     if now < state.replay_grace_until and reason.cause in (WaitCause.DUE, WaitCause.PENDING):
         deadline = f"{state.replay_grace_until:%H:%M:%SZ}"
         grace = f"after an outage or restore, hospitals have until {deadline} to replay withdrawals"

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from datavector.evaluation.classification import format_with_margin
+from datavector.evaluation.contradictions import LEFT_OUT, describe_contradiction
 from datavector.evaluation.decisions import MIN_GOOD_SENSITIVITY, ClassDecisions
 from datavector.release.lineage import critical_class, results_by_class, thresholds
 from datavector.release.pages.leading_auroc import describe_mean_auroc, pooling_warning
@@ -47,8 +48,10 @@ def headline(release: ReleaseInfo) -> Headline:
     """Summarise a release from its `release.json`."""
     pooling = pooling_warning(release)
     detector = describe_failed_detector(release)
-    summary = _evaluation_headline(release, [f"{describe_mean_auroc(release)} {pooling}".strip(), detector])
-    if (pooling or detector) and summary.kind == "good":
+    contradictions = _describe_contradictions(release)
+    overall = [*contradictions, f"{describe_mean_auroc(release)} {pooling}".strip(), detector]
+    summary = _evaluation_headline(release, overall)
+    if (pooling or detector or contradictions) and summary.kind == "good":
         summary = summary._replace(kind="warn")
     untrained = release.get("untrained")
     if not untrained:
@@ -57,6 +60,15 @@ def headline(release: ReleaseInfo) -> Headline:
     if (critical := critical_class(release)) in untrained:
         return Headline("bad", f"The model cannot detect {critical}", text)
     return Headline("bad" if summary.kind == "bad" else "warn", summary.title, text)
+
+
+def _describe_contradictions(release: ReleaseInfo) -> list[str]:
+    return [
+        f"At {name}, {describe_contradiction(classes, release['classes'])}: labels may be swapped there, or the model "
+        f"fails there. These results are counted, but {LEFT_OUT}."
+        for name, metrics in release["evaluation"].get("hospitals", {}).items()
+        if (classes := metrics.get("contradicted"))
+    ]
 
 
 def describe_untrained(labels: Sequence[str]) -> str:

@@ -183,18 +183,20 @@ class UploadReply(_message.Message):
     def __init__(self, vector: _Optional[str] = ...) -> None: ...
 
 class WithdrawRequest(_message.Message):
-    __slots__ = ("base_digest", "reason", "sent", "only_sent", "preview")
+    __slots__ = ("base_digest", "reason", "sent", "only_sent", "preview", "results")
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     SENT_FIELD_NUMBER: _ClassVar[int]
     ONLY_SENT_FIELD_NUMBER: _ClassVar[int]
     PREVIEW_FIELD_NUMBER: _ClassVar[int]
+    RESULTS_FIELD_NUMBER: _ClassVar[int]
     base_digest: str
     reason: str
     sent: _containers.RepeatedCompositeFieldContainer[SentVector]
     only_sent: bool
     preview: bool
-    def __init__(self, base_digest: _Optional[str] = ..., reason: _Optional[str] = ..., sent: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., only_sent: bool = ..., preview: bool = ...) -> None: ...
+    results: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, base_digest: _Optional[str] = ..., reason: _Optional[str] = ..., sent: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., only_sent: bool = ..., preview: bool = ..., results: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class SentVector(_message.Message):
     __slots__ = ("base_digest", "sha256")
@@ -205,15 +207,17 @@ class SentVector(_message.Message):
     def __init__(self, base_digest: _Optional[str] = ..., sha256: _Optional[str] = ...) -> None: ...
 
 class WithdrawReply(_message.Message):
-    __slots__ = ("vectors", "revoked_versions")
+    __slots__ = ("vectors", "revoked_versions", "results")
     VECTORS_FIELD_NUMBER: _ClassVar[int]
     REVOKED_VERSIONS_FIELD_NUMBER: _ClassVar[int]
+    RESULTS_FIELD_NUMBER: _ClassVar[int]
     vectors: _containers.RepeatedScalarFieldContainer[str]
     revoked_versions: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, vectors: _Optional[_Iterable[str]] = ..., revoked_versions: _Optional[_Iterable[str]] = ...) -> None: ...
+    results: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, vectors: _Optional[_Iterable[str]] = ..., revoked_versions: _Optional[_Iterable[str]] = ..., results: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class BeginVisitRequest(_message.Message):
-    __slots__ = ("policy", "held", "guest", "only_looks", "repeats_withdrawals", "limits", "images_read_for")
+    __slots__ = ("policy", "held", "guest", "only_looks", "repeats_withdrawals", "limits", "images_read_for", "corrected")
     POLICY_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     GUEST_FIELD_NUMBER: _ClassVar[int]
@@ -221,6 +225,7 @@ class BeginVisitRequest(_message.Message):
     REPEATS_WITHDRAWALS_FIELD_NUMBER: _ClassVar[int]
     LIMITS_FIELD_NUMBER: _ClassVar[int]
     IMAGES_READ_FOR_FIELD_NUMBER: _ClassVar[int]
+    CORRECTED_FIELD_NUMBER: _ClassVar[int]
     policy: str
     held: _containers.RepeatedScalarFieldContainer[str]
     guest: bool
@@ -228,7 +233,8 @@ class BeginVisitRequest(_message.Message):
     repeats_withdrawals: bool
     limits: AgentLimits
     images_read_for: int
-    def __init__(self, policy: _Optional[str] = ..., held: _Optional[_Iterable[str]] = ..., guest: bool = ..., only_looks: bool = ..., repeats_withdrawals: bool = ..., limits: _Optional[_Union[AgentLimits, _Mapping]] = ..., images_read_for: _Optional[int] = ...) -> None: ...
+    corrected: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, policy: _Optional[str] = ..., held: _Optional[_Iterable[str]] = ..., guest: bool = ..., only_looks: bool = ..., repeats_withdrawals: bool = ..., limits: _Optional[_Union[AgentLimits, _Mapping]] = ..., images_read_for: _Optional[int] = ..., corrected: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class AgentLimits(_message.Message):
     __slots__ = ("retraining_refusal", "max_generation", "evaluation_refusal", "digest", "failure")
@@ -245,7 +251,7 @@ class AgentLimits(_message.Message):
     def __init__(self, retraining_refusal: _Optional[str] = ..., max_generation: _Optional[int] = ..., evaluation_refusal: _Optional[str] = ..., digest: _Optional[str] = ..., failure: _Optional[str] = ...) -> None: ...
 
 class BeginVisitReply(_message.Message):
-    __slots__ = ("version", "base_digest", "weights", "poll_seconds", "directions", "revoked", "network", "withdrawn", "anew", "frame", "familiar", "alone", "block_detector", "next_update")
+    __slots__ = ("version", "base_digest", "weights", "poll_seconds", "directions", "revoked", "network", "withdrawn", "anew", "frame", "familiar", "alone", "block_detector", "next_update", "notices", "evaluated")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     WEIGHTS_FIELD_NUMBER: _ClassVar[int]
@@ -260,6 +266,8 @@ class BeginVisitReply(_message.Message):
     ALONE_FIELD_NUMBER: _ClassVar[int]
     BLOCK_DETECTOR_FIELD_NUMBER: _ClassVar[int]
     NEXT_UPDATE_FIELD_NUMBER: _ClassVar[int]
+    NOTICES_FIELD_NUMBER: _ClassVar[int]
+    EVALUATED_FIELD_NUMBER: _ClassVar[int]
     version: str
     base_digest: str
     weights: FileInfo
@@ -274,7 +282,29 @@ class BeginVisitReply(_message.Message):
     alone: bool
     block_detector: BlockDetector
     next_update: NextUpdate
-    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., directions: _Optional[bytes] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., familiar: _Optional[bytes] = ..., alone: bool = ..., block_detector: _Optional[_Union[BlockDetector, _Mapping]] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ...) -> None: ...
+    notices: _containers.RepeatedCompositeFieldContainer[Notice]
+    evaluated: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., directions: _Optional[bytes] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., familiar: _Optional[bytes] = ..., alone: bool = ..., block_detector: _Optional[_Union[BlockDetector, _Mapping]] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., evaluated: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class Notice(_message.Message):
+    __slots__ = ("work", "subject", "reason")
+    class Work(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        UNKNOWN: _ClassVar[Notice.Work]
+        VECTOR: _ClassVar[Notice.Work]
+        STATISTICS: _ClassVar[Notice.Work]
+        RESULTS: _ClassVar[Notice.Work]
+    UNKNOWN: Notice.Work
+    VECTOR: Notice.Work
+    STATISTICS: Notice.Work
+    RESULTS: Notice.Work
+    WORK_FIELD_NUMBER: _ClassVar[int]
+    SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    work: Notice.Work
+    subject: str
+    reason: str
+    def __init__(self, work: _Optional[_Union[Notice.Work, str]] = ..., subject: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class BlockDetector(_message.Message):
     __slots__ = ("detector", "block")

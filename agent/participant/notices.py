@@ -1,0 +1,40 @@
+"""Tells the hospital which of its work the aggregator does not use, and what to do about it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+from agent.runtime import Agent
+from datavector.utils.log import printable
+from datavector.wire.v1.exchange_pb2 import Notice
+
+MESSAGES = {  # by the kind of work: its label in the metric, what has happened, and the remedy
+    Notice.VECTOR: (
+        "vector",
+        "this hospital's vector {} is in quarantine",
+        "check the images and labels with `datavector check`, and the settings under `training`; after a correction, "
+        "restart the agent; if all is right, ask the aggregator's team to accept the vector",
+    ),
+    Notice.STATISTICS: (
+        "statistics",
+        "this hospital's feature statistics are left out of the head of {}",
+        "check that no class folders or labels are swapped, also in data.labels; after a correction, restart the agent",
+    ),
+    Notice.RESULTS: (
+        "results",
+        "this hospital's evaluation results are left out of the thresholds of {}",
+        "check the labels of the errors in evaluation.html; after a correction, restart the agent, which replaces the "
+        "results; if the labels are right, do not use the model here, and tell the aggregator's team",
+    ),
+}
+
+
+def report_notices(agent: Agent, notices: Sequence[Notice]) -> None:
+    """Log each of a poll's notices once, and count them in a metric."""
+    for work, (label, event, remedy) in MESSAGES.items():
+        of_kind = [notice for notice in notices if notice.work == work]
+        agent.metrics.left_out.labels(label).set(len(of_kind))
+        for notice in of_kind:
+            message = printable(f"{event.format(notice.subject)}: {notice.reason}; {remedy}")
+            agent.status.update(f"{label} {notice.subject}", message, logging.WARNING)

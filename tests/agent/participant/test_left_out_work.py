@@ -1,0 +1,213 @@
+"""A hospital with swapped labels moves no threshold, is told, and can correct or withdraw its results."""
+
+import json
+import shutil
+from contextlib import suppress
+from math import inf
+
+import pytest
+from typer.testing import CliRunner
+
+from agent.evaluation.evaluate import evaluate
+from agent.participant.polling import poll_aggregator, repeat_withdrawals
+from agent.transport.withdrawal_replay import WithdrawalReplay
+from aggregator.control.planning.input_status import mark_quarantined
+from aggregator.pipeline.head_refit import MergedModel
+from aggregator.pipeline.screening import StatisticsRule
+from aggregator.resources.common import utc_now
+from aggregator.store.backup_layout import format_backup_time
+from aggregator.store.inbox import View
+from datavector.commands.main import command_line
+from datavector.errors import AlreadyWithdrawn
+from datavector.release.lineage import read_description
+from tests.serving import policy_for_base
+
+pytestmark = pytest.mark.slow
+
+GATE = {"minHospitals": 2, "demands": [{"label": "melanoma", "measure": "auroc", "least": 0.9}]}
+
+
+class Consortium:
+    """North and south have sent statistics, and a final model is Ready. West only evaluates, with swapped labels."""
+
+    def __init__(self, hospital, receiver, **spec):
+        self.receiver = receiver
+        (base,) = receiver.store.bases()
+        receiver.registry.set_policies([policy_for_base(base, generations={"most": 0}, **spec)])
+        receiver.reconcile()
+        self.north, self.south, self.west = map(hospital, ("north", "south", "west"))
+        settings = self.west.agent.settings
+        training = settings.training.model_copy(update={"enabled": False})
+        self.west.agent.settings = settings.model_copy(update={"training": training})
+        self.swap_labels()
+        self.connect(*2 * (self.north, self.south))
+        self.name = receiver.release().name
+
+    def connect(self, *hospitals):
+        for hospital in hospitals:
+            with suppress(AlreadyWithdrawn):
+                hospital.run_once()
+            self.receiver.reconcile()
+
+    def swap_labels(self):
+        first, second, parked = (self.west.folder / name for name in ("melanoma", "nevus", "parked"))
+        first.rename(parked)
+        second.rename(first)
+        parked.rename(second)
+
+    def withdraw_west(self):
+        reply = self.west.agent.client.withdraw()
+        self.receiver.reconcile()
+        return reply
+
+    @property
+    def evaluation(self):
+        return read_description(self.receiver.store.release(self.name))["evaluation"]
+
+    @property
+    def thresholds(self):
+        return [(results["points"], results["calibration"]) for results in self.evaluation["byClass"]]
+
+    @property
+    def status(self):
+        return self.receiver.registry.policies()[0].status.waiting_for
+
+
+@pytest.fixture
+def consortium(hospital, receiver):
+    consortium = Consortium(hospital, receiver)
+    consortium.connect(consortium.north, consortium.south)
+    return consortium
+
+
+def left_out(hospital, work):
+    return hospital.agent.metrics.registry.get_sample_value("datavector_agent_left_out", {"work": work})
+
+
+def run_command(*arguments):
+    result = CliRunner().invoke(command_line(), [*map(str, arguments)])
+    assert result.exit_code == 0, result.output
+
+
+def test_swapped_results_move_no_threshold_and_are_replaced_after_a_correction(consortium, caplog, capsys, tmp_path):
+    west = consortium.west
+    before = consortium.thresholds
+    west.restart()
+    west.run(4)
+    consortium.receiver.reconcile()
+    assert consortium.thresholds == before
+    assert all(points for points, _ in before)
+    assert (caplog.text.count("evaluation results are left out"), left_out(west, "results")) == (1, 1)
+    assert "warning: the results of west" in consortium.status
+    release = consortium.receiver.store.release(consortium.name)
+    assert "At west, the model does clearly worse than chance" in (release / "report.html").read_text()
+    evaluate(release, west.agent.settings, by=(), use_all=True, page=tmp_path / "page.html", ca=None)
+    assert "warning: Here the model does clearly worse than chance" in capsys.readouterr().out
+
+    consortium.swap_labels()
+    consortium.connect(west, west)
+    assert consortium.thresholds != before
+    assert (left_out(west, "results"), "warning" in consortium.status) == (0, False)
+    assert [entry.state for entry in west.agent.state.ledger.entries()] == 2 * ["sending", "sent"]
+
+
+def test_results_are_not_replaced_after_an_exclusion(consortium):
+    consortium.connect(consortium.west)
+    consortium.swap_labels()
+    consortium.west.files[0].unlink()
+    consortium.connect(consortium.west)
+    assert consortium.evaluation["hospitals"]["west"]["contradicted"]
+
+
+def test_release_of_an_older_aggregator_is_corrected(consortium, monkeypatch):
+    before = consortium.thresholds
+    with monkeypatch.context() as patch:
+        patch.setattr("datavector.evaluation.contradictions.SIGNIFICANCE", 0)
+        patch.setattr("aggregator.store.files.Store.contradictions", lambda *_: {})
+        consortium.connect(consortium.west)
+    assert consortium.thresholds != before, "the control"
+    consortium.receiver.reconcile()
+    assert consortium.thresholds == before
+
+
+def test_withdrawal_erases_results_also_in_backups_and_spares_those_after_a_rejoin(
+    consortium, start_receiver, tmp_path
+):
+    store = consortium.receiver.store
+    before = consortium.evaluation
+    consortium.connect(consortium.west)
+    run_command("backup", "--store", store.root, "--to", tmp_path / "backup")
+    (older,) = (tmp_path / "backup/copies").iterdir()
+    assert consortium.withdraw_west().results == [consortium.name]
+    assert (consortium.evaluation, store.evaluators(consortium.name)) == (before, {"north", "south"})
+
+    consortium.west.agent.state.ledger.decide("rejoin")
+    consortium.connect(consortium.west, consortium.west)
+    assert "west" in consortium.evaluation["hospitals"]
+
+    run_command("backup", "--store", store.root, "--to", tmp_path / "backup")
+    assert not [path for path in json.loads(older.read_text())["files"] if path.endswith("evaluations/west.json")]
+    at = format_backup_time(older.stem)
+    run_command("restore", "--from", tmp_path / "backup", "--store", tmp_path / "restored", "--at", at)
+    view = View.read(tmp_path / "restored")
+    consortium.receiver = start_receiver(store=tmp_path / "restored")
+    consortium.receiver.registry.restore((*view.vectors, *view.versions))
+    consortium.receiver.reconcile()
+    assert consortium.evaluation == before
+
+
+def test_agent_repeats_a_withdrawal_of_results_that_the_aggregator_lacks(consortium):
+    consortium.connect(consortium.west)
+    consortium.west.agent.state.ledger.decide("withdrawal")
+    consortium.west.restart()
+    consortium.west.agent.withdrawal_replay = WithdrawalReplay(due=inf)
+    poll_aggregator(consortium.west.agent, "")
+    repeat_withdrawals(consortium.west.agent)
+    consortium.receiver.reconcile()
+    assert consortium.evaluation["hospitals"].keys() == {"north", "south"}
+
+
+def test_gate_counts_swapped_results_and_their_withdrawal_does_not_open_it(hospital, receiver):
+    consortium = Consortium(hospital, receiver, gate=GATE)
+    consortium.connect(consortium.west, consortium.north, consortium.south)
+    assert "but 0.9 is required" in consortium.status
+    consortium.withdraw_west()
+    assert "waits for manual approval" in consortium.status
+    assert not receiver.release().is_served
+    run_command("approve", consortium.name, "--by", "the board", "--store", receiver.store.root)
+    assert receiver.release().is_served
+
+
+def test_status_says_that_no_thresholds_are_left(hospital, receiver):
+    consortium = Consortium(hospital, receiver)
+    consortium.swap_labels()
+    consortium.connect(consortium.west)
+    assert consortium.thresholds
+    consortium.withdraw_west()
+    assert (consortium.thresholds, consortium.evaluation["hospitals"]) == ([], {})
+    assert f"{consortium.name} has no thresholds" in consortium.status
+
+
+def test_only_the_hospital_itself_is_told_of_its_statistics_and_its_quarantine(hospital, receiver, monkeypatch, caplog):
+    monkeypatch.setattr(MergedModel, "screen", lambda *_: {"south": "they are reversed"})
+    consortium = Consortium(hospital, receiver)
+    (vector,) = (vector for vector in receiver.registry.vectors() if vector.spec.hospital == "north")
+    receiver.registry.save(mark_quarantined(vector, "it is too long", utc_now()))
+    receiver.publish()
+    for member, expected in ((consortium.north, [1, 0]), (consortium.south, [0, 1])):
+        poll_aggregator(member.agent, "")
+        assert [left_out(member, work) for work in ("vector", "statistics")] == expected
+    assert "is in quarantine: it is too long; check" in caplog.text
+    assert "they are reversed; check" in caplog.text
+
+
+def test_rebuilt_version_keeps_the_rule_that_its_backbone_was_released_with(hospital, receiver, monkeypatch):
+    rules = []
+    monkeypatch.setattr(MergedModel, "screen", lambda model, *_: rules.append(model.rule) or {})
+    name = Consortium(hospital, receiver).name
+    for is_of_older_release in (False, True):
+        if is_of_older_release:
+            receiver.store.screening_marker(receiver.release().spec.backbone_id).unlink()
+        shutil.rmtree(receiver.store.release(name))
+        assert receiver.release().name == name
+    assert rules == [StatisticsRule.HARM, StatisticsRule.HARM, StatisticsRule.SEPARATION]
