@@ -263,6 +263,8 @@ class Visitor:
         )
         comparison.write(self.page)
         write_tables(comparison, self.page)
+        if warning := comparison.contradiction_warning:
+            logger.warning("%s: %s See %s", version, warning, self.page)
         if comparison.verdict().style == "bad":
             logger.warning("%s is worse than this hospital's own model: see %s", version, self.page)
 

@@ -24,8 +24,9 @@ MESSAGES = {  # by the kind of work: its label in the metric, what has happened,
     Notice.RESULTS: (
         "results",
         "this hospital's evaluation results are left out of the thresholds of {}",
-        "check the labels of the errors in evaluation.html; after a correction, restart the agent, which replaces the "
-        "results; if the labels are right, do not use the model here, and tell the aggregator's team",
+        "check the labels of the errors in the state folder's evaluation.html; after a correction, restart the agent, "
+        "which replaces the results unless a patient was excluded since; if the labels are right, do not use the model "
+        "here, and tell the aggregator's team",
     ),
 }
 

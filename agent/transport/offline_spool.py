@@ -483,7 +483,7 @@ def _describe_reply(part: Part) -> str:
     if part.method == "CompleteVisit":
         return VisitReply.FromString(part.message).said  # a released name
     reply = WithdrawReply.FromString(part.message)
-    vectors = format_list(reply.vectors) or "nothing"
+    vectors = format_list(reply.vectors) or ("the evaluation results" if reply.results else "nothing")
     versions = format_list(reply.revoked_versions) or "nothing"
     return f"withdrawn: {vectors}; revoked: {versions}"
 

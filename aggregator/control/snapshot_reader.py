@@ -27,7 +27,7 @@ from aggregator.store.restore_hold import HOLD_DURATION, RestoreState
 from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.updates import UpdateRecords
 from datavector.artifacts.base_model import BaseModel
-from datavector.release.lineage import contradicting_hospitals, has_thresholds
+from datavector.release.lineage import contradicting_hospitals, has_thresholds, lowest_thresholds
 
 
 def take_snapshot(
@@ -190,6 +190,7 @@ def _read_policy_state(
         # files describe other models.
         evaluators={name: store.evaluators(name) for name in ready_names if name not in without_weights},
         contradictions=contradictions,
+        thresholds={name: lowest_thresholds(store.release(name)) for name in evaluation_results},
         with_outdated_results=frozenset(
             name
             for name in contradictions

@@ -98,7 +98,8 @@ class VersionBuilder:
                 if reason and not entry.is_inherited:
                     outliers[entry.data_vector] = reason
             similarity = _summarise_similarity([entry.hospital for entry in entries], gram)
-        return outliers, similarity
+        has_passed_before = self.version.spec.backbone_id in self.store.released_vectors()  # perhaps by older limits
+        return {} if has_passed_before else outliers, similarity
 
     def _screen(self, entries: Sequence[VersionInput], gram: DoubleArray, sizes: DoubleArray) -> list[str]:
         """Return for each entry why it must not be merged, or an empty string.

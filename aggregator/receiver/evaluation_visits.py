@@ -57,11 +57,13 @@ class EvaluationVisits:
         """Record the withdrawal of a hospital's results, which the reconciler erases, and return their versions."""
         withdrawals = ResultWithdrawals(self._store.root)
         stored = withdrawals.versions_with_results(hospital).keys()
+        versions = self._resources.versions()
         scopes = {ALL_VERSIONS}
         if request.only_sent:  # a repetition, which must spare what was sent after a rejoin
-            scopes = stored & set(request.results)
+            scores = {version.name: version.status.evaluation for version in versions}  # these outlast the files
+            scored = {name for name, evaluation in scores.items() if evaluation and hospital in evaluation.hospitals}
+            scopes = (stored | scored) & set(request.results)
         elif request.base_digest:
-            versions = self._resources.versions()
             scopes = {version.name for version in versions if version.spec.base_model_ref == request.base_digest}
         if not request.preview:
             for scope in scopes:

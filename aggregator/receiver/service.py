@@ -431,20 +431,22 @@ class Receiver:
         vectors, versions = self._uploads.withdraw(call.hospital, request)
         results = self._evaluation_visits.withdraw(call.hospital, request)
         if not request.preview:
-            if not request.only_sent:
-                await self._stop_waiting_for(call.hospital, request.base_digest)
+            await self._stop_waiting_for(call.hospital, request)
             self._restore_hold.confirm(call.hospital, call.written_at)
             self._wake()
             call.add_log_fields(vectors=vectors, revoked=versions, reason=request.reason)
         return WithdrawReply(vectors=vectors, revoked_versions=versions, results=results)
 
-    async def _stop_waiting_for(self, hospital: str, base_digest: str) -> None:
+    async def _stop_waiting_for(self, hospital: str, request: WithdrawRequest) -> None:
         """Tell the planner of a withdrawal, which no vector shows if the hospital only evaluates."""
         for policy in self.resources.policies():
             with suppress(DataVectorError, OSError):  # nothing may keep a withdrawal from being confirmed
                 status = UpdateRecords(self.store, policy.name).agents().get(hospital)
                 base = await self._policy_base(policy)
-                if status and base and base_digest in ("", base.digest):
+                if not (status and base and request.base_digest in ("", base.digest)):
+                    continue
+                has_rejoined = request.only_sent and status.visited not in request.results
+                if not has_rejoined:
                     self._save_agent(policy.name, hospital, status_after_withdrawal(status))
 
     async def _preview_withdrawal(self, request: WithdrawRequest, call: Call) -> WithdrawReply:

@@ -18,7 +18,7 @@ from datavector.evaluation.roc import ScoreHistograms
 from datavector.utils.console import format_list
 
 SIGNIFICANCE = 0.05  # for all tests of one hospital together, if the model only guesses there
-LEFT_OUT = "choose no thresholds and no calibration"
+LEFT_OUT = "are not used for thresholds or calibration"
 
 
 def find_contradicted_classes(results: EvaluationResults) -> tuple[int, ...]:

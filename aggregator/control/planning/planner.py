@@ -56,7 +56,10 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
             return {STATUS_SCOPE: status_updates}
 
     # 3. Erase withdrawn evaluation results, also during the hold after a restore, so that they are never served again.
-    erasures = {scope: [action] for scope, action in _plan_result_erasures(snapshot, now) if scope not in failed_scopes}
+    erasures: dict[str, list[Action]] = {}
+    for scope, action in _plan_result_erasures(snapshot, now):
+        if scope not in failed_scopes and [action] not in erasures.values():  # two can hold back the same version
+            erasures[scope] = [action]
     if erasures:
         return erasures
 
@@ -73,7 +76,7 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
     if updates:
         return updates
 
-    # 5. Erase files, which frees space for step 6. A policy that has failed may still need them.
+    # 5. Erase files, also during that hold, to free space for step 6. A policy that has failed may still need them.
     policy_names = {policy.name for policy in snapshot.policies}
     plan = _plan_cleanup(snapshot, now) if policy_names.isdisjoint(failed_scopes) else {}
     policyless_versions = (version for version in snapshot.versions if version.spec.policy_ref not in policy_names)
@@ -135,8 +138,13 @@ def _plan_result_erasures(snapshot: Snapshot, now: datetime) -> Iterator[tuple[s
     gates = {policy.name: policy.spec.gate for policy in snapshot.policies}
     for version in snapshot.versions:
         if hospitals := snapshot.withdrawn_results.get(version.name):
-            action = plan_result_erasure(version, hospitals, gates.get(version.spec.policy_ref), now)
-            yield f"the results of {version.name}", action
+            policy = version.spec.policy_ref
+            siblings = (other for other in snapshot.versions if other.spec.policy_ref == policy)
+            ready = [other for other in siblings if other.status.phase is Phase.READY]
+            yield (
+                f"the results of {version.name}",
+                plan_result_erasure(version, hospitals, gates.get(policy), ready, now),
+            )
 
 
 def _plan_cleanup(snapshot: Snapshot, now: datetime) -> dict[str, list[Action]]:

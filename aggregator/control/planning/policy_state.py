@@ -78,6 +78,7 @@ class PolicyState:
         with_outdated_results: The Ready versions whose release leaves out other results than these.
         versions_with_thresholds: The versions whose release has a decision threshold for at least one class.
         evaluation_results: The evaluation results of each Ready version; loaded only if the policy has a release gate.
+        thresholds: The high-sensitivity thresholds in the releases of these versions, by class.
         running: The versions with a running job.
         failures: The job failures of Pending versions, by version.
         troubles: (reason, message) for each Pending version whose job makes no progress.
@@ -105,6 +106,7 @@ class PolicyState:
     with_outdated_results: frozenset[str] = frozenset()
     versions_with_thresholds: frozenset[str] = frozenset()
     evaluation_results: Mapping[str, ResultsByHospital] = field(default_factory=dict)
+    thresholds: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
     running: frozenset[str] = frozenset()
     failures: Mapping[str, JobFailure] = field(default_factory=dict)
     troubles: Mapping[str, tuple[str, str]] = field(default_factory=dict)

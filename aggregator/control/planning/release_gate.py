@@ -36,6 +36,7 @@ class _ClassScores(NamedTuple):
 
     results: ResultsByHospital
     class_index: int
+    released_threshold: float | None  # the reference set's, if the results do not suffice for one
 
     def histograms(self, hospitals: Collection[str]) -> ScoreHistograms:
         """Sum these hospitals' score histograms. Shape (2, bins): negative patients, then positive ones."""
@@ -44,10 +45,10 @@ class _ClassScores(NamedTuple):
         return np.sum(histograms, axis=0) if histograms else np.zeros((2, 1), dtype=np.int64)
 
     def threshold(self) -> float | None:
-        """Return the high-sensitivity threshold that clients get from these results, if they suffice for one."""
+        """Return the high-sensitivity threshold that clients get, if there is any."""
         pooled = pool_scores(plausible(self.results.values()))
         points = {} if pooled is None else operating_points(*pooled[self.class_index])
-        return points["screening"].threshold if points else None
+        return points["screening"].threshold if points else self.released_threshold
 
     def stratified(self, hospitals: Collection[str]) -> StratifiedScores:
         """Return the scores at each of these hospitals, at least one of which must have histograms."""
@@ -118,8 +119,14 @@ def gate_failure_reason(
     gate: ReleaseGate,
     bases: Mapping[str, BaseModel],
     results_by_version: Mapping[str, ResultsByHospital],
+    thresholds: Mapping[str, Mapping[str, float]],
 ) -> str:
-    """Hold back a version that fails one of the gate's criteria (`demands`). `bases` are keyed by digest."""
+    """Hold back a version that fails one of the gate's criteria (`demands`).
+
+    Args:
+        bases: By digest.
+        thresholds: The high-sensitivity thresholds of releases, by version and class.
+    """
     if not gate.demands:
         return "it waits for manual approval"
     if any(model and model.spec.base_model_ref not in bases for model in (version, served)):
@@ -132,14 +139,17 @@ def gate_failure_reason(
     results = {hospital: result for hospital, result in all_results.items() if result.scores is not None}
     if len(results) < gate.min_hospitals:
         return f"{len(results)} of {gate.min_hospitals} hospitals have evaluated it"
+
+    def class_scores(model: ModelVersion, by_hospital: ResultsByHospital, label: str) -> _ClassScores:
+        index = bases[model.spec.base_model_ref].classes.index(label)
+        return _ClassScores(by_hospital, index, thresholds.get(model.name, {}).get(label))
+
     reasons = []
     for criterion in gate.demands:
         served_scores = None  # also for a class that the served version lacks: there is nothing to compare with
-        if served and criterion.label in (served_classes := bases[served.spec.base_model_ref].classes):
-            served_scores = _ClassScores(results_by_version.get(served.name, {}), served_classes.index(criterion.label))
-        reasons.append(
-            _check_criterion(criterion, _ClassScores(results, classes.index(criterion.label)), served_scores)
-        )
+        if served and criterion.label in bases[served.spec.base_model_ref].classes:
+            served_scores = class_scores(served, results_by_version.get(served.name, {}), criterion.label)
+        reasons.append(_check_criterion(criterion, class_scores(version, results, criterion.label), served_scores))
     if any(reasons):
         reasons.append(gate_caveat(version, gate, bases, results_by_version))
     return "; ".join(filter(None, reasons))

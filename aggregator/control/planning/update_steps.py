@@ -146,6 +146,8 @@ def _wait(
 ) -> Iterator[Step]:
     """Yield the step if it waits for these hospitals' work on one of the `versions`, or has waited in vain.
 
+    A step that has waited in vain has its `until` in the past: `current_step` skips it, and `has_timed_out` finds it.
+
     Args:
         is_needed: Whether the step has no result without them. It then waits for absent hospitals too, and longer.
     """

@@ -311,7 +311,9 @@ def _apply_gate(state: PolicyState, now: datetime) -> list[Action]:
             approver = gate.approved_by or "a person"
         else:
             if gate:
-                failure = gate_failure_reason(version, served, gate, state.bases, state.evaluation_results)
+                failure = gate_failure_reason(
+                    version, served, gate, state.bases, state.evaluation_results, state.thresholds
+                )
                 hold_reason = approval_reason(version) or failure
             hold_reason = hold_reason or _regression_reason(version, state)
         condition = version.condition(SERVED)

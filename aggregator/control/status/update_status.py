@@ -11,6 +11,7 @@ from aggregator.control.planning.trainings import Purpose
 from aggregator.control.planning.update_steps import current_step
 from aggregator.resources.update import StepName
 from datavector.utils.console import format_list
+from datavector.wire.causes import Cause
 
 MAX_NAMES_IN_MESSAGE = 20
 TIME_FORMAT = "%Y-%m-%d %H:%M:%SZ"
@@ -86,7 +87,8 @@ def describe_declined_evaluations(state: PolicyState) -> Iterator[str]:
         hospitals = {*version.hospitals, *state.admission.present} & state.agents.keys()
         hospitals -= state.evaluators.get(version.name, frozenset())
         refusals = {name: state.agents[name].refusal_to_evaluate(version.name) for name in hospitals}
-        if names := [f"{name} ({refusal})" for name, refusal in refusals.items() if refusal]:
+        # Every hospital can read the status, and need not learn who has withdrawn.
+        if names := [f"{name} ({cause})" for name, cause in refusals.items() if cause not in ("", Cause.WITHDRAWAL)]:
             yield f"declined to evaluate {version.name}: {format_names(names)}"
 
 

@@ -17,6 +17,7 @@ from aggregator.pipeline.screening import StatisticsRule
 from aggregator.resources.common import utc_now
 from aggregator.store.backup_layout import format_backup_time
 from aggregator.store.inbox import View
+from aggregator.store.updates import UpdateRecords
 from datavector.commands.main import command_line
 from datavector.errors import AlreadyWithdrawn
 from datavector.release.lineage import read_description
@@ -165,6 +166,9 @@ def test_agent_repeats_a_withdrawal_of_results_that_the_aggregator_lacks(consort
     repeat_withdrawals(consortium.west.agent)
     consortium.receiver.reconcile()
     assert consortium.evaluation["hospitals"].keys() == {"north", "south"}
+    (policy,) = consortium.receiver.registry.policies()
+    assert UpdateRecords(consortium.receiver.store, policy.name).agents()["west"].evaluation_refusal, "no step waits"
+    assert "west" not in consortium.status
 
 
 def test_gate_counts_swapped_results_and_their_withdrawal_does_not_open_it(hospital, receiver):
@@ -208,6 +212,7 @@ def test_rebuilt_version_keeps_the_rule_that_its_backbone_was_released_with(hosp
     for is_of_older_release in (False, True):
         if is_of_older_release:
             receiver.store.screening_marker(receiver.release().spec.backbone_id).unlink()
+            monkeypatch.setattr("datavector.merge.outliers._check_norm", lambda *_: "today's limit is stricter")
         shutil.rmtree(receiver.store.release(name))
         assert receiver.release().name == name
     assert rules == [StatisticsRule.HARM, StatisticsRule.HARM, StatisticsRule.SEPARATION]

@@ -10,6 +10,7 @@ import pytest
 
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.versions import plan_versions
+from aggregator.control.planning.withdrawn_results import approval_reason, plan_result_erasure
 from aggregator.control.status.policy_status import explain_wait
 from aggregator.resources.policy import GateCriterion, MergePolicy, ReleaseGate
 from aggregator.resources.version import SERVED, HeadReport, ModelVersion, Phase, VersionStatus, newest_served
@@ -354,3 +355,21 @@ def test_status_names_the_classes_that_the_gates_auroc_never_ranks(signal, is_se
     state, new = settle(replace(state, base=replace(BASE, classes=Classes((*CLASSES, "keratosis")))))
     assert new.is_served == is_served
     assert "does not test nevus against melanoma" in new.condition(SERVED).message
+
+
+SENSITIVITY = {"label": "melanoma", "measure": "sensitivity", "least": 0.9}
+
+
+def test_gate_measures_at_the_reference_sets_threshold_if_clients_get_that():
+    state = state_with_candidate(gated(demands=[SENSITIVITY]), {"new": {"north": results(10), "south": results(10)}})
+    assert settle(state)[1].is_served, "at its own threshold"
+    assert not settle(replace(state, thresholds={state.versions[0].name: {"melanoma": 0.5}}))[1].is_served
+
+
+@pytest.mark.parametrize(("measure", "needs_approval"), [("sensitivity", True), ("auroc", False)])
+def test_withdrawal_that_moves_the_served_threshold_does_not_open_the_gate(measure, needs_approval):
+    merge_policy = gated(demands=[SENSITIVITY | {"measure": measure}])
+    old, new = state_with_candidate(merge_policy).versions
+    ready = [old.with_status(evaluation=evaluation("west")), new.with_status(evaluation=evaluation("north", "south"))]
+    action = plan_result_erasure(ready[0], {"west"}, merge_policy.spec.gate, ready, at(700))
+    assert bool(approval_reason(action.resource)) == needs_approval
