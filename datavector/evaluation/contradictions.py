@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from itertools import combinations
 from statistics import NormalDist
 
 import numpy as np
@@ -32,10 +31,14 @@ def find_contradicted_classes(results: EvaluationResults) -> tuple[int, ...]:
         for index, (negatives, positives) in enumerate(results.scores[results.classes.output_slice]):
             if negatives.any() and positives.any():
                 p_values[index,] = _mann_whitney(negatives, positives)
+    tests = len(p_values)
     if not results.is_multilabel:
-        for pair in combinations(np.flatnonzero(results.confusion.sum(axis=1)).tolist(), 2):
-            p_values[pair] = _fisher_exact(results.confusion[np.ix_(pair, pair)].tolist())
-    contradicted = (classes for classes, p_value in p_values.items() if p_value < SIGNIFICANCE / len(p_values))
+        confusion = results.confusion.astype(np.float64)
+        tests += math.comb(int(confusion.any(axis=1).sum()), 2)
+        is_reversed = confusion * confusion.T > np.outer(confusion.diagonal(), confusion.diagonal())
+        for pair in np.argwhere(np.triu(is_reversed)).tolist():  # the few pairs that can fail
+            p_values[tuple(pair)] = _fisher_exact(results.confusion[np.ix_(pair, pair)].tolist())
+    contradicted = (classes for classes, p_value in p_values.items() if p_value < SIGNIFICANCE / tests)
     return tuple(sorted({index for classes in contradicted for index in classes}))
 
 

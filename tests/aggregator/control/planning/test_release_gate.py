@@ -370,6 +370,9 @@ def test_gate_measures_at_the_reference_sets_threshold_if_clients_get_that():
 def test_withdrawal_that_moves_the_served_threshold_does_not_open_the_gate(measure, needs_approval):
     merge_policy = gated(demands=[SENSITIVITY | {"measure": measure}])
     old, new = state_with_candidate(merge_policy).versions
-    ready = [old.with_status(evaluation=evaluation("west")), new.with_status(evaluation=evaluation("north", "south"))]
+    ready = [
+        old.with_status(evaluation=evaluation(west=True)),
+        new.with_status(evaluation=evaluation(north=False, south=False)),
+    ]
     action = plan_result_erasure(ready[0], {"west"}, merge_policy.spec.gate, ready, at(700))
     assert bool(approval_reason(action.resource)) == needs_approval
