@@ -73,7 +73,8 @@ class Features:
         rows = [(image.group or str(image.path), image.subgroups.get("hospital", ""), image.split) for image in images]
         patients, hospitals, splits = np.array(rows).T
         is_test = splits == "test"
-        test = StratifiedSamples(labels[is_test], patients[is_test].tolist(), hospitals[is_test].tolist())
+        strata = [name or "unknown" for name in hospitals[is_test].tolist()]  # or they would not be ranked
+        test = StratifiedSamples(labels[is_test], patients[is_test].tolist(), strata)
         return cls(classes, values, labels, patients, np.where(splits == "train", hospitals, ""), values[is_test], test)
 
 
