@@ -22,6 +22,7 @@ from datavector.merge.vector_set import DoubleArray
 # several hospitals may have made the same mistake.
 MIN_REVERSAL = 2.0
 MIN_REVERSAL_OF_REFERENCE = 4.0
+MIN_IMAGES_TO_OUTVOTE = 5  # of each class in the reference set; with fewer, one odd image would exclude every hospital
 # Honest contrasts differ however many images they have: by this variance, in units of that within a class.
 BETWEEN_HOSPITAL_VARIANCE = 0.02
 
@@ -40,6 +41,7 @@ def find_swapped_classes(
     """
     groups = np.arange(len(classes)) // classes.softmax_size
     pairs = np.argwhere(np.triu(groups[:, None] == groups, k=1))  # of classes that compete in one softmax
+    can_outvote = (reference.counts[pairs] >= MIN_IMAGES_TO_OUTVOTE).all(axis=1)
     remaining = dict(statistics)
     reasons = {}
     while remaining:
@@ -49,7 +51,7 @@ def find_swapped_classes(
             peers = [sums for other, sums in remaining.items() if other != name and other not in noise_stds]
             of_reference = _reversals(candidate, noise, [reference], pairs)
             of_all = _reversals(candidate, noise, [reference, *peers], pairs)
-            evidence = np.maximum(of_all / MIN_REVERSAL, of_reference / MIN_REVERSAL_OF_REFERENCE)
+            evidence = np.maximum(of_all / MIN_REVERSAL, can_outvote * of_reference / MIN_REVERSAL_OF_REFERENCE)
             evidence[of_reference <= 0] = 0  # of two hospitals that disagree, only the reference set tells who is right
             findings.append((evidence.max(), name, pairs[evidence.argmax()].tolist()))
         strongest, name, (first, second) = max(findings)
