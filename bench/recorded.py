@@ -3,8 +3,9 @@
     python -m bench.recorded DATA/knee --add out/knee    # a simulation's rows, from its predictions.csv
     python -m bench.recorded DATA/knee --recipe RECIPE   # the matrix, the verdict and the other tables
 
-Rows may come from separate runs, which must have the default seed and settings. Local heads, FedAvg and pooled
-training are added only from a run with one retraining. The files hold no labels; those are read from the data set.
+Rows may come from separate runs, which must have the default settings. Another seed gets the folder RECIPE-seed-N.
+Local heads, FedAvg and pooled training are added only from a run with one retraining.
+The files hold no labels; those are read from the data set.
 """
 
 from __future__ import annotations
@@ -122,9 +123,12 @@ def add_models(simulation: Path, predictions: Path, data: Path) -> str:
     if not predictions.is_file():
         raise SystemExit(f"{predictions} is missing; give a simulation that has ended, without --no-predictions")
     inputs = json.loads((simulation / INPUTS_FILE).read_bytes())
+    seed = 0
+    if inputs["settings"].get("training", {}).keys() == {"seed"}:
+        seed = inputs["settings"].pop("training")["seed"]
     for name, default in DEFAULT_INPUTS.items():
         if inputs[name] != default:  # the recipe's name does not tell it from the default
-            raise SystemExit(f"{simulation} has the {name} {inputs[name]}; simulate with the default seed and {name}")
+            raise SystemExit(f"{simulation} has the {name} {inputs[name]}; simulate with the default {name}")
     base = BaseModel.load(simulation / "work/base")
     samples = {Path(row["file"]).name: row for row in _read(predictions)}
     labels_by_model = defaultdict(list)
@@ -135,7 +139,8 @@ def add_models(simulation: Path, predictions: Path, data: Path) -> str:
     if _trained_epochs(simulation) != 2 * base.recipe.epochs:  # these rows' names do not say how long they trained
         for model in (LOCAL_HEADS, FEDAVG, POOLED_TRAINING):
             labels_by_model.pop(model, None)
-    folder = RESULTS / data.name / f"{base.input.size}px-{base.recipe.epochs}-epochs-{base.recipe.min_steps}-steps"
+    recipe = f"{base.input.size}px-{base.recipe.epochs}-epochs-{base.recipe.min_steps}-steps"
+    folder = RESULTS / data.name / (f"{recipe}-seed-{seed}" if seed else recipe)
     folder.mkdir(parents=True, exist_ok=True)
     for model, labels in labels_by_model.items():
         with (folder / _file_name(model)).open("w", encoding="utf-8", newline="") as file:

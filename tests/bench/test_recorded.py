@@ -49,10 +49,17 @@ def test_table_of_results_has_the_simulations_gains(data, tmp_path, monkeypatch)
 
 
 @pytest.mark.slow
-def test_run_with_another_seed_is_not_recorded(data, tmp_path):
+def test_another_seed_gets_its_own_folder(data, tmp_path):
     output = tmp_path / "out"
     simulate_tiny(data, output, rows="base", seed=1)
-    with pytest.raises(SystemExit, match="'seed': 1"):
+    assert recorded.add_models(output, output / PREDICTIONS_FILE, data) == f"{RECIPE}-seed-1"
+
+
+@pytest.mark.slow
+def test_run_with_other_settings_is_not_recorded(data, tmp_path):
+    output = tmp_path / "out"
+    simulate_tiny(data, output, rows="base", seed=1, settings={"training.batch_size": 8})
+    with pytest.raises(SystemExit, match="'batch_size': 8"):
         recorded.add_models(output, output / PREDICTIONS_FILE, data)
     assert not recorded.RESULTS.exists()
 
