@@ -7,6 +7,7 @@ from pathlib import Path
 
 from datavector.artifacts.checkpoints.tensor_names import Shape
 from datavector.artifacts.timm_spec import TIMM_PREFIX, is_timm
+from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.backbones.timm_config import ModelConfig, read_model_config
 from datavector.errors import BaseModelError
 
@@ -34,6 +35,8 @@ def advise(file: Path, architecture: str, expected: Mapping[str, Shape], actual:
             f"use timm's copy of these weights: give --architecture {TIMM_PREFIX}{config.timm_copy} without --weights"
         )
     remedy = f"give weights of {architecture}, or give the checkpoint's own architecture with --architecture"
+    if (built_in := _built_in_dinov2(config)) not in ("", architecture):
+        return f"{remedy}; the configuration beside it describes --architecture {built_in}"
     described_name = config.name or config.closest_name
     if described_name and architecture.partition(".")[0] != TIMM_PREFIX + described_name:
         return f"{remedy}; the configuration beside it describes --architecture {TIMM_PREFIX}{described_name}"
@@ -44,6 +47,15 @@ def advise(file: Path, architecture: str, expected: Mapping[str, Shape], actual:
         options = " ".join(f"--model-arg {argument}" for argument in arguments)
         return f"add {options}, if the weights' authors build the model so; otherwise {remedy}"
     return f"{remedy}, and the arguments in its model card with --model-arg"
+
+
+def _built_in_dinov2(config: ModelConfig) -> str:
+    """Name the built-in network that a transformers model is; "" if it has registers, SwiGLU or another shape."""
+    stated = tuple(map(config.arguments.get, ("embed_dim", "depth", "num_heads", "patch_size", "act_layer")))
+    if not config.closest_name.endswith("patch14_dinov2"):
+        return ""
+    names = {(net.width, net.blocks, net.heads, 14, "gelu"): name for name, net in DINOV2_CONFIGS.items()}
+    return next((name for shape, name in names.items() if shape == stated), "")
 
 
 def _missing_arguments(expected: Mapping[str, Shape], actual: Mapping[str, Shape]) -> list[str]:

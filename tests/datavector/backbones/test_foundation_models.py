@@ -258,9 +258,17 @@ def test_transformers_clip_loads_its_image_encoder(hub, clip):
     )
 
 
+DINOV2_BASE = {
+    "model_type": "dinov2", "hidden_size": 768, "num_hidden_layers": 12, "num_attention_heads": 12, "patch_size": 14,
+    "image_size": 518,
+}  # fmt: skip
+
+
 @pytest.mark.parametrize(
     ("config", "advice"),
     [
+        (DINOV2_BASE, "describes --architecture dinov2_base"),
+        (DINOV2_BASE | {"num_register_tokens": 4}, "describes --architecture timm/vit_base_patch14_reg4_dinov2"),
         ({"architecture": "vit_large_patch16_224"}, "describes --architecture timm/vit_large_patch16_224"),
         ({"model_type": "dinov3_vit", "hidden_size": 384}, "timm/vit_small_patch16_dinov3 without --weights"),
     ],
