@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import os
 import re
-from importlib.util import find_spec
 from itertools import chain, count
 from pathlib import Path
 
-from PIL import Image, ImageDraw, ImageFont
+from PIL import Image, ImageDraw
 from PIL.PngImagePlugin import PngInfo
 
 from datavector.release.inference.heatmap import Explanation
+from datavector.utils.fonts import legible, load_font
 from datavector.utils.fs import atomic_write
 from datavector.utils.log import printable
 
@@ -49,13 +49,9 @@ def _shorten(name: str, max_bytes: int) -> str:
 def _add_caption(image: Image.Image, text: str) -> Image.Image:
     width = max(image.width, MIN_WIDTH)
     size = max(MIN_FONT_SIZE, width // 40)
-    font = ImageFont.load_default(size)
-    if (matplotlib := find_spec("matplotlib")) and matplotlib.origin:  # optional; Pillow's own font has no accents
-        font = ImageFont.truetype(Path(matplotlib.origin).parent / "mpl-data/fonts/ttf/DejaVuSans.ttf", size)
-    else:
-        text = text.encode("ascii", errors="backslashreplace").decode()
+    font = load_font(size)
     lines = [""]
-    for word in re.findall(r"\S{1,16}\s*", text):  # a long path is broken too
+    for word in re.findall(r"\S{1,16}\s*", legible(text)):  # a long name is broken too
         if font.getlength(lines[-1] + word) > width - size:
             lines.append("")
         lines[-1] += word

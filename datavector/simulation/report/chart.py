@@ -9,13 +9,13 @@ from pathlib import Path
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from matplotlib.font_manager import FontProperties, findfont, get_font
 
 from datavector.evaluation.class_pairs import describe_unranked_pairs
 from datavector.simulation.options import RowKind
 from datavector.simulation.report.cross_site import CrossSite, Gain, Question
 from datavector.simulation.report.curves import CurvePoint
 from datavector.simulation.report.results import METRIC_TITLES, SimulationResult, format_difference
+from datavector.utils.fonts import legible
 
 COLOURS = {RowKind.MERGED: "#1f6f54", RowKind.ALONE: "#3f6f9f", RowKind.FEDAVG: "#8f4f8f", RowKind.POOLED: "#b8791f"}
 BASELINE_COLOUR = "#777777"
@@ -26,7 +26,7 @@ CURVE_TITLES = {"train_loss": "Training loss", "val_balanced_accuracy": "Balance
 def draw_chart(result: SimulationResult, path: Path) -> None:
     """Draw the main table: the cross-site matrix with the verdict's intervals, or else the models' metrics."""
     matrix = result.cross_site
-    labels = {row.model: _legible(row.model, row.ascii_name) for row in result.rows}
+    labels = {row.model: _hospital_name(row.model, row.ascii_name) for row in result.rows}
     figure = _cross_site_figure(result, matrix, labels) if matrix and matrix.rows else _metrics_figure(result, labels)
     figure.savefig(path, dpi=130)
 
@@ -40,7 +40,7 @@ def _cross_site_figure(result: SimulationResult, matrix: CrossSite, labels: Mapp
     if matrix.gains:
         _draw_gains(panels[1], matrix.gains)
     if result.unranked_pairs and result.merged:
-        pairs = _legible(describe_unranked_pairs(result.unranked_pairs), "misses pairs of classes: see results.txt")
+        pairs = legible(describe_unranked_pairs(result.unranked_pairs))
         note = f"This AUROC {pairs}. The merged model's pooled AUROC is {100 * result.merged.auroc.value:.1f}."
         figure.supxlabel(textwrap.fill(note, 100), fontsize=8, parse_math=False)
     return figure
@@ -52,7 +52,7 @@ def _draw_matrix(axes: Axes, result: SimulationResult, matrix: CrossSite, labels
     for position, row in enumerate(matrix.rows):
         for column, text in enumerate([*result.matrix_cells(matrix, row), f"{100 * row.within.value:.1f}"]):
             axes.text(column, position, text, ha="center", va="center")
-    columns = [*(_legible(site.title, site.hospital) for site in matrix.sites), "Within hospitals"]
+    columns = [*(_hospital_name(site.title, site.hospital) for site in matrix.sites), "Within hospitals"]
     axes.set_xticks(range(len(columns)), columns, rotation=25, ha="right", parse_math=False)
     axes.set_yticks(range(len(areas)), [labels.get(row.model, row.model) for row in matrix.rows], parse_math=False)
     axes.axvline(len(matrix.sites) - 0.5, color="white", linewidth=4)
@@ -99,10 +99,9 @@ def _metrics_figure(result: SimulationResult, labels: Mapping[str, str]) -> Figu
     return figure
 
 
-def _legible(name: str, ascii_name: str) -> str:
-    """Return a name, in ASCII if the font lacks one of its characters."""
-    font = get_font(findfont(FontProperties()))
-    return name if all(font.get_char_index(ord(character)) for character in name) else ascii_name
+def _hospital_name(name: str, ascii_name: str) -> str:
+    """Return a hospital's name as the user wrote it, or its identifier if the font lacks a character."""
+    return name if legible(name) == name else ascii_name
 
 
 def draw_curves(points: Sequence[CurvePoint], path: Path) -> None:
