@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from agent.evaluation.model_comparison import Comparison
 from agent.evaluation.prevalence_adjusted import BASE, LOCAL, LOCAL_HEAD, RELEASE, interval
+from datavector.evaluation.decisions import ClassDecisions
 from datavector.evaluation.roc import wilson_estimate
 from datavector.utils.csv_text import write_table
 from datavector.utils.fs import write_json
@@ -55,14 +56,19 @@ def write_tables(comparison: Comparison, page: Path) -> None:
         "unit": comparison.total_noun,
         "notes": [*filter(None, (comparison.note, comparison.patient_id_warning, comparison.contradiction_warning))],
         "own_model_lacks": comparison.untrained_classes(),
-        "decisions": {
-            label: {"with_class": with_class._asdict(), "without_class": without_class._asdict()}
-            for label, with_class, without_class in comparison.decisions
-        },
+        "decisions": _to_json(comparison.decisions),
+        "image_decisions": _to_json(comparison.image_decisions),
         "figures": [figure._asdict() for figure in figures],
     }
     write_json(json_path, content, mode=0o600)
     write_table(csv_path, [Figure._fields, *(map(_format_cell, figure) for figure in figures)], bom="always")
+
+
+def _to_json(decisions: Sequence[ClassDecisions]) -> dict[str, object]:
+    return {
+        label: {"with_class": with_class._asdict(), "without_class": without_class._asdict()}
+        for label, with_class, without_class in decisions
+    }
 
 
 def _overall(comparison: Comparison) -> Iterator[Figure]:

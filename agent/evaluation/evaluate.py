@@ -34,8 +34,8 @@ from datavector.data.decode import decode
 from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.errors import BaseModelError, DataError, UsageError
 from datavector.evaluation.classification import format_with_margin
-from datavector.evaluation.decisions import DecisionCounts
-from datavector.evaluation.roc import format_auroc, format_percent_interval
+from datavector.evaluation.decisions import ClassDecisions, DecisionCounts
+from datavector.evaluation.roc import format_percent_interval
 from datavector.release import (
     DESCRIPTION_FILE,
     IMAGE_WEIGHTS,
@@ -107,10 +107,11 @@ def evaluate(
         key_images=key_images,
         explain=partial(compute_heatmap, model),
         critical=model.critical,
+        model_warning=model.warning,
     )
     if base:
         comparison = _add_baselines(comparison, base, state, device, page.parent)
-    if warning := comparison.contradiction_warning:
+    for warning in filter(None, (comparison.model_warning, comparison.contradiction_warning)):
         print_line(f"warning: {warning}")
     _print_decisions(comparison)
     _print_comparison(comparison)
@@ -242,12 +243,19 @@ def _print_decisions(comparison: Comparison) -> None:
     console = wide_console()
     _, title, text = comparison.decision_summary()
     console.print(f"{title}.\n{text}", markup=False, highlight=False)
-    if comparison.decisions:
-        table = Table(f"{comparison.total_noun}s", *DecisionCounts._fields)
-        for label, with_class, without_class in comparison.decisions:
-            table.add_row(Text(f"with {label}"), *map(str, with_class))
-            table.add_row("  without it", *map(str, without_class))
-        console.print(table)
+    if not comparison.decisions:
+        return
+    if comparison.is_averaged:
+        console.print(_decision_table(f"{comparison.total_noun}s, by average score", comparison.decisions))
+    console.print(_decision_table(f"{comparison.classes.unit}s", comparison.image_decisions))
+
+
+def _decision_table(heading: str, decisions: Sequence[ClassDecisions]) -> Table:
+    table = Table(heading, *DecisionCounts._fields)
+    for label, with_class, without_class in decisions:
+        table.add_row(Text(f"with {label}"), *map(str, with_class))
+        table.add_row("  without it", *map(str, without_class))
+    return table
 
 
 def _print_comparison(comparison: Comparison) -> None:
@@ -262,7 +270,8 @@ def _print_comparison(comparison: Comparison) -> None:
     for sentence in (f"\n{rule}:", *comparison.class_sentences(), overall):
         console.print(sentence, markup=False, highlight=False)
     if results := comparison.threshold_results():
-        console.print("\nAt the release's thresholds, without refused images:")
+        averaged = ", by each patient's average score" if comparison.is_averaged else ""
+        console.print(f"\nAt the release's thresholds, without refused images{averaged}:")
         table = Table("threshold", "sensitivity", "false positives", "PPV")
         for result in results:
             sensitivity = format_percent_interval(result.true_positives.rate)
@@ -274,7 +283,7 @@ def _print_comparison(comparison: Comparison) -> None:
     table = Table("model", "balanced accuracy", f"{plural} included", "mean AUROC")
     for name, score in comparison.scores():
         balanced = format_with_margin(score["balancedAccuracy"], score["balancedMargin"])
-        auroc = format_auroc(score["auroc"])
+        auroc = format_percent_interval(score["auroc"])
         if score["auroc"] and score["aurocClasses"] < score["classes"]:
             auroc += f" over {score['aurocClasses']}"
         table.add_row(name, balanced, comparison.format_coverage(score["classes"]), auroc)
@@ -282,7 +291,9 @@ def _print_comparison(comparison: Comparison) -> None:
     if subgroups := comparison.subgroups():
         table = Table("subgroup", f"{comparison.total_noun}s", "mean AUROC of the release", f"{plural} included")
         for name, patients, estimate, class_count in subgroups:
-            table.add_row(Text(name), str(patients), format_auroc(estimate), comparison.format_coverage(class_count))
+            table.add_row(
+                Text(name), str(patients), format_percent_interval(estimate), comparison.format_coverage(class_count)
+            )
         console.print(table)
     table = Table("model", f"correct, of {comparison.adjusted.is_compared.sum()}", "prevalence-adjusted")
     for row in comparison.adjusted.rows():

@@ -37,7 +37,7 @@ from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages
 from datavector.evaluation.classification import format_with_margin
 from datavector.evaluation.contradictions import describe_contradiction, find_contradicted_classes
-from datavector.evaluation.decisions import MIN_GOOD_SENSITIVITY, ClassDecisions, DecisionCounts
+from datavector.evaluation.decisions import MIN_GOOD_SENSITIVITY, ClassDecisions, DecisionCounts, describe_averaging
 from datavector.evaluation.patient_counts import (
     EvaluationResults,
     PatientIndex,
@@ -135,6 +135,7 @@ class Comparison:
             labels are case-level.
         explain: computes the release's heat map for a network input and the index of an output; None omits the maps.
         critical: the class that must not be overlooked; "" if there is none, or it is unknown.
+        model_warning: says that the release is provisional, or which classes it never predicts.
     """
 
     version: str
@@ -149,6 +150,7 @@ class Comparison:
     key_images: NDArray[np.int64] | None = None
     explain: Callable[[NDArray[np.uint8], int], Heatmap] | None = None
     critical: str = ""
+    model_warning: str = ""
 
     @property
     def patients(self) -> list[str]:
@@ -211,7 +213,7 @@ class Comparison:
 
     @cached_property
     def decisions(self) -> list[ClassDecisions]:
-        """The decisions of `predict` and `serve`: on the critical class if it occurs, then by rising sensitivity."""
+        """The decisions on patients' mean scores: on the critical class if it occurs, then by rising sensitivity."""
         refused = self._count(RELEASE, min_patients=0).ood_patients
         if refused is None:
             return []
@@ -230,6 +232,19 @@ class Comparison:
             decisions, key=lambda row: (not row.with_class.total, row.label != self.critical, row.sensitivity)
         )
 
+    @property
+    def is_averaged(self) -> bool:
+        """Whether a patient has several images or cases."""
+        known = [*filter(None, self.patients)]
+        return len(set(known)) < len(known)
+
+    @cached_property
+    def image_decisions(self) -> list[ClassDecisions]:
+        """The decisions of `predict` and `serve`, which see one image or case at a time; ordered as `decisions`."""
+        records = [replace(record, group="") for record in self.images.records]
+        by_label = {row.label: row for row in replace(self, images=replace(self.images, records=records)).decisions}
+        return [by_label[row.label] for row in self.decisions]
+
     def decision_summary(self) -> Verdict:
         """State the decisions on the leading class, or why there are none."""
         if self.is_ood is None:
@@ -242,7 +257,10 @@ class Comparison:
             return Verdict("plain", "The release's decisions are not known yet", text)
         first = self.decisions[0]
         text = f"Of {first.describe_others(self.total_noun)}."
-        is_weak = first.sensitivity < MIN_GOOD_SENSITIVITY
+        by_image = self.image_decisions[0]
+        if self.is_averaged:
+            text += f" {describe_averaging(self.classes.unit)} Of {by_image.describe_patients(self.classes.unit)}."
+        is_weak = min(first.sensitivity, by_image.sensitivity) < MIN_GOOD_SENSITIVITY
         lacks_critical = self.critical not in ("", first.label)
         if lacks_critical:
             text += f" No {self.noun} with {self.critical}, which must not be overlooked, has a decision on it."

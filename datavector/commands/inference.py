@@ -89,7 +89,7 @@ def predict(
         result = file_result(prediction, model)
         failures += result["status"] == "failed"
         if format == "table":
-            typer.echo(f"{format_result(result, model.intended_use)}\n")
+            typer.echo(f"{format_result(result, model)}\n")
         else:
             typer.echo(json.dumps(result if format == "api" else prediction, ensure_ascii=False))
         if result["status"] == "out_of_distribution":

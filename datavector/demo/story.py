@@ -98,7 +98,7 @@ def run_demo(options: DemoOptions, user_images: DemoImages | None) -> None:
             consortium.fetch(model, hospitals[-1])
             released = Model.open(output / "release", output / "certs" / "ca.crt", use_gpu=options.device != "cpu")
             release = Release(released, prevalence=None)
-            _print_predictions(release, images.test)
+            _print_predictions(release, images.test, released.critical)
             example = _find_correctly_classified(release, images.test)
 
     with steps.run(Step.COMPARISON, "Comparing all models on the test set"):
@@ -106,7 +106,7 @@ def run_demo(options: DemoOptions, user_images: DemoImages | None) -> None:
         with spinner(lambda: "evaluating"):
             remaining = replace(images, hospitals={hospital: images.hospitals[hospital] for hospital in hospitals})
             result = report.compare_models(options, base, remaining, vectors, consortium.merged_models)
-        print_detail(str(result))
+        print_detail(result.summary())
     report.write_report(result, steps.seconds, output)
     print_text(f"\n{report.verdict(result)}")
     _print_outputs(output, deployment.state_folder(hospitals[-1]), sum(steps.seconds.values()))
@@ -278,17 +278,13 @@ def _print_division(images: DemoImages) -> None:
         print_detail(note)
 
 
-def _print_predictions(release: Release, test: Sequence[ImageRecord]) -> None:
+def _print_predictions(release: Release, test: Sequence[ImageRecord], critical: str) -> None:
     """Classify a few test images, evenly spaced in the test set."""
     records = [test[(2 * index + 1) * len(test) // (2 * SHOWN_PREDICTIONS)] for index in range(SHOWN_PREDICTIONS)]
     name_width = max(len(record.path.name) for record in records)
     for record in records:
         (result,) = release.classify(record.path)
-        title, text = summarize(result)
-        if result["status"] == "classified":
-            top = result["classes"][0]
-            text = f"Most probable: {top['label']} ({top['probability']:.2f})"
-        print_detail(f"{record.path.name:<{name_width}}  is {record.label}. {title}. {text}")
+        print_detail(f"{record.path.name:<{name_width}}  is {record.label}. {summarize(result, critical).title}")
 
 
 def _find_correctly_classified(release: Release, test: Sequence[ImageRecord]) -> ImageRecord | None:

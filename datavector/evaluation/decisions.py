@@ -20,6 +20,11 @@ def decide(score: float, thresholds: Mapping[str, float]) -> Literal["positive",
     return "indeterminate" if reached else "negative"
 
 
+def describe_averaging(unit: str) -> str:
+    """Say how counts by patient differ from the decisions of `predict`, which has one image or case at a time."""
+    return f"Each patient's scores are averaged, so single {unit}s can get other decisions."
+
+
 class DecisionCounts(NamedTuple):
     """How many patients get each decision. `refused` ones are out of distribution; None if nobody counted them."""
 

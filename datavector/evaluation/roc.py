@@ -377,14 +377,6 @@ def _logit_interval(logit: float, half_width: float) -> tuple[float, float]:
     return low, high
 
 
-def format_auroc(estimate: Sequence[float] | None) -> str:
-    """Format an AUROC with its confidence interval, such as "0.97 (0.94 to 0.99)"."""
-    if estimate is None:
-        return "too few patients"
-    value, low, high = estimate
-    return f"{value:.2f} ({low:.2f} to {high:.2f})"
-
-
 def format_percent_interval(estimate: Sequence[float] | None) -> str:
     """Format a proportion with its confidence interval in whole percent, such as "91 % (86 to 95)"."""
     if estimate is None:

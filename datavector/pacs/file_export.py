@@ -27,7 +27,7 @@ def export_predictions(folder: Path, predictions: Iterable[Prediction | FailedPr
         if "error" not in prediction:
             # `pictures` lists the images of a prediction that was made for several images together.
             images = [(Path(image["image"]), image["frame"]) for image in prediction.get("pictures", [])]
-            sample = SamplePrediction(prediction, images or [(Path(prediction["image"]), 0)], model.intended_use)
+            sample = SamplePrediction.of(prediction, images or [(Path(prediction["image"]), 0)], model)
             studies[read_study_uid(sample.images[0][0])].append(sample)
     for study, samples in studies.items():
         now = datetime.now(UTC)

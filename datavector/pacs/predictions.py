@@ -10,7 +10,10 @@ from typing import NamedTuple, TypedDict, final
 
 from datavector.artifacts.base_model import Input
 from datavector.data import ImageRef
+from datavector.release.inference.predict import Model
 from datavector.release.inference.prediction_types import Prediction
+from datavector.release.inference.result_text import summarize
+from datavector.release.inference.results import to_result
 
 
 @final
@@ -28,11 +31,20 @@ class SamplePrediction(NamedTuple):
         prediction: the prediction, or the reason why there is none.
         images: for a case, in the order of `prediction["pictures"]`; else the only image.
         intended_use: of the model; "" if it is not stated.
+        headline: as `predict` prints it.
+        warning: about the model, as that it is provisional.
     """
 
     prediction: Prediction | NoPrediction
     images: Sequence[ImageRef]
     intended_use: str = ""
+    headline: str = ""
+    warning: str = ""
+
+    @classmethod
+    def of(cls, prediction: Prediction, images: Sequence[ImageRef], model: Model) -> SamplePrediction:
+        headline = summarize(to_result(prediction, model), model.critical).title
+        return cls(prediction, images, model.intended_use, headline, model.warning)
 
     def decisive_image(self, label: str) -> ImageRef:
         """Return the image that contributes most to a class's probability."""

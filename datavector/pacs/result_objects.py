@@ -266,10 +266,11 @@ def _build_page(
                 .load_case(replace(input, size=THUMBNAIL_SIZE))
                 .seen[0]
             )
-        blocks.append(Block(sample.prediction, thumbnail, _describe_position(headers[path], frame)))
+        blocks.append(Block(sample.prediction, thumbnail, _describe_position(headers[path], frame), sample.headline))
     model = samples[0].prediction["version"]
     intended_use = max(sample.intended_use for sample in samples)  # a sample without a prediction has none
-    pixels = draw_page(model, now, blocks, notes, partial_reason, intended_use)
+    warning = max(sample.warning for sample in samples)
+    pixels = draw_page(model, now, blocks, notes, partial_reason, intended_use, warning)
     page = make_page(next(iter(headers.values())), pixels, model)
     if any(header.get("BurnedInAnnotation") != "NO" for header in headers.values()):
         page.BurnedInAnnotation = "YES"  # the source images may show the patient's name

@@ -9,22 +9,19 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import cache
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
-from fontTools.ttLib import TTFont
-from matplotlib import get_data_path
 from numpy.typing import NDArray
-from PIL import Image, ImageDraw, ImageFont
+from PIL import Image, ImageDraw
 
 from datavector.pacs.predictions import NoPrediction
 from datavector.release.formatting import without_aliases
 from datavector.release.inference.prediction_types import Prediction
 from datavector.release.inference.result_text import describe_intended_use
+from datavector.utils.fonts import legible, load_font
 
 DISCLAIMER = "For research only. This is no medical device, and must not decide about a patient."
-FONT = Path(get_data_path(), "fonts", "ttf", "DejaVuSans.ttf")  # Pillow's own font has no accents
 WIDTH = 1000
 MARGIN = 24
 THUMBNAIL_SIZE = 256
@@ -47,6 +44,7 @@ class Block(NamedTuple):
     prediction: Prediction | NoPrediction
     thumbnail: NDArray[np.uint8]
     position: str
+    headline: str = ""
 
 
 class Text(NamedTuple):
@@ -65,6 +63,7 @@ def draw_page(
     notes: Sequence[str],
     partial_reason: str = "",
     intended_use: str = "",
+    warning: str = "",
 ) -> NDArray[np.uint8]:
     """Render the page: uint8, shape (height, width, 3).
 
@@ -75,6 +74,8 @@ def draw_page(
     lines = [*_heading(version), (Text(MARGIN, f"Computed on {now:%Y-%m-%d at %H:%M} UTC.", GREY, 15),), ()]
     if intended_use:
         lines += [(Text(MARGIN, describe_intended_use(intended_use)),), ()]
+    if warning:
+        lines += [(Text(MARGIN, warning, YELLOW),), ()]
     if partial_reason:
         lines += [(Text(MARGIN, f"PARTIAL STUDY: {partial_reason}", YELLOW),), ()]
     thumbnails = dict[int, NDArray[np.uint8]]()
@@ -109,7 +110,7 @@ def _render(lines: Sequence[Sequence[Text]], thumbnails: Mapping[int, NDArray[np
         if number in thumbnails:
             page.paste(Image.fromarray(thumbnails[number].transpose(1, 2, 0)), (MARGIN, top))
         for (left, _, colour, size), text in zip(line, _wrap_line(line), strict=True):
-            draw.multiline_text((left, top), text, colour, _font(size), spacing=4)
+            draw.multiline_text((left, top), text, colour, load_font(size), spacing=4)
         top += _height([line])
     return np.asarray(page)
 
@@ -124,6 +125,7 @@ def _block_lines(block: Block) -> Iterator[Sequence[Text]]:
     if prediction["unfamiliar"]:
         yield from _no_scores("this is unlike all that the model knows", block.position)
         return
+    yield (Text(class_x, block.headline, size=20),)
     yield (
         Text(class_x, "class", GREY, 15),
         Text(score_x, "score", GREY, 15),
@@ -138,6 +140,7 @@ def _block_lines(block: Block) -> Iterator[Sequence[Text]]:
         )
     if (omitted := len(highest) - MAX_CLASSES) > 0:
         yield (Text(class_x, f"and {omitted} others with lower scores", GREY, 15),)
+    yield (Text(class_x, "A score is not the patient's risk.", GREY, 15),)
     if "local_probabilities" in prediction and (here := prediction.get("here")):
         labels = here.get("label") or ", ".join(here["findings"]) or "no finding"
         yield (Text(class_x, f"Adapted to this hospital's patients, the model predicts: {labels}.", size=15),)
@@ -191,11 +194,10 @@ def _wrap_line(line: Sequence[Text]) -> list[str]:
 
 @cache
 def _wrap_text(text: str, width: int, size: int) -> str:
-    """Wrap text to a width in pixels. Characters that the font lacks become question marks."""
-    supported = _supported_characters()
-    measure = _font(size).getlength
+    """Wrap text to a width in pixels."""
+    measure = load_font(size).getlength
     lines = [""]
-    for word in "".join(letter if ord(letter) in supported else "?" for letter in text).split():
+    for word in map(legible, text.split()):
         while measure(word) > width:
             end = next(end for end in range(len(word), 0, -1) if measure(word[:end]) <= width or end == 1)
             lines.append(word[:end])
@@ -203,13 +205,3 @@ def _wrap_text(text: str, width: int, size: int) -> str:
         longer = f"{lines[-1]} {word}".strip()
         lines[-1:] = [longer] if measure(longer) <= width else [lines[-1], word]
     return "\n".join(filter(None, lines))
-
-
-@cache
-def _supported_characters() -> frozenset[int]:
-    return frozenset(TTFont(FONT).getBestCmap())
-
-
-@cache
-def _font(size: int) -> ImageFont.FreeTypeFont:
-    return ImageFont.truetype(str(FONT), size)

@@ -2,16 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TypeVar
 
 from datavector.evaluation.roc import OLD_THRESHOLD_NAMES
 from datavector.release.schema import Evaluation, Metrics, ReleaseInfo
+from datavector.utils.console import format_list
 
 Value = TypeVar("Value")
 
 REFERENCE_SET = "the aggregator's reference set"  # the aggregator's own labelled images; "site" in `release.json`
 ALL_HOSPITALS = "all hospitals together"
+PROVISIONAL_WARNING = "This model is provisional, and can be far worse than a hospital's own model."
+
+
+def describe_untrained(labels: Sequence[str]) -> str:
+    names = format_list(labels, 20)
+    return f"The model never predicts {names}, for lack of training data: a low score rules nothing out"
+
+
+def model_warning(untrained: Sequence[str], *, is_provisional: bool) -> str:
+    """Return what people must know wherever they see a model's results; "" for a final model with all classes."""
+    sentences = [PROVISIONAL_WARNING] if is_provisional else []
+    if untrained:
+        sentences.append(f"{describe_untrained(untrained)}.")
+    return " ".join(sentences)
 
 
 def runtime_restriction(release: ReleaseInfo) -> str:

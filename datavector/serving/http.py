@@ -196,7 +196,7 @@ def write_dicom(files: Sequence[UploadedFile], prediction: Prediction, model: Mo
         images = [(paths[entry["image"]], entry["frame"]) for entry in prediction.get("pictures", [])]
         with client_errors(names):
             result = build_result(
-                [SamplePrediction(prediction, images or [(next(iter(names)), frame)], model.intended_use)],
+                [SamplePrediction.of(prediction, images or [(next(iter(names)), frame)], model)],
                 model.input,
                 datetime.now(UTC),
             )

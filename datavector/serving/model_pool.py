@@ -383,7 +383,7 @@ class ModelPool:
             names = [(str(path), frame) for path, frame in case.pictures]
             prediction = self._add_server_fields(served, model.to_prediction(outputs, names if is_case_level else ()))
             prediction["left_out"] = case.left_out
-            predictions.append(SamplePrediction(prediction, case.pictures, model.intended_use))
+            predictions.append(SamplePrediction.of(prediction, case.pictures, model))
         if not predictions:
             raise errors[0]
         notes = [Note(f"{format_count(file_count, 'file')} had been received when the model ran.")]

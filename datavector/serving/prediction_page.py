@@ -18,6 +18,7 @@ from datavector.release.inference.heatmap import explained_label, heatmap_from_o
 from datavector.release.inference.result_text import (
     DISCLAIMER,
     NO_INTENDED_USE,
+    NO_RISK,
     class_table,
     describe_intended_use,
     summarize,
@@ -110,7 +111,8 @@ class PredictionPage:
             "label": label,
             "subject": files[0].name if len(files) == 1 else f"{len(files):,} files",
             "result": result,
-            "summary": summarize(result),
+            "summary": summarize(result, model.critical),
+            "warning": model.warning,
             "intended_use": describe_intended_use(model.intended_use),
             "weights": weights,
             "images": [
@@ -143,6 +145,7 @@ def _render(served: Mapping[str, ServedModel], values: Mapping[str, object]) -> 
         with_report={name for name, entry in served.items() if (entry.folder / REPORT_FILE).is_file()},
         class_table=class_table,
         disclaimer=DISCLAIMER,
+        no_risk=NO_RISK,
         script=SCRIPT,
         **values,
     )

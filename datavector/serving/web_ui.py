@@ -14,7 +14,8 @@ from starlette.routing import Route
 
 from datavector.errors import NotFound, ReleaseError, UsageError
 from datavector.evaluation.classification import format_with_margin
-from datavector.release.lineage import RELEASE_2, read_description
+from datavector.release.formatting import model_warning
+from datavector.release.lineage import RELEASE_2, has_provisional_head, read_description
 from datavector.release.pages.leading_auroc import describe_mean_auroc, pooling_warning
 from datavector.release.pages.population import separation_warning
 from datavector.release.pages.report_summary import describe_failed_detector, headline
@@ -111,7 +112,8 @@ def _summarize_release(description: ReleaseInfo) -> str:
     """Return a release's AUROC and the headline of its report, with their warnings."""
     auroc = f"{describe_mean_auroc(description)} {pooling_warning(description)}"
     warnings = f"{separation_warning(description)} {describe_failed_detector(description)}"
-    return f"{auroc} {headline(description).title}. {warnings}"
+    limits = model_warning(description.get("untrained", ()), is_provisional=has_provisional_head(description))
+    return f"{limits} {auroc} {headline(description).title}. {warnings}"
 
 
 class VersionScore(NamedTuple):

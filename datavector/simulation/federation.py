@@ -33,7 +33,7 @@ from datavector.errors import DataVectorError
 from datavector.head.nested_statistics import allowed_dimensions, pad
 from datavector.head.ridge import FeatureStatistics
 from datavector.merge.apply_vector import read_local_weights, write_local_weights
-from datavector.release.pages.report_summary import describe_untrained
+from datavector.release.formatting import describe_untrained
 from datavector.simulation.evaluator import Evaluator
 from datavector.simulation.inputs.hospital import Hospital
 from datavector.simulation.inputs.partition import prefix_data_errors

@@ -86,6 +86,13 @@ def test_pages_count_the_decisions_of_predict(tiny_release, tmp_path, labels, ca
     )
     assert all(title in text for text in (*pages, printed, (release / "MODEL_CARD.md").read_text(encoding="utf-8")))
 
+    # With six images per patient, only the counts by image are still those of `predict`.
+    grouped = [row.replace(f",p{number},", f",p{number % 40},") for number, row in enumerate(rows, -1)]
+    (tmp_path / "images.csv").write_text("\n".join(grouped), encoding="utf-8")
+    averaged = evaluate(release, settings, **options)
+    assert sorted(averaged.image_decisions) == sorted(after.decisions) != sorted(averaged.decisions)
+    assert "scores are averaged" in capsys.readouterr().out
+
 
 @pytest.fixture
 def arguments(tiny_release, tmp_path):

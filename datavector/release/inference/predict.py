@@ -39,6 +39,7 @@ from datavector.release import (
     OOD_SCORE,
     local_model_path,
 )
+from datavector.release.formatting import model_warning
 from datavector.release.graph.onnx_session import Runtime
 from datavector.release.inference.prediction_types import (
     DecisiveImage,
@@ -48,7 +49,7 @@ from datavector.release.inference.prediction_types import (
     Prediction,
 )
 from datavector.release.inference.prevalence import Prevalence
-from datavector.release.lineage import calibrations, critical_class, read_description, thresholds
+from datavector.release.lineage import calibrations, critical_class, has_provisional_head, read_description, thresholds
 from datavector.release.signature import read_signature
 
 # A placeholder for datavector-release/2, whose ONNX metadata have no `input` and are recognised by `calibrated_sha256`.
@@ -72,6 +73,7 @@ class Model:
         untrained: the labels that the model never predicts, for lack of training data.
         intended_use: as the policy states it; "" if it does not.
         critical: the label that must not be overlooked; "" if there is none.
+        is_provisional: whether its head is not yet fitted on the hospitals' statistics.
     """
 
     runtime: Runtime
@@ -85,6 +87,7 @@ class Model:
     untrained: Sequence[str] = ()
     intended_use: str = ""
     critical: str = ""
+    is_provisional: bool = False
 
     @classmethod
     def open(cls, release: Path, ca: Path | None, *, use_gpu: bool = True, local_head: Path | None = None) -> Model:
@@ -135,7 +138,13 @@ class Model:
             calibrations=release_metadata.calibrations,
             intended_use=release_metadata.intended_use,
             critical=release_metadata.critical,
+            is_provisional=release_metadata.is_provisional,
         )
+
+    @property
+    def warning(self) -> str:
+        """What stands beside each of its results for people; "" if nothing needs to."""
+        return model_warning(self.untrained, is_provisional=self.is_provisional)
 
     @property
     def session(self) -> onnxruntime.InferenceSession:
@@ -302,6 +311,7 @@ class _InferenceMetadata(NamedTuple):
     has_ood_score: bool
     intended_use: str
     critical: str
+    is_provisional: bool
 
 
 def _read_metadata(release: Path, signed_digests: Mapping[str, str] | None) -> _InferenceMetadata | None:
@@ -318,6 +328,7 @@ def _read_metadata(release: Path, signed_digests: Mapping[str, str] | None) -> _
             description.get("unfamiliar", False),
             description.get("about", {}).get("purpose", ""),
             critical_class(description),
+            has_provisional_head(description),
         )
     except (KeyError, ValueError, TypeError, AttributeError) as error:
         raise ReleaseError(

@@ -1,9 +1,10 @@
-"""A result in words, for `predict --format table` and the prediction page."""
+"""A result in words, for `predict --format table`, the prediction page and the PACS page."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
+from datavector.release.inference.predict import Model
 from datavector.release.inference.result_types import ClassificationResult, Classified, ClassResult, Decision
 from datavector.utils.console import format_list
 from datavector.utils.log import printable
@@ -11,13 +12,13 @@ from datavector.utils.log import printable
 DISCLAIMER = "This is not a medical device. No authority has approved it, and it must not decide about a patient."
 NO_INTENDED_USE = "Not stated. Ask the model's coordinator which images it is for."
 NO_DETECTOR = "This model has no out-of-distribution check: it scores any image, even a photograph of a house."
+NO_RISK = "The probability is the model's score, not the patient's risk."
 NO_DECISION_REASONS = {
     "untrained_class": "too few training examples",
     "no_thresholds": "no thresholds yet",
     "no_ood_detector": "no out-of-distribution check",
 }
-PROBABILITY_TITLES = {
-    "probability": "probability",
+OTHER_PROBABILITY_TITLES = {
     "calibrated_probability": "calibrated",
     "local_head_probability": "local head",
     "prevalence_adjusted_probability": "prevalence-adjusted",
@@ -34,14 +35,15 @@ def describe_intended_use(intended_use: str) -> str:
     return f"Intended use: {' '.join(intended_use.split()) or NO_INTENDED_USE}"
 
 
-def summarize(result: ClassificationResult) -> Summary:
-    """State one conclusion, and what it leaves open."""
+def summarize(result: ClassificationResult, critical: str = "") -> Summary:
+    """State what the model thinks, and what it leaves open. `critical` is the class that must not be overlooked."""
     if result["status"] == "failed":
         return Summary("No prediction", result["error"])
     if result["status"] == "out_of_distribution":
         return Summary("No prediction: out of distribution", result["message"])
     sentences = []
-    if not _labels(result, "positive"):
+    is_multilabel = result["model"]["task"] == "multilabel"
+    if is_multilabel and not _labels(result, "positive"):
         sentences.append(f"The highest probability is for {result['classes'][0]['label']}.")
     if open_labels := _labels(result, "indeterminate", "no_decision"):
         sentences.append(f"Not ruled out: {format_list(open_labels)}.")
@@ -49,20 +51,34 @@ def summarize(result: ClassificationResult) -> Summary:
         sentences.append(NO_DETECTOR)
     if ood_images := [image["file"] for image in result.get("images", ()) if image["ood_check"] == "failed"]:
         sentences.append(f"Out of distribution, which may have changed the probabilities: {format_list(ood_images)}.")
-    return Summary(_conclusion(result), " ".join(sentences))
+    title = _multilabel_headline(result) if is_multilabel else _multiclass_headline(result, critical)
+    return Summary(title, " ".join(sentences))
 
 
-def _conclusion(result: Classified) -> str:
-    positives = _labels(result, "positive")
-    is_exclusive = result["model"]["task"] == "multiclass"
-    if positives:
-        candidates = [*dict.fromkeys([result["classes"][0]["label"], *positives])]
-        if is_exclusive and len(candidates) > 1:
-            return f"Inconclusive: {' or '.join(candidates)}"
+def _multiclass_headline(result: Classified, critical: str) -> str:
+    """Each class has its own thresholds, so the most probable one need not be the only positive one, or positive."""
+    top = result["classes"][0]
+    is_positive = top["decision"] == "positive"
+    sentences = [f"Most probable: {top['label']} ({top['decision'].replace('_', ' ')})."]
+    if others := [label for label in _labels(result, "positive") if label != top["label"]]:
+        sentences.append(f"{'Also positive' if is_positive else 'Positive'}: {', '.join(others)}.")
+    elif is_positive:
+        sentences.append("No other class is positive.")
+    elif _labels(result, "negative", "indeterminate"):
+        sentences.append("No class is positive.")
+    else:
+        sentences.append("No class has a decision.")
+    if critical in _labels(result, "indeterminate", "no_decision"):
+        sentences.append(f"The critical class {critical} is not ruled out.")
+    return " ".join(sentences)
+
+
+def _multilabel_headline(result: Classified) -> str:
+    if positives := _labels(result, "positive"):
         return f"Positive for {', '.join(positives)}"
     if not _labels(result, "negative", "indeterminate"):
         return "No decision"
-    if is_exclusive or _labels(result, "indeterminate", "no_decision"):
+    if _labels(result, "indeterminate", "no_decision"):
         return "Inconclusive"
     return "Negative for all of the model's findings"
 
@@ -73,12 +89,23 @@ def _labels(result: Classified, *decisions: Decision) -> list[str]:
 
 def class_table(result: Classified) -> list[list[str]]:
     """Return the headings and a row for each class, without the columns that no class has."""
-    keys = [key for key in PROBABILITY_TITLES if any(key in entry for entry in result["classes"])]
-    rows = [["class", "decision", *(PROBABILITY_TITLES[key] for key in keys)]]
-    for entry in result["classes"]:
-        values = [f"{entry.get(key):.3f}" if key in entry else "unknown" for key in keys]
-        rows.append([entry["label"], _describe_decision(entry), *values])
+    entries = result["classes"]
+    columns: dict[str, list[object]] = {
+        "probability": [entry["probability"] for entry in entries],
+        "positive from": [*map(_positive_from, entries)],
+        **{title: [entry.get(key) for entry in entries] for key, title in OTHER_PROBABILITY_TITLES.items()},
+    }
+    shown = {title: values for title, values in columns.items() if any(value is not None for value in values)}
+    rows = [["class", "decision", *shown]]
+    for index, entry in enumerate(entries):
+        cells = ("unknown" if values[index] is None else f"{values[index]:.3f}" for values in shown.values())
+        rows.append([entry["label"], _describe_decision(entry), *cells])
     return rows
+
+
+def _positive_from(entry: ClassResult) -> float | None:
+    threshold = entry["thresholds"].get("specificity90")
+    return threshold["value"] if threshold and entry["decision"] != "no_decision" else None
 
 
 def _describe_decision(entry: ClassResult) -> str:
@@ -86,15 +113,17 @@ def _describe_decision(entry: ClassResult) -> str:
     return f"none: {NO_DECISION_REASONS[reason]}" if reason else entry["decision"]
 
 
-def format_result(result: ClassificationResult, intended_use: str = "") -> str:
+def format_result(result: ClassificationResult, model: Model) -> str:
     """Format the result for a file, for a terminal."""
-    title, text = summarize(result)
-    lines = [text] if text else []
+    title, text = summarize(result, model.critical)
+    lines = [text]
     if result["status"] == "classified":
+        lines.append(model.warning)
         rows = class_table(result)
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         lines += ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+        lines.append(NO_RISK)
     if result["status"] != "failed":
         lines += result.get("skipped", ())
-        lines.append(describe_intended_use(intended_use))
-    return "\n  ".join(map(printable, [f"{result['file']}: {title}", *lines]))
+        lines.append(describe_intended_use(model.intended_use))
+    return "\n  ".join(map(printable, [f"{result['file']}: {title}", *filter(None, lines)]))

@@ -49,8 +49,7 @@ class ClassResult(TypedDict):
     """positive: the threshold specificity90 is reached. indeterminate: only sensitivity95 is, so the class is not ruled
     out. negative: neither is, which rules it out. no_decision: it is neither ruled in nor out.
 
-    Each class is tested against all others, so several can be positive, even with the task multiclass; that
-    result is inconclusive."""
+    Each class is tested against all others, so several can be positive, even with the task multiclass."""
     no_decision_reason: NotRequired[NoDecisionReason]
     """Present exactly if there is no decision. untrained_class: the model had too few examples of the class.
     no_thresholds: it was evaluated on too few patients. no_ood_detector: it cannot tell whether the image is of the

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import Enum
 
 from datavector.evaluation.class_pairs import ClassPair, describe_unranked_pairs, find_unranked_pairs
-from datavector.evaluation.roc import format_auroc, is_pooled_clearly_higher
+from datavector.evaluation.roc import format_percent_interval, is_pooled_clearly_higher
 from datavector.release.lineage import results_by_class
 from datavector.release.schema import ClassResults, Interval, Metrics, ReleaseInfo, SubgroupResults
 from datavector.utils.console import format_list
@@ -58,7 +58,8 @@ def describe_mean_auroc(release: ReleaseInfo) -> str:
     scored = sum(leading_auroc(results) is not None for results in results_by_class(release).values())
     total = len(release["classes"])
     coverage = f", over {scored} of {total} {'findings' if release.get('several') else 'classes'}"
-    return f"Its mean {AurocKind.of(release).value} is {format_auroc(estimate)}{coverage if scored < total else ''}."
+    figure = f"{format_percent_interval(estimate)} on the hospitals' held-out data"
+    return f"Its mean {AurocKind.of(release).value} is {figure}{coverage if scored < total else ''}."
 
 
 def pooling_warning(release: ReleaseInfo) -> str:
@@ -71,7 +72,7 @@ def pooling_warning(release: ReleaseInfo) -> str:
         if pooled and not within:
             unranked.append(label)
         elif pooled and within and is_pooled_clearly_higher(pooled[0], within):
-            gaps[f"{label} ({pooled[0]:.2f} against {within[0]:.2f})"] = pooled[0] - within[0]
+            gaps[f"{label} ({100 * pooled[0]:.0f} against {100 * within[0]:.0f} %)"] = pooled[0] - within[0]
     sentences = []
     if gaps:
         largest = format_list(sorted(gaps, key=gaps.__getitem__, reverse=True), MAX_LISTED_CLASSES)
@@ -83,7 +84,9 @@ def pooling_warning(release: ReleaseInfo) -> str:
         sentences.append("The model may recognise the hospital, which also flatters its sensitivity and specificity.")
     if (pairs := unranked_pairs(release)) and (overall := release["evaluation"]["all"]):
         pooled_mean = (
-            f" The pooled AUROC does: its mean is {format_auroc(overall['auroc'])}." if overall["auroc"] else ""
+            f" The pooled AUROC does: its mean is {format_percent_interval(overall['auroc'])}."
+            if overall["auroc"]
+            else ""
         )
         sentences.insert(0, f"The AUROC within hospitals {describe_unranked_pairs(pairs)}.{pooled_mean}")
     return " ".join(sentences)

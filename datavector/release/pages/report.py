@@ -20,7 +20,13 @@ import numpy as np
 from datavector.artifacts.base_model import Input
 from datavector.evaluation.classification import Confusion, calibration_error, format_with_margin
 from datavector.evaluation.patient_counts import RELIABILITY_GROUP_PATIENTS, UNCAPPED_PATIENTS
-from datavector.evaluation.roc import MAX_CALIBRATION_ERROR, MIN_PATIENTS, format_percent_interval, format_rate
+from datavector.evaluation.roc import (
+    MAX_CALIBRATION_ERROR,
+    MIN_CALIBRATION_HOSPITALS,
+    MIN_PATIENTS,
+    format_percent_interval,
+    format_rate,
+)
 from datavector.release.formatting import dataset_metrics, runtime_restriction, unit, without_aliases
 from datavector.release.lineage import (
     critical_class,
@@ -62,7 +68,7 @@ FIELD_TITLES = {  # for the free-text fields of `datavector.card_fields`, except
     "ethics": "ethics", "funding": "funding", "contact": "contact",
 }  # fmt: skip
 
-SCRIPT = Script.read(Path(__file__).with_name("prevalence.js"))
+SCRIPT = Script.read(Path(__file__).with_name("report.js"))
 
 
 def report_page(release: ReleaseInfo) -> str:
@@ -210,15 +216,17 @@ def _select_classes(by_class: ClassRows) -> ClassRows:
 
 
 def _uncalibrated_reason(results: ClassResults) -> str:
-    """The reason why the scores of a class are not calibrated; "" if they are."""
+    """The reason why a class's calibration is not confirmed; "" if it is."""
     if "calibration" not in results:
         return "not checked"
     calibration = results["calibration"]
     if calibration is None:
         return "too few patients"
     if calibration["gap"] is None:
-        return "too few hospitals to check it"
-    return "" if calibration["gap"] < MAX_CALIBRATION_ERROR else "hospitals differ"
+        return f"fewer than {MIN_CALIBRATION_HOSPITALS} hospitals have enough patients with it and without it"
+    if calibration["gap"] < MAX_CALIBRATION_ERROR:
+        return ""
+    return f"error {100 * calibration['gap']:.1f}, limit {100 * MAX_CALIBRATION_ERROR:g}"
 
 
 def _prevalence(results: ClassResults) -> int:
@@ -239,7 +247,7 @@ def _format_predictive_values(point: OperatingPoint, prevalence: float) -> tuple
 
 
 def _predictive_values(sensitivity: float, specificity: float, prevalence: float) -> tuple[float, float]:
-    """Return PPV and NPV at a prevalence. `prevalence.js` does the same in the browser."""
+    """Return PPV and NPV at a prevalence. `report.js` does the same in the browser."""
     true_positives = sensitivity * prevalence
     true_negatives = specificity * (1 - prevalence)
     predicted_positive = true_positives + 1 - prevalence - true_negatives

@@ -11,8 +11,9 @@ from typing import Any, NamedTuple
 
 from datavector.evaluation.classification import format_with_margin
 from datavector.evaluation.contradictions import LEFT_OUT, describe_contradiction
-from datavector.evaluation.decisions import MIN_GOOD_SENSITIVITY, ClassDecisions
-from datavector.release.lineage import critical_class, results_by_class, thresholds
+from datavector.evaluation.decisions import MIN_GOOD_SENSITIVITY, ClassDecisions, describe_averaging
+from datavector.release.formatting import model_warning, unit
+from datavector.release.lineage import critical_class, has_provisional_head, results_by_class, thresholds
 from datavector.release.pages.leading_auroc import describe_mean_auroc, pooling_warning
 from datavector.release.pages.population import counted_noun, describe_evaluated, person_noun, separation_warning
 from datavector.release.pages.prediction_outcomes import (
@@ -25,7 +26,6 @@ from datavector.release.pages.prediction_outcomes import (
 from datavector.release.schema import ReleaseInfo
 from datavector.utils.console import format_count, format_list
 
-PROVISIONAL_WARNING = "Its head is provisional, so it can be far worse than a hospital's own model. "
 ADVICE = "Before any use, test it on your own held-out patients: datavector evaluate."
 
 
@@ -53,10 +53,11 @@ def headline(release: ReleaseInfo) -> Headline:
     summary = _evaluation_headline(release, overall)
     if (pooling or detector or contradictions) and summary.kind == "good":
         summary = summary._replace(kind="warn")
-    untrained = release.get("untrained")
-    if not untrained:
+    untrained = release.get("untrained", [])
+    warning = model_warning(untrained, is_provisional=has_provisional_head(release))
+    if not warning:
         return summary
-    text = f"{describe_untrained(untrained)}. {summary.text}"
+    text = _join_lines(warning, summary.text)
     if (critical := critical_class(release)) in untrained:
         return Headline("bad", f"The model cannot detect {critical}", text)
     return Headline("bad" if summary.kind == "bad" else "warn", summary.title, text)
@@ -69,11 +70,6 @@ def _describe_contradictions(release: ReleaseInfo) -> list[str]:
         for name, metrics in release["evaluation"].get("hospitals", {}).items()
         if (classes := metrics.get("contradicted"))
     ]
-
-
-def describe_untrained(labels: Sequence[str]) -> str:
-    names = format_list(labels, 20)
-    return f"The model never predicts {names}, for lack of training data: a low score rules nothing out"
 
 
 def describe_failed_detector(release: ReleaseInfo) -> str:
@@ -116,10 +112,9 @@ def _evaluation_headline(release: ReleaseInfo, overall: Sequence[str]) -> Headli
     baseline_warning = _majority_baseline_warning(release)
     absent = [outcome.label for outcome in by_class if not outcome.patients]
     absent_warning = f"No patients, or too few to report, had {format_list(absent, 5)}. " if absent else ""
-    head_warning = "" if release["head"]["kind"] == "hospitals" else PROVISIONAL_WARNING
     is_sensitive = sensitivities[featured.label] >= MIN_GOOD_SENSITIVITY
     kind = "good" if is_external and is_sensitive and not (separation or baseline_warning or absent) else "warn"
-    warnings = f"{head_warning}{baseline_warning}{absent_warning}"
+    warnings = f"{baseline_warning}{absent_warning}"
     if counts := decisions.get(featured.label):
         title = f"{'Of' if critical else 'Lowest sensitivity: of'} {counts.describe_patients(noun)}"
         lines = [_describe_others(release, counts), *overall]
@@ -134,6 +129,8 @@ def _describe_others(release: ReleaseInfo, counts: ClassDecisions) -> str:
     text = f"Of {counts.describe_others(noun)}."
     if release["evaluation"]["hospitals"]:
         text += " The counts are approximate, as hospitals add noise for privacy."
+    if noun != unit(release):
+        text += f" {describe_averaging(unit(release))}"
     if results_by_class(release)[counts.label].get("pointsOf"):
         return text
     return f"{text} The thresholds were chosen on these {noun}s, so expect more errors on others."

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from datavector.artifacts.base_model import Input
 from datavector.evaluation.classification import format_with_margin
-from datavector.evaluation.roc import format_auroc
+from datavector.evaluation.roc import format_percent_interval
 from datavector.release.formatting import dataset_metrics, unit, without_aliases
 from datavector.release.lineage import (
     finding_coverage,
@@ -147,7 +147,9 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
     yield "22", "Model specification", "1/model.onnx in this folder"
     yield "23a", f"Performance by {label_noun}", _by_class(release)
     if groups := evaluation.get("groups"):
-        subgroups = [f"{entry['value']} ({entry['trait']}) {format_auroc(leading_auroc(entry))}" for entry in groups]
+        subgroups = [
+            f"{entry['value']} ({entry['trait']}) {format_percent_interval(leading_auroc(entry))}" for entry in groups
+        ]
         yield "23a", "AUROC by subgroup", f"Mean {AurocKind.of(release).value}: {format_list(subgroups, MAX_LISTED)}"
     yield "23b", "Performance by hospital", _by_dataset(evaluation)
     yield "25", "Summary", ". ".join(headline(release)[1:]).replace("\n", " ")
@@ -257,9 +259,9 @@ def _by_class(release: ReleaseInfo) -> str:
     unranked = {label for pair in unranked_pairs(release) for label in pair}
     entries = []
     for label, results in results_by_class(release).items():
-        pooled = f", pooled {format_auroc(results['auroc'])}" if label in unranked else ""
+        pooled = f", pooled {format_percent_interval(results['auroc'])}" if label in unranked else ""
         patients = format_count(results["patients"], noun)
-        entries.append(f"{label}: {title} {format_auroc(leading_auroc(results))}{pooled}, {patients}")
+        entries.append(f"{label}: {title} {format_percent_interval(leading_auroc(results))}{pooled}, {patients}")
     return format_list(entries, MAX_LISTED) or "none yet"
 
 

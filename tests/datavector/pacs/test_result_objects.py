@@ -134,7 +134,8 @@ def test_page_names_prediction_of_local_head(sample: SamplePrediction, label: st
     assert "Adapted" not in page_text()
 
 
-def test_page_shows_the_intended_use(sample):
-    uses = ("For adults.", "For adults.", "For children.")
-    first, same, other = (build_result([sample._replace(intended_use=use)], INPUT, NOW).page.PixelData for use in uses)
+@pytest.mark.parametrize("field", ["intended_use", "headline", "warning"])
+def test_page_shows_each_text_even_if_the_font_lacks_its_script(sample, field):
+    samples = [sample._replace(**{field: text}) for text in ("肺炎", "肺炎", "正常")]
+    first, same, other = (build_result([variant], INPUT, NOW).page.PixelData for variant in samples)
     assert first == same != other

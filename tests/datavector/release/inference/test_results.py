@@ -30,12 +30,37 @@ def test_classes_are_sorted_and_have_a_decision_at_each_threshold():
         "sensitivity95": {"value": 0.125, "reached": True},
         "specificity90": {"value": 0.375, "reached": False},
     }
-    assert format_result(result | {"file": "x.png"}).startswith("x.png: Positive for c\n  Not ruled out: a.\n")
+    assert format_result(result | {"file": "x.png"}, MODEL).splitlines()[:4] == [
+        "x.png: Most probable: c (positive). No other class is positive.",
+        "  Not ruled out: a.",
+        "  class  decision       probability  positive from",
+        "  c      positive       0.800        0.375",
+    ]
+
+
+def test_table_warns_of_a_provisional_model_and_its_missing_classes():
+    model = replace(MODEL, is_provisional=True, untrained=["a"])
+    text = format_result(result_for(0, 0, 1, untrained=["a"]) | {"file": "x.png"}, model)
+    assert "This model is provisional" in text
+    assert "never predicts a," in text
+
+
+@pytest.mark.parametrize(
+    ("probabilities", "changes", "ending"),
+    [
+        ((0.6, 0, 0.4), {}, "Also positive: c."),
+        ((0.8, 0, 0.2), {}, "The critical class c is not ruled out."),
+        ((1, 0, 0), {"untrained": ["c"]}, "The critical class c is not ruled out."),
+        ((1, 0, 0), {}, "No other class is positive."),
+    ],
+)
+def test_headline_names_the_critical_class_unless_it_is_negative(probabilities, changes, ending):
+    assert summarize(result_for(*probabilities, **changes), "c").title.endswith(ending)
 
 
 def test_table_has_the_column_calibrated_only_if_a_class_has_a_value():
     result = result_for(0.125, 0.075, 0.8)
-    assert class_table(result)[0] == ["class", "decision", "probability"]
+    assert class_table(result)[0] == ["class", "decision", "probability", "positive from"]
     result["classes"][0]["calibrated_probability"] = 0.9
     assert [row[-1] for row in class_table(result)] == ["calibrated", "0.900", "unknown", "unknown"]
 
@@ -61,10 +86,10 @@ def test_missing_decision_has_a_reason_and_no_null(changes, reason):
 @pytest.mark.parametrize(
     ("probabilities", "changes", "title"),
     [
-        ((0.6, 0.4, 0), {}, "Inconclusive: a or b"),
-        ((0.6, 0.4, 0), {"thresholds": {"b": THRESHOLDS}}, "Inconclusive: a or b"),
-        ((0.35, 0.35, 0.3), {}, "Inconclusive"),
-        ((1, 0, 0), {"ood_score": None}, "No decision"),
+        ((0.6, 0.4, 0), {}, "Most probable: a (positive). Also positive: b."),
+        ((0.6, 0.4, 0), {"thresholds": {"b": THRESHOLDS}}, "Most probable: a (no decision). Positive: b."),
+        ((0.35, 0.35, 0.3), {}, "Most probable: a (indeterminate). No class is positive."),
+        ((1, 0, 0), {"ood_score": None}, "Most probable: a (no decision). No class has a decision."),
         ((0.6, 0.4, 0), {"is_multilabel": True}, "Positive for a, b"),
         ((0, 0, 0), {"is_multilabel": True}, "Negative for all of the model's findings"),
         ((0, 0, 0), {"is_multilabel": True, "untrained": ["a"]}, "Inconclusive"),

@@ -196,7 +196,7 @@ def test_report_shows_metrics_per_hospital_and_for_reference_set(evaluated):
     table = text[text.index("population evaluated") :]
     assert re.search(
         r"all hospitals together 40 patients 2 of 2 90\.0 % \(78 to 100\) 90\.0 % \(79 to 100\) "
-        r"majority baseline \(\w+\): 50 % 0\.95 .* "
+        r"majority baseline \(\w+\): 50 % 95 % .* "
         r"north may overlap training 20 patients 2 of 2 85\.0 % .* "
         r"west external validation 20 patients 2 of 2 95\.0 % .* "
         r"the aggregator's reference set 20 images 2 of 2 60\.0 %",
@@ -264,7 +264,9 @@ def test_model_card_claims_patient_level_split_only_if_known(clinics):
 def test_summary_is_green_only_with_patient_ids(reference_only, patient_ids, style):
     results = {"west": replace(HOSPITAL_RESULTS["west"], patient_ids=patient_ids)}
     evaluation = add_hospital_results(reference_only["evaluation"], results, frozenset(HOSPITALS))
-    assert headline(reference_only | {"evaluation": evaluation}).kind == style
+    assert headline(reference_only | {"evaluation": evaluation, "head": HEAD}).kind == style
+    provisional = headline(reference_only | {"evaluation": evaluation})
+    assert (provisional.kind, "This model is provisional" in provisional.text) == ("warn", True)
 
 
 def test_report_contains_no_figures_measured_on_other_models(evaluated):
@@ -275,7 +277,7 @@ def test_report_contains_no_figures_measured_on_other_models(evaluated):
 
 def test_report_opens_with_sensitivity_specificity_auroc_and_roc_curves(evaluated):
     opening = report_page(evaluated).partition("</section>")[0]
-    assert "nevus 90 % (70 to 97) 18 of 20 90 % (70 to 97) 18 of 20 0.95 (" in text_of(opening)
+    assert "nevus 90 % (70 to 97) 18 of 20 90 % (70 to 97) 18 of 20 95 % (" in text_of(opening)
     assert re.findall(r'aria-label="ROC curve of (\w+)"', opening) == ["nevus", "melanoma"]
     assert "<details" not in opening
 
@@ -368,7 +370,7 @@ def with_ood_patients(result: PatientEvaluation, *ood_patients: int) -> PatientE
 
 def test_headline_reports_sensitivity_of_critical_class(reference_only):
     hospitals = {"north": with_ood_patients(HOSPITAL_RESULTS["north"], 0, 3), "west": HOSPITAL_RESULTS["west"]}
-    critical = {**reference_only, "about": {"critical": "melanoma"}, "unfamiliar": True}
+    critical = {**reference_only, "about": {"critical": "melanoma"}, "unfamiliar": True, "head": HEAD}
 
     def headline_for(**results: PatientEvaluation) -> tuple[str, str, str]:
         evaluation = add_hospital_results(reference_only["evaluation"], results, frozenset(HOSPITALS))
@@ -490,13 +492,13 @@ def test_report_shows_calibration_error_and_expected_patient_counts(evaluated):
     assert "Expected calibration error: 13.9 %" in text
     assert "57.1 % 20 80.0 %" in text
     assert "groups of 20 or more" in text
-    assert "nevus 20 26 no : too few hospitals to check it 1.89 melanoma 20 14 no" in text
+    assert "nevus 20 26 not confirmed : fewer than 3 hospitals have enough patients with it and without it 1.89" in text
 
 
 def test_report_states_calibration_status_and_reason_per_class(clinics):
     text = text_of(report_page(clinics))
-    assert re.search(r"melanoma \d+ \d+ no : hospitals differ \d+\.\d", text)
-    assert re.search(r"keratosis \d+ \d+ yes \d\.\d \d\.\d\d dermatofibroma 5 \d+ no : too few patients", text)
+    assert re.search(r"melanoma \d+ \d+ not confirmed : error \d+\.\d, limit 5", text)
+    assert re.search(r"keratosis \d+ \d+ yes \d\.\d \d\.\d\d dermatofibroma 5 \d+ not confirmed : too few patients", text)
 
 
 def test_results_of_older_agents_show_sensitivity_but_no_thresholds(reference_only):
@@ -757,9 +759,10 @@ def test_report_renders_all_sections_without_console_errors_or_network_requests(
         assert len(screenshot.convert("RGB").getcolors(1 << 24) or []) > 50, "the page is not blank"
 
 
-# Expands all <details>, and returns the labels of the tables that overflow their container.
-CLIPPED_TABLES = """
-document.querySelectorAll('details').forEach(e => { e.open = true });
+UNFOLD = "document.querySelectorAll('details').forEach(e => { e.open = true });"
+# The labels of the tables that overflow their container.
+CLIPPED_TABLES = f"""
+{UNFOLD}
 [...document.querySelectorAll('.wide')].filter(e => e.scrollWidth > e.clientWidth).map(e => e.ariaLabel)
 """
 
@@ -787,6 +790,7 @@ def test_no_report_table_is_clipped(chromium, pages, name, width):
 @pytest.mark.parametrize("name", PAGES)
 def test_report_text_meets_wcag_contrast_ratio(chromium, pages, name, scheme):
     chromium.open(pages[name], width=1280, scheme=scheme)
+    chromium.evaluate(UNFOLD)
     contrast, text = chromium.evaluate(CONTRAST)
     assert math.isfinite(contrast)
     assert contrast >= 4.5, text
@@ -797,6 +801,7 @@ def test_report_text_meets_wcag_contrast_ratio(chromium, pages, name, scheme):
 @needs_chromium
 def test_report_elements_have_accessible_names_and_tables_are_focusable(chromium, pages):
     chromium.open(pages["visited"], width=1280)
+    chromium.evaluate(UNFOLD)
     nodes = chromium.call("Accessibility.getFullAXTree")["nodes"]
     roles_and_names = [
         (node["role"]["value"], node.get("name", {}).get("value", "")) for node in nodes if not node.get("ignored")
@@ -813,8 +818,20 @@ def test_report_elements_have_accessible_names_and_tables_are_focusable(chromium
 
 
 @needs_chromium
+def test_report_folds_most_tables_but_no_warning_and_prints_them_all(chromium, pages):
+    chromium.open(pages["described"], width=1280)
+    visibility = "[...document.querySelectorAll('table')].map(e => e.checkVisibility())"
+    shown = chromium.evaluate(visibility)
+    assert sum(shown) <= 5 < len(shown)
+    assert chromium.evaluate("document.querySelectorAll('details :is(.box, .pill.note)').length") == 0
+    chromium.pdf()
+    assert all(chromium.evaluate(visibility))
+
+
+@needs_chromium
 def test_typing_prevalence_updates_predictive_values(chromium, pages):
     chromium.open(pages["visited"], width=1280)
+    chromium.evaluate(UNFOLD)
     before = chromium.evaluate(PREDICTIVE_VALUE_ROWS)
     chromium.evaluate("document.querySelectorAll('input')[1].select()")
     chromium.call("Input.insertText", text="10")
@@ -877,13 +894,13 @@ def test_pages_lead_with_auroc_within_hospitals_and_warn_of_the_pooled_one(refer
     parts = [evaluation["all"], *evaluation["byClass"], *evaluation["groups"]]
     assert [(part["auroc"][0], part["aurocWithin"][0]) for part in parts] == [(0.8, 0.5)] * 4
     for page in (text_of(report_page(release)), model_card(release)):
-        assert "Its mean AUROC within hospitals is 0.50" in page
-        assert "0.80 against 0.50" in page
+        assert "Its mean AUROC within hospitals is 50 %" in page
+        assert "80 against 50 %" in page
 
     for part in parts:  # as older versions wrote it
         del part["aurocWithin"]
     for page in (text_of(report_page(release)), model_card(release)):
-        assert "Its mean pooled AUROC is 0.80" in page
+        assert "Its mean pooled AUROC is 80 %" in page
         assert "within hospitals" not in page
 
 
@@ -918,6 +935,6 @@ def test_classes_that_share_no_hospital_are_named_beside_the_pooled_auroc(uneval
     evaluation = add_hospital_results(evaluate_reference_set(None), results, frozenset())
     release = unevaluated | {"classes": list("abc"), "evaluation": evaluation}
     report = text_of(report_page(release))
-    assert ("1.00) pooled: 0.83 not tested within hospitals against b" in report) == is_named  # a third are ties
+    assert ("100) pooled: 83 % not tested within hospitals against b" in report) == is_named  # a third are ties
     for page in (report, model_card(release)):
-        assert ("does not test a against b," in page) == ("its mean is 0.89" in page) == is_named
+        assert ("does not test a against b," in page) == ("its mean is 89 %" in page) == is_named

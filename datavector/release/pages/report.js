@@ -18,3 +18,6 @@ for (const field of document.querySelectorAll("input[type=number]")) {
   field.addEventListener("input", () => show(field));
   show(field);
 }
+
+// Print the folded tables too, in browsers that lack the style sheet's ::details-content.
+addEventListener("beforeprint", () => document.querySelectorAll("details").forEach(fold => { fold.open = true; }));
