@@ -45,6 +45,11 @@ def test_majority_with_the_same_mistake_does_not_outvote_the_reference_set():
     assert find_swapped_classes(hospitals, statistics(0, 20), CLASSES).keys() == {"h2", "h3", "h4"}
 
 
+def test_two_odd_reference_images_do_not_outvote_the_hospitals():
+    hospitals = {f"h{seed}": statistics(seed, gap=6) for seed in (1, 2, 3)}
+    assert not find_swapped_classes(hospitals, statistics(0, 2, gap=6, order=SWAP), CLASSES)
+
+
 def test_inverted_finding_is_named():
     hospitals = {"east": statistics(2, order=(0, 1, 3, 2))}
     reasons = find_swapped_classes(hospitals, statistics(0, 20), multilabel_classes(["mass", "nodule"]))
