@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+import os
 import tempfile
 import threading
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import BinaryIO
 
 import torch
 
@@ -50,8 +52,6 @@ def with_cached_activations(
     return replace(run, images=activations[:num_train_images], val_images=activations[num_train_images:])
 
 
-@translate_device_errors()
-@torch.inference_mode()
 def cache_activations(
     base: BaseModel,
     images: torch.Tensor | Sequence[torch.Tensor],
@@ -71,19 +71,33 @@ def cache_activations(
     Returns:
         float16 `(num_images, num_tokens, width)`, memory-mapped from `cache_path`.
     """
+    parts = [images] if isinstance(images, torch.Tensor) else images
+    with translate_disk_full(cache_path), cache_path.open("a+b") as file:
+        return _fill_cache(base, parts, file, device, on_step, stop)
+
+
+@translate_device_errors()
+@torch.inference_mode()
+def _fill_cache(
+    base: BaseModel,
+    parts: Sequence[torch.Tensor],
+    output: BinaryIO,
+    device: torch.device,
+    on_step: ProgressCallback = lambda _done, _total: None,
+    stop: threading.Event | None = None,
+) -> torch.Tensor:
     model = build_model(base)
     assert isinstance(model, Dinov2)  # noqa: S101  Other backbones have no frozen blocks.
     model.to(device)
     shape = model.encoder.pos_embedding.shape[1:]
     batch_size = inference_batch_size(device)
-    parts = [images] if isinstance(images, torch.Tensor) else images
     num_images = sum(map(len, parts))
 
     def embed(batch: torch.Tensor) -> torch.Tensor:
         return model.embed(preprocess(batch.to(device), base.input)).to("cpu", torch.float16)
 
-    with deterministic_kernels(model, device), translate_disk_full(cache_path), cache_path.open("ab") as output:
-        num_cached = min(_count_intact_images(cache_path, shape), num_images)
+    with deterministic_kernels(model, device):
+        num_cached = min(_count_intact_images(output, shape), num_images)
         if num_cached < num_images:
             num_cached -= num_cached % batch_size  # Resume at a batch boundary: other batches would round differently.
         output.truncate(num_cached * FLOAT16_BYTES * math.prod(shape))
@@ -93,7 +107,8 @@ def cache_activations(
             for tokens in forward_in_batches(embed, _slice_across(parts, start, start + batch_size), batch_size):
                 output.write(tokens.contiguous().numpy().data)
             on_step(start // batch_size + 1, count_batches(num_images, device))
-    return _memory_map(cache_path, num_images, shape)
+    output.flush()
+    return map_tensor(output, (num_images, *shape), torch.float16)
 
 
 def compute_shared_activations(
@@ -112,9 +127,9 @@ def compute_shared_activations(
     """
     if not base.caches_activations or not len(images):
         return images
-    with tempfile.TemporaryDirectory(dir=folder, ignore_cleanup_errors=True) as temporary_folder:
-        # The memory map stays valid after the file is unlinked.
-        return cache_activations(base, images, Path(temporary_folder) / "frozen.bin", device)
+    # A file without a name leaves no patient's activations behind, even if the process is killed.
+    with translate_disk_full(folder), tempfile.TemporaryFile(dir=folder) as file:
+        return _fill_cache(base, [images], file, device)
 
 
 def _slice_across(parts: Sequence[torch.Tensor], start: int, stop: int) -> torch.Tensor:
@@ -127,15 +142,10 @@ def _slice_across(parts: Sequence[torch.Tensor], start: int, stop: int) -> torch
     return torch.cat(pieces)
 
 
-def _count_intact_images(cache_path: Path, shape: torch.Size) -> int:
+def _count_intact_images(file: BinaryIO, shape: torch.Size) -> int:
     """Count the leading images whose activations are complete. A power cut can leave all-zero tokens in the file."""
-    num_images = cache_path.stat().st_size // (FLOAT16_BYTES * math.prod(shape))
-    for index, tokens in enumerate(_memory_map(cache_path, num_images, shape)):
+    num_images = os.fstat(file.fileno()).st_size // (FLOAT16_BYTES * math.prod(shape))
+    for index, tokens in enumerate(map_tensor(file, (num_images, *shape), torch.float16)):
         if not tokens.any(dim=-1).all():
             return index
     return num_images
-
-
-def _memory_map(cache_path: Path, num_images: int, shape: torch.Size) -> torch.Tensor:
-    with cache_path.open("rb") as file:
-        return map_tensor(file, (num_images, *shape), torch.float16)
