@@ -7,7 +7,9 @@ USABLE := $(VENV)/.usable
 LOCK   := images/requirements.txt
 OUT    ?= demo-out
 CORES  := $(shell getconf _NPROCESSORS_ONLN)
-TESTS   = pytest --numprocesses=$(shell expr $(CORES) + 1) --dist=worksteal --basetemp=.tests-$@ $(if $(CI),--durations=25)
+# Each takes over 600 MB, and WSL2 has all processors but half the memory.
+MAX_WORKERS ?= 4
+TESTS   = pytest --numprocesses=$(shell expr $(CORES) + 1) --maxprocesses=$(MAX_WORKERS) --dist=worksteal --basetemp=.tests-$@ $(if $(CI),--durations=25)
 QUICK  := -m "not slow and not kubernetes"
 CORE   := tests/agent/training/test_finetune.py tests/datavector/training/test_full_fine_tuning.py \
           tests/agent/transport/test_upload.py tests/aggregator/receiver/test_uploads.py tests/aggregator/test_job.py \

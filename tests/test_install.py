@@ -69,6 +69,7 @@ def test_torch_build_matches_gpu_and_driver(tmp_path: Path, backend: str, gpus: 
     """The fake index always fails, so the default build is installed unless another one was requested explicitly."""
     programs = {
         "uv": f'echo "$@" >> {tmp_path}/asked; case "$*" in *--torch-backend*) exit 2;; *freeze) echo idna==1;; esac',
+        "uname": "echo Linux",
         "nvidia-smi": f"[ -n '{gpus}' ] && echo '{gpus}'",
     }
     for name, text in programs.items():

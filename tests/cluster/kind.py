@@ -25,8 +25,9 @@ def create_kind_cluster(name: str, kubeconfig: Path, host_folders: Sequence[Path
     if node_image := os.environ.get("KIND_NODE_IMAGE"):
         options.append(f"--image={node_image}")
     run("kind", "create", "cluster", *options, capture=False)
+    environment = {"TMPDIR": str(kubeconfig.parent)}  # the Docker snap cannot write to /tmp
     for image in IMAGES:  # one at a time, because kind writes them to a temporary archive first
-        run("kind", "load", "docker-image", f"--name={name}", image.tag, capture=False)
+        run("kind", "load", "docker-image", f"--name={name}", image.tag, capture=False, environment=environment)
 
 
 def delete_kind_cluster(name: str, kubeconfig: Path) -> None:

@@ -532,6 +532,7 @@ def test_backup_excludes_lost_and_found(store, backup_dir):
     assert "lost+found/#12" not in BackupRepository(backup_dir, create=True).save(store.root, keep=MONTH).files
 
 
+@pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs /proc to name the files")
 def test_backup_files_are_fsynced_before_manifest(store, backup_dir, monkeypatch):
     synced = []
     monkeypatch.setattr("os.fsync", lambda descriptor: synced.append(Path(f"/proc/self/fd/{descriptor}").readlink()))

@@ -498,7 +498,9 @@ def test_report_shows_calibration_error_and_expected_patient_counts(evaluated):
 def test_report_states_calibration_status_and_reason_per_class(clinics):
     text = text_of(report_page(clinics))
     assert re.search(r"melanoma \d+ \d+ not confirmed : error \d+\.\d, limit 5", text)
-    assert re.search(r"keratosis \d+ \d+ yes \d\.\d \d\.\d\d dermatofibroma 5 \d+ not confirmed : too few patients", text)
+    assert re.search(
+        r"keratosis \d+ \d+ yes \d\.\d \d\.\d\d dermatofibroma 5 \d+ not confirmed : too few patients", text
+    )
 
 
 def test_results_of_older_agents_show_sensitivity_but_no_thresholds(reference_only):
