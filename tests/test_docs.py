@@ -17,6 +17,7 @@ from pydantic import BaseModel as Schema
 from agent.metrics import Metrics as AgentMetrics
 from agent.settings import AgentSettings
 from aggregator.cluster.metrics import OperatorMetrics
+from aggregator.control.planning.withdrawn_results import NEEDS_APPROVAL
 from aggregator.receiver.metrics import Metrics
 from aggregator.resources.common import ConditionStatus, field_paths
 from aggregator.resources.policy import IGNORED_DESCRIPTION, PolicySpec
@@ -249,9 +250,10 @@ def test_reference_lists_every_metric():
 
 def test_reference_lists_every_condition_and_reason():
     """The table is written by hand, because the reconciler has no list of its reasons."""
-    in_code = {*RETRY_REASONS, *(phase.value for phase in Phase)}
+    in_code = {NEEDS_APPROVAL, *RETRY_REASONS, *(phase.value for phase in Phase)}
     for module in (
         "aggregator.control.planning.input_status",
+        "aggregator.control.planning.withdrawn_results",
         "aggregator.control.status.policy_status",
         "aggregator.resources.common",
         "aggregator.resources.version",

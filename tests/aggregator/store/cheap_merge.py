@@ -48,6 +48,7 @@ def merge_steps(store: Store, name: str) -> Iterator[None]:
     with atomic_write(store.weights(name)) as file:
         file.write(b"merged head" + name.encode() + tags)
     yield
+    write_json(store.screening_marker(spec.backbone_id), "HARM")
     with store.weights(name).open("r+b") as file:  # in place, as `replace_tensors` does
         file.write(b"fitted head")
     store.save_projection(spec.backbone_id, np.frombuffer(tags, dtype=np.uint8))

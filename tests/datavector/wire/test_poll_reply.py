@@ -10,6 +10,7 @@ from datavector.wire.v1.exchange_pb2 import (
     Frame,
     Network,
     NextUpdate,
+    Notice,
     SentVector,
     Withdrawn,
 )
@@ -30,6 +31,8 @@ def test_every_field_is_translated():
         familiar=b"older",
         block_detector=BlockDetector(detector=b"detector", block=4),
         alone=True,
+        notices=[Notice(subject="skin-1")],
+        evaluated=["skin-1"],
         next_update=NextUpdate(number=2),
     )
     assert {field.name for field, _ in message.ListFields()} == set(BeginVisitReply.DESCRIPTOR.fields_by_name)
@@ -43,6 +46,8 @@ def test_every_field_is_translated():
         clipping_frame=Frame(length=5.0),
         retraining=RetrainingRequest("skin-1", FileInfo(name="start"), generation=2, last_sequence=3),
         awaits_cohort=True,
+        notices=(Notice(subject="skin-1"),),
+        evaluated=frozenset({"skin-1"}),
         next_update=NextUpdate(number=2),
         revoked=("skin-0",),
         withdrawn_vectors=frozenset({("sha256:base", "vector")}),
