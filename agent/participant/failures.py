@@ -164,7 +164,10 @@ class Retry:
     was_gpu_idle: bool = False
 
     def record(self, error: Exception, reaction: Reaction) -> None:
-        self.cause = next(cause for kinds, cause in CAUSES if isinstance(error, kinds))
+        cause = next(cause for kinds, cause in CAUSES if isinstance(error, kinds))
+        if self.cause and not cause:  # an objection does not inherit the long pauses of a trouble that has ended
+            self.failures = 0
+        self.cause = cause
         self.seconds_left = PAUSES_SECONDS[min(self.failures, len(PAUSES_SECONDS) - 1)]
         self.failures += 1
         if reaction is RETRY_BRIEFLY:

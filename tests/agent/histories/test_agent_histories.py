@@ -238,7 +238,10 @@ def serving(start_receiver, tmp_path, monkeypatch):
     return serving
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("HISTORIES", "18"))))
+SEEDS = range(int(os.environ.get("HISTORIES", "18")))
+
+
+@pytest.mark.parametrize("seed", [*SEEDS, pytest.param(190, id="an objection after many failures")])
 def test_no_work_of_an_excluded_image_leaves_and_the_agent_recovers(
     seed, serving, connect, authority, tmp_path, monkeypatch
 ):
