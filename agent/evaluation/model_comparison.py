@@ -241,7 +241,7 @@ class Comparison:
     @cached_property
     def image_decisions(self) -> list[ClassDecisions]:
         """The decisions of `predict` and `serve`, which see one image or case at a time; ordered as `decisions`."""
-        records = [replace(record, group="") for record in self.images.records]
+        records = tuple(replace(record, group="") for record in self.images.records)
         by_label = {row.label: row for row in replace(self, images=replace(self.images, records=records)).decisions}
         return [by_label[row.label] for row in self.decisions]
 
