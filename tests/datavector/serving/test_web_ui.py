@@ -22,6 +22,7 @@ import starlette.requests
 from PIL import Image
 
 from datavector.errors import UsageError
+from datavector.release.formatting import PROVISIONAL_WARNING
 from datavector.release.inference.prevalence import Prevalence
 from datavector.serving.http import read_form
 from datavector.serving.server import ServerOptions
@@ -384,7 +385,10 @@ def test_page_returns_404_without_web_option(server: Server):
 def test_page_works_for_single_release_without_store(make_release: Callable[[str], Path]):
     with serving(make_release("brain-1"), "--web") as server:
         text = text_of(get(server.url)[1])
-    assert "brain-1 is served. The model has not been evaluated yet. Its report has the details." in text
+    assert (
+        f"brain-1 is served. {PROVISIONAL_WARNING} The model has not been evaluated yet. Its report has the details."
+        in text
+    )
     assert MODEL_ONLY_MESSAGE in text
 
 
