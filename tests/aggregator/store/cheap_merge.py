@@ -118,7 +118,9 @@ class SteppedJobs:
 def skip_rendering(monkeypatch: pytest.MonkeyPatch) -> None:
     """Fill a release's pages with its description as JSON. The real code still writes them, and their checksums."""
 
-    def update_evaluation(folder: Path, hospitals: Mapping[str, object], _members: object) -> dict[str, Any]:
+    def update_evaluation(
+        folder: Path, hospitals: Mapping[str, object], _members: object, _original: object
+    ) -> dict[str, Any]:
         description = json.loads((folder / DESCRIPTION_FILE).read_bytes())
         write_json(folder / DESCRIPTION_FILE, description | {"evaluators": sorted(hospitals)})
         return {"site": None, "hospitals": dict.fromkeys(hospitals, SCORE | {"external": False}), "all": SCORE}
