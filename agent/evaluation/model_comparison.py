@@ -372,7 +372,7 @@ class Comparison:
         scores = [(title, evaluate_reference_set(counts)["site"]) for title, counts in rows]
         return [(title, score) for title, score in scores if score]
 
-    @property
+    @cached_property
     def contradiction_warning(self) -> str:
         """Say on which classes the release is clearly worse than chance; "" if there are none."""
         contradicted = find_contradicted_classes(self._count(RELEASE))

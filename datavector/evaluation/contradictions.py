@@ -59,7 +59,7 @@ def _mann_whitney(negatives: ScoreHistograms, positives: ScoreHistograms) -> flo
 
 
 def _fisher_exact(confusion: Sequence[Sequence[int]]) -> float:
-    """Return the one-sided p-value of so few correct predictions in a confusion matrix of two classes."""
+    """Return an upper bound of the one-sided p-value of so few correct predictions among two classes."""
     (hits, misses), (false_alarms, rejections) = confusion
     if hits * rejections >= misses * false_alarms:
         return 1.0
