@@ -2,8 +2,10 @@
 PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
-READY  := $(VENV)/.ready
+# What .venv has: enough for `make demo`, for `make demo-cluster`, or everything.
 USABLE := $(VENV)/.usable
+KUBE   := $(VENV)/.kube
+READY  := $(VENV)/.ready
 LOCK   := images/requirements.txt
 OUT    ?= demo-out
 CORES  := $(shell getconf _NPROCESSORS_ONLN)
@@ -34,14 +36,14 @@ test test-core test-all test-oldest test-recorded test-released record e2e-api: 
 demo: $(USABLE)         ## from images to one merged ONNX model, in minutes
 	@$(BIN)/datavector demo --output $(OUT)
 
-demo-cluster: $(READY)  ## the same in Kubernetes, with both charts: on kind, or with CLUSTER=here on this machine
-	@$(BIN)/python -m demo.cluster up
+demo-cluster: $(KUBE)   ## the same in Kubernetes, with both charts: on kind, or with CLUSTER=here on this machine
+	@$(BIN)/python -m devcluster.cluster_demo up
 
-demo-cluster-empty: $(READY) ## only that cluster with the container images, to follow docs/run-on-kubernetes.md by hand
-	@$(BIN)/python -m demo.cluster empty
+demo-cluster-empty: $(KUBE) ## only that cluster with the container images, to follow docs/run-on-kubernetes.md by hand
+	@$(BIN)/python -m devcluster.cluster_demo empty
 
-demo-cluster-down: $(if $(wildcard $(READY)),,$(READY)) ## removes that cluster, without first updating the .venv that it uses
-	@$(BIN)/python -m demo.cluster down
+demo-cluster-down: $(if $(wildcard $(KUBE) $(READY)),,$(KUBE)) ## removes that cluster, without first updating the .venv that it uses
+	@$(BIN)/python -m devcluster.cluster_demo down
 
 install: $(READY)       ## only .venv, which the other targets set up too
 
@@ -80,7 +82,7 @@ record: $(READY)        ## what a release writes, for test-released: make record
 e2e: node-is-free e2e-api e2e-node ## with Kubernetes: KUBECONFIG's, or kind; CLUSTER=here runs one on this machine
 
 node-is-free: $(READY)
-	@$(BIN)/python -m tests.cluster.node_lock
+	@$(BIN)/python -m devcluster.local.node_lock
 
 e2e-api: $(READY)
 	$(BIN)/$(TESTS) -m kubernetes
@@ -142,7 +144,7 @@ define install
 	@$(PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15) and "Python 3.11 to 3.13 is needed: make demo PYTHON=python3.12")'
 	@echo "Installing into $(VENV), which can take some minutes (details in $(INSTALL_LOG))"
 	@mkdir -p $(dir $(INSTALL_LOG))
-	@PYTHON=$(PYTHON) TORCH_BACKEND=$(TORCH_BACKEND) sh images/install.sh $(VENV) --editable '$(1)' \
+	@PYTHON=$(PYTHON) TORCH_BACKEND=$(TORCH_BACKEND) sh images/install.sh $(VENV) --editable '$(1)' $(2) \
 	  > $(INSTALL_LOG) 2>&1 || { cat $(INSTALL_LOG) >&2; exit 1; }
 	@touch $@
 endef
@@ -151,8 +153,12 @@ $(USABLE): pyproject.toml $(LOCK) images/install.sh
 	@rm -rf $(VENV)
 	$(call install,.[demo])
 
+$(KUBE): $(USABLE)
+	$(call install,.[operator],uv)
+
 $(READY): $(USABLE)
 	$(call install,.[dev])
+	@touch $(KUBE)
 
 clean: $(if $(wildcard demo-cluster-out),demo-cluster-down)
 	rm -rf $(VENV) .venv-oldest .cache .tests-* build demo-out

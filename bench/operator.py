@@ -28,11 +28,11 @@ from aggregator.resources.vector import DataVector, VectorSpec
 from aggregator.store.files import Store
 from bench.resources import cpu_seconds, resident_mib
 from datavector.artifacts.base_model import BaseModel
+from devcluster.local.control_plane import ControlPlane
+from devcluster.ports import free_port
+from devcluster.programs import NoCluster, install
 from tests.cluster.aggregation import Namespace, RunningOperator, manifest
-from tests.cluster.control_plane import ControlPlane
 from tests.cluster.fixtures import install_crds
-from tests.cluster.programs import NoCluster, install
-from tests.ports import free_port
 from tests.serving import make_base
 
 VECTOR_COUNTS = (500, 2_000, 10_000)

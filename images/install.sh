@@ -7,7 +7,7 @@
 # calls them: cpu is much smaller, cu126 is for older GPUs and drivers, and auto is what suits this machine. They come
 # from PyTorch's own index, or from TORCH_INDEX, which have hashes of their own.
 #
-# A build may lend what its machine has already, as tests/cluster/images.py does: /lent/environment sets UV_PROGRAM, and
+# A build may lend what its machine has already, as devcluster/images.py does: /lent/environment sets UV_PROGRAM, and
 # variables of uv's.
 set -eu
 venv=$1 lock=$(dirname "$0")/requirements.txt

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
-SOURCE = ("agent", "aggregator", "bench", "datavector", "demo", "tests")
+SOURCE = ("agent", "aggregator", "bench", "datavector", "devcluster", "tests")
 GENERATED = ROOT / "datavector/wire/v1"
 VAGUE_NAMES = {"found", "each", "said", "told", "there", "own"}
 MAX_PACKED_PER_1000_LINES = 2.5

@@ -19,8 +19,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from devcluster.ports import free_port
 from tests.integration.processes import until
-from tests.ports import free_port
 
 INVALID_MODEL = b"rubbish"  # the content of a model file that fails to load
 

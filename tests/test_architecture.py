@@ -35,7 +35,7 @@ def test_lightweight_module_imports_neither_torch_nor_onnx(module):
 def test_read_text_and_write_text_always_specify_encoding():
     """Ruff's PLW1514 checks this only where it can infer the type."""
     root = Path(__file__).parent.parent
-    for path in root.glob("[ad]*/**/*.py"):  # agent, aggregator, datavector, demo
+    for path in root.glob("[ad]*/**/*.py"):  # agent, aggregator, datavector, devcluster
         for call in (node for node in ast.walk(ast.parse(path.read_bytes())) if isinstance(node, ast.Call)):
             if isinstance(call.func, ast.Attribute) and call.func.attr in ("read_text", "write_text"):
                 assert "encoding" in {keyword.arg for keyword in call.keywords}, f"{path}:{call.lineno}"

@@ -6,8 +6,8 @@ import re
 import shlex
 import tomllib
 
+from devcluster.pages import blocks, page, section
 from tests.documented_commands import parse_command
-from tests.e2e.pages import blocks, page, section
 
 IMAGE = " registry.example.org/datavector-agent:"  # and a version
 SECTIONS = section(page("docs/join-as-a-hospital.md"), "With Docker") + section(page("docs/hospital.md"), "Docker")

@@ -25,11 +25,11 @@ from aggregator.resources.version import RETRY_REASONS, Phase
 from aggregator.settings import AggregatorSettings
 from datavector.pacs.settings import ArchiveSettings
 from datavector.serving.metrics import METRICS as SERVING_METRICS
+from devcluster.pages import section
 from tests.charts.check_values import CHARTS, WITH_VALUES, fields, sentences
 from tests.check_crds import SHORT_NAMES
 from tests.check_reference import old_name_rows
 from tests.documented_commands import CODE_BLOCK, EXTRAS, OLD_EXTRAS, find_commands, missing_extras, parse_command
-from tests.e2e.pages import section
 from tests.resource_fields import field_rows
 
 ROOT = Path(__file__).parent.parent
@@ -48,7 +48,7 @@ FILE_NAME = re.compile(
 )
 NON_SETTING_PREFIX = re.compile(r"datavector\.|merge\.example\.org|resources\.|spec\.|torch\.")
 PAGE_MENTION = re.compile(r"(?<!\w/)(docs/[\w-]+\.md|bench/README\.md)(?:#([\w-]+))?")  # not in a URL
-SOURCE_FOLDERS = "agent", "aggregator", "bench", "charts", "datavector", "demo", "images", "proto"
+SOURCE_FOLDERS = "agent", "aggregator", "bench", "charts", "datavector", "devcluster", "images", "proto"
 SOURCE_SUFFIXES = ".html", ".js", ".json", ".md", ".proto", ".py", ".sh", ".tpl", ".txt", ".yaml"
 
 
@@ -159,7 +159,7 @@ def test_each_of_the_eight_steps_names_a_function_of_its_file():
 
 def test_image_tags_and_chart_versions_match_project_version():
     version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
-    build_files = *ROOT.glob("Dockerfile.*"), *ROOT.glob("charts/*/Chart.yaml"), ROOT / "tests/cluster/images.py"
+    build_files = *ROOT.glob("Dockerfile.*"), *ROOT.glob("charts/*/Chart.yaml"), ROOT / "devcluster/images.py"
     text = "".join(page.read_text() for page in (*PAGES, *build_files))
     versions = re.findall(r"(?:datavector-[\w${},]+:|VERSION=|\n(?:appV|v)ersion: |\{self.name\}:)(\d[\d.]*\d)", text)
     assert set(versions) == {version}

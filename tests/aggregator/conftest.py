@@ -16,8 +16,8 @@ from aggregator.resources.vector import DataVector, VectorSpec, VectorStatus
 from aggregator.store.files import Store
 from datavector.artifacts.base_model import BaseModel, is_batchnorm_statistic
 from datavector.artifacts.vector import write_vector
+from devcluster.client import Cluster
 from tests.cluster.aggregation import Namespace, RunningOperator, record
-from tests.cluster.client import Cluster
 
 Deliver = Callable[..., DataVector]
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import sys
 
+from devcluster.programs import NoCluster, find_helm
 from tests.charts.rendering import AGENT, AGGREGATOR, CHARTS, MIN_KUBE_VERSION, HelmFailed, run_helm
-from tests.cluster.programs import NoCluster, find_helm
 
 REQUIRED = {"agent": AGENT, "aggregator": AGGREGATOR, "crds": {}}
 

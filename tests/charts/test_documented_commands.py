@@ -12,8 +12,9 @@ import pytest
 import yaml
 
 from datavector.pki.helm_values import AgentValues
+from devcluster import ROOT
+from devcluster.pages import blocks, page, section, steps
 from tests.charts.rendering import AGGREGATOR, CHARTS, MIN_KUBE_VERSION, environment, find, render, run_helm
-from tests.e2e.pages import ROOT, blocks, page, section, steps
 
 PAGES = (
     "docs/kubernetes.md",

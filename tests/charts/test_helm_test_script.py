@@ -12,8 +12,8 @@ import pytest
 from prometheus_client import CollectorRegistry, Gauge, start_http_server
 
 from datavector.pki.authority import init_authority
+from devcluster.ports import free_port
 from tests.charts.rendering import AGGREGATOR, CHARTS, environment, find, render
-from tests.ports import free_port
 from tests.serving import Serving
 
 SCRIPT = CHARTS / "aggregator" / "files" / "check.py"

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from devcluster.client import Cluster, KubectlFailed
 from tests.charts.rendering import (
     AGENT,
     AGGREGATOR,
@@ -22,7 +23,6 @@ from tests.charts.rendering import (
     run_helm,
 )
 from tests.cluster.aggregation import Namespace
-from tests.cluster.client import Cluster, KubectlFailed
 
 LEVELS = ("enforce", "warn")  # only Pods are refused; workloads only get a warning
 THIRD_PARTY_APIS = ("cert-manager.io/v1", "monitoring.coreos.com/v1")  # not known to this server

@@ -5,8 +5,8 @@ import re
 import subprocess
 from contextlib import ExitStack, closing, suppress
 
-from tests.cluster.control_plane import CONTROLLERS, ControlPlane
-from tests.cluster.processes import Process
+from devcluster.local.control_plane import CONTROLLERS, ControlPlane
+from devcluster.processes import Process
 from tests.integration.processes import ROOT, until
 
 READY = {"conditions": [{"type": "Ready", "status": "True"}]}

@@ -7,9 +7,9 @@ import sys
 from pathlib import Path
 
 from aggregator.store.files import Store
+from devcluster.ports import free_port
 from tests.charts.rendering import find, render
 from tests.integration.processes import Process
-from tests.ports import free_port
 
 
 def test_readiness_probe_passes_without_releases_and_fails_on_unloadable_release(helm: Path, tmp_path: Path):

@@ -12,9 +12,9 @@ import yaml
 from agent.settings import AgentSettings, Tls
 from agent.training import preflight
 from datavector.errors import UsageError
+from devcluster.client import Cluster
 from tests.charts.rendering import AGENT, CHARTS, find, render, run_helm
 from tests.cluster.aggregation import Namespace, condition
-from tests.cluster.client import Cluster
 from tests.cluster.kubelet import Kubelet
 
 

@@ -16,8 +16,9 @@ import yaml
 
 from aggregator.resources.common import Resource
 from aggregator.resources.vector import DataVector
-from tests.cluster.client import POLL_SECONDS, Cluster, ServerUnavailable
-from tests.cluster.processes import Process
+from devcluster.client import POLL_SECONDS, Cluster, ServerUnavailable
+from devcluster.processes import Process
+from tests.forking import popen
 
 ROOT = Path(__file__).parents[2]
 ROLES = ROOT / "charts" / "aggregator" / "roles"
@@ -140,7 +141,7 @@ class RunningOperator:
             f"--namespace={self._namespace.name}",
             *([f"--liveness=http://127.0.0.1:{self._liveness_port}/healthz"] if self._liveness_port else []),
         ]  # fmt: skip
-        self._process = Process(command, self.log, environment=self._environment)
+        self._process = Process(command, self.log, environment=self._environment, popen=popen)
 
     @property
     def pid(self) -> int:

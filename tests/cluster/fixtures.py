@@ -18,13 +18,13 @@ from pathlib import Path
 import pytest
 
 from datavector.utils.fs import locked
+from devcluster.client import Cluster
+from devcluster.ports import free_port
+from devcluster.processes import Process
+from devcluster.programs import NoCluster, install
 from tests.cluster.aggregation import Namespace
-from tests.cluster.client import Cluster
 from tests.cluster.kubelet import Kubelet
-from tests.cluster.processes import Process
-from tests.cluster.programs import NoCluster, install
 from tests.cluster.sharing import shared_control_plane
-from tests.ports import free_port
 
 CRD_FOLDER = Path(__file__).parents[2] / "charts" / "crds" / "templates"
 RESTRICTED = {"pod-security.kubernetes.io/enforce": "restricted"}

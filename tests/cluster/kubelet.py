@@ -13,8 +13,8 @@ from collections.abc import Collection, Mapping
 from datetime import datetime
 from pathlib import Path
 
+from devcluster.client import KubectlFailed
 from tests.cluster.aggregation import Namespace
-from tests.cluster.client import KubectlFailed
 from tests.cluster.container import Container, NoSuchVolume
 from tests.cluster.status import Object, now, pod_status, waiting_reason
 

@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from datavector.utils.fs import locked
-from tests.cluster.client import Cluster
-from tests.cluster.control_plane import ControlPlane
+from devcluster.client import Cluster
+from devcluster.local.control_plane import ControlPlane
 
 
 @contextmanager

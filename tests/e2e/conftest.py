@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.client import Cluster
-from tests.cluster.images import (
+from devcluster.client import Cluster
+from devcluster.images import (
     BYTECODE,
     build_for_node,
     build_with_docker,
@@ -25,12 +25,12 @@ from tests.cluster.images import (
     docker_runs,
     load_into_node,
 )
-from tests.cluster.kind import create_kind_cluster, delete_kind_cluster
-from tests.cluster.node import Node, require_node
-from tests.cluster.node_lock import DEMO_HAS_NODE, demo_owner, node_folder
-from tests.cluster.programs import NoCluster, find_helm, install, link_programs
-from tests.cluster.setup_commands import SetupFailed
-from tests.e2e.pages import Terminal
+from devcluster.kind import create_kind_cluster, delete_kind_cluster
+from devcluster.local.node import Node, require_node
+from devcluster.local.node_lock import DEMO_HAS_NODE, demo_owner, node_folder
+from devcluster.pages import Terminal
+from devcluster.programs import NoCluster, find_helm, install, link_programs
+from devcluster.setup_commands import SetupFailed
 from tests.integration.processes import ENVIRONMENT
 
 LOGS = Path(__file__).parents[2] / "e2e-logs"

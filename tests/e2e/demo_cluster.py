@@ -7,12 +7,13 @@ import subprocess
 
 import pytest
 
-from demo.cluster import guide, workspace
-from tests.cluster.client import Cluster
-from tests.cluster.node import RUN
-from tests.cluster.node_lock import DEMO_HAS_NODE, demo_owner
+from devcluster import ROOT
+from devcluster.client import Cluster
+from devcluster.cluster_demo import guide, workspace
+from devcluster.local.node import RUN
+from devcluster.local.node_lock import DEMO_HAS_NODE, demo_owner
+from devcluster.pages import Terminal, not_printed, page, section
 from tests.e2e.conftest import LOGS, save_logs
-from tests.e2e.pages import ROOT, Terminal, not_printed, page, section
 
 
 def make(target):

@@ -15,14 +15,14 @@ from contextlib import suppress
 import pytest
 
 from aggregator.store.files import STORE_MARKER
+from devcluster.client import Cluster, KubectlFailed
+from devcluster.images import AGENT, AGGREGATOR
+from devcluster.pages import Terminal, blocks, not_printed, page, section, steps
+from devcluster.ports import free_port
 from tests.charts.rendering import Json
-from tests.cluster.client import Cluster, KubectlFailed
-from tests.cluster.images import AGENT, AGGREGATOR
 from tests.e2e.conftest import terminal
-from tests.e2e.pages import Terminal, blocks, not_printed, page, section, steps
 from tests.e2e.space import Space
 from tests.integration.conftest import draw_images
-from tests.ports import free_port
 
 AGGREGATOR_NAMESPACE, HOSPITAL_NAMESPACE = "datavector", "north"  # the namespaces, as the pages name them
 TEST_REGISTRY = {"registry.example.org/": f"{AGENT.tag.partition('/')[0]}/"}

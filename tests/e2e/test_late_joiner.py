@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.images import AGGREGATOR
+from devcluster.images import AGGREGATOR
+from devcluster.ports import free_port
 from tests.e2e.conftest import terminal
 from tests.e2e.space import Space
 from tests.integration.processes import policy_file
 from tests.integration.two_years import TwoYears
-from tests.ports import free_port
 
 NAMESPACE = "years"
 KUBECTL = f"kubectl -n {NAMESPACE}"

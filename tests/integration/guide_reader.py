@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
 
-from tests.e2e.pages import blocks, typed
+from devcluster.pages import blocks, typed
 from tests.integration.processes import ENVIRONMENT, Process, until
 
 FILE_NAME = re.compile(r"# (\S+\.(?:toml|yaml|py))\n")  # the first line of a block that the reader saves

@@ -22,9 +22,9 @@ from datavector.wire.v1.exchange_pb2 import (
     PolicyInfo,
 )
 from datavector.wire.v1.exchange_pb2_grpc import ExchangeServicer, add_ExchangeServicer_to_server
+from devcluster.ports import free_port
 from tests.integration.conftest import POLICY
 from tests.integration.processes import Aggregator, Consortium, Process, policy_file, serving
-from tests.ports import free_port
 
 pytestmark = pytest.mark.slow
 

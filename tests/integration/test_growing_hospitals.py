@@ -9,8 +9,8 @@ import pytest
 
 from agent.state_folder import BACKUP_FILES, StateFolder
 from aggregator.store.inbox import View
+from devcluster.ports import free_port
 from tests.integration.two_years import TwoYears, until
-from tests.ports import free_port
 
 pytestmark = pytest.mark.slow
 

@@ -13,12 +13,12 @@ from datavector.backbones.pretrained import find_weights
 from datavector.demo.images.lesions import LABELS
 from datavector.demo.images.synthetic import synthesise
 from datavector.errors import BaseModelError
+from devcluster.pages import blocks, page, without_numbers
+from devcluster.ports import free_port
 from tests.conftest import build_shared
 from tests.datavector.training.dinov2 import ARCHITECTURE
-from tests.e2e.pages import blocks, page, without_numbers
 from tests.integration.guide_reader import GuideReader
 from tests.integration.processes import Process
-from tests.ports import free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]  # a test may first wait for the demo
 

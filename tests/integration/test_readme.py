@@ -15,7 +15,7 @@ from aggregator.settings import AggregatorSettings
 from datavector.card_fields import read_about
 from datavector.config import load_settings
 from datavector.pacs.settings import ArchiveSettings
-from tests.e2e.pages import blocks
+from devcluster.pages import blocks
 from tests.integration.processes import ROOT
 
 pytestmark = pytest.mark.slow

@@ -2,8 +2,8 @@ from contextlib import ExitStack
 
 import pytest
 
+from devcluster.ports import free_port
 from tests.integration.two_years import TwoYears
-from tests.ports import free_port
 
 
 @pytest.mark.slow

@@ -18,14 +18,14 @@ from prometheus_client import generate_latest, start_http_server
 
 from aggregator.cluster.metrics import OperatorMetrics
 from aggregator.receiver.metrics import Metrics
+from devcluster.ports import free_port
+from devcluster.processes import Process
 from tests.aggregator.samples import policy
 from tests.charts.rendering import AGGREGATOR, find, render
 from tests.cluster.aggregation import manifest, waiting_for
-from tests.cluster.processes import Process
 from tests.integration.conftest import POLICY
 from tests.integration.processes import ROOT, Consortium, policy_file, serving, until
 from tests.monitoring.conftest import RULES
-from tests.ports import free_port
 
 PAGE = ROOT / "docs" / "monitoring.md"
 

@@ -19,10 +19,10 @@ from agent.transport.withdrawal_replay import WithdrawalReplay
 from aggregator.store.deny_list import DENY_LIST_FILE
 from aggregator.store.files import Store
 from datavector.errors import AlreadyWithdrawn
+from devcluster.client import Cluster
+from devcluster.pages import Terminal, page, section, steps
 from tests.agent.conftest import make_agent_settings
 from tests.cluster.aggregation import CLAIM, Namespace, RunningOperator, in_phase, manifest, phases, waiting_for
-from tests.cluster.client import Cluster
-from tests.e2e.pages import Terminal, page, section, steps
 from tests.integration.processes import Process, serving
 from tests.serving import announce, policy_for_base, write_random_vector
 

@@ -8,12 +8,12 @@ import shutil
 from aggregator.cluster.registry import decode
 from aggregator.resources.version import ModelVersion
 from datavector.release.verify import verify_release
+from devcluster.ports import free_port
 from tests.aggregator.images import simulate_visits
 from tests.aggregator.samples import policy
 from tests.charts.rendering import CHARTS, run_helm
 from tests.cluster.aggregation import CLAIM, condition, in_phase, manifest, page, phases, record, waiting_for
 from tests.cluster.kstatus import kstatus
-from tests.ports import free_port
 from tests.serving import make_base
 
 

@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from devcluster.local.control_plane import ControlPlane
+from devcluster.ports import free_port
 from tests.aggregator.samples import policy
 from tests.cluster.aggregation import (
     CLAIM,
@@ -25,9 +27,7 @@ from tests.cluster.aggregation import (
     record,
     waiting_for,
 )
-from tests.cluster.control_plane import ControlPlane
 from tests.cluster.fixtures import CRD_FOLDER, install_crds
-from tests.ports import free_port
 
 OUTAGE_SECONDS = float(os.environ.get("DATAVECTOR_TEST_OUTAGE_SECONDS", "10"))
 

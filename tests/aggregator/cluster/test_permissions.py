@@ -12,10 +12,10 @@ import pytest
 from aggregator.cluster.job_manifests import JobDefaults, merge_job
 from aggregator.resources.common import GROUP
 from aggregator.resources.policy import JobSettings
+from devcluster.client import Cluster, KubectlFailed
 from tests.aggregator.samples import policy, vector, version
 from tests.charts.rendering import AGENT, AGGREGATOR, CHARTS, run_helm
 from tests.cluster.aggregation import CLAIM, Namespace
-from tests.cluster.client import Cluster, KubectlFailed
 
 Json = dict[str, Any]
 

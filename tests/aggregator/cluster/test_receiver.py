@@ -16,8 +16,8 @@ from aggregator.store.files import ESSENTIAL_RELEASE_FILES, Store
 from aggregator.store.inbox import VIEW_FILE
 from datavector.artifacts.base_model import BaseModel
 from datavector.errors import AlreadyWithdrawn, Denied, NotReady
+from devcluster.client import KubectlFailed
 from tests.cluster.aggregation import Namespace, condition, manifest
-from tests.cluster.client import KubectlFailed
 from tests.integration.processes import Process, serving, until
 from tests.serving import announce, policy_for_base, write_random_vector
 

@@ -11,9 +11,9 @@ from aggregator.cluster.api_client import KubernetesClient, ResourceKind
 from aggregator.cluster.registry import Cache, ClusterRegistry
 from aggregator.resources.vector import DataVector
 from datavector.errors import ApiUnavailable, ObjectMissing
+from devcluster.client import Cluster
 from tests.aggregator.samples import vector
 from tests.cluster.aggregation import Namespace
-from tests.cluster.client import Cluster
 
 NORTH = vector("north")
 SOUTH = vector("south")

@@ -18,11 +18,11 @@ from aggregator.resources.common import Condition as StatusCondition
 from aggregator.resources.common import FrozenModel, Metadata, Resource
 from aggregator.resources.policy import PolicySpec, PolicyStatus
 from aggregator.resources.version import Phase
+from devcluster.client import Cluster, KubectlFailed
 from tests import check_crds
 from tests.aggregator.resources.test_legacy_resources import OLDER_POLICY
 from tests.aggregator.samples import BASE, PROVISIONAL_HEAD, START, evaluation, policy, vector, version, visit
 from tests.cluster.aggregation import Namespace
-from tests.cluster.client import Cluster, KubectlFailed
 from tests.cluster.kstatus import kstatus
 
 Json = dict[str, Any]

@@ -16,7 +16,8 @@ from hatchling.builders.wheel import WheelBuilder
 from PIL import Image
 
 import datavector
-from tests.e2e.pages import ROOT, blocks, page
+from devcluster import ROOT
+from devcluster.pages import blocks, page
 from tests.integration.conftest import CLASSES, draw_images
 
 

@@ -10,10 +10,10 @@ import pytest
 from datavector.labels import Classes
 from datavector.pacs import listener as listener_module
 from datavector.pacs.settings import ArchiveSettings, Peer
+from devcluster.ports import free_port
 from tests.datavector.pacs.pacs import Pacs
 from tests.datavector.release.samples import CLASSES, release_of
 from tests.dicom import write_dicom
-from tests.ports import free_port
 
 WriteStudy = Callable[..., list[Path]]
 

@@ -12,9 +12,9 @@ from urllib.request import Request, urlopen
 
 import pytest
 
+from devcluster.ports import free_port
 from tests.datavector.pacs.conftest import WriteStudy
 from tests.integration.processes import ROOT, Process
-from tests.ports import free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("Orthanc"), reason="needs Orthanc")]
 

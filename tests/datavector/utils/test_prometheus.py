@@ -9,7 +9,7 @@ from http.client import HTTPConnection
 from prometheus_client import CollectorRegistry
 
 from datavector.utils.prometheus import serve_metrics
-from tests.ports import free_port
+from devcluster.ports import free_port
 
 
 def test_metrics_are_served_before_the_process_is_ready():

@@ -5,10 +5,10 @@ import os
 import pytest
 
 from datavector.errors import DataVectorError, UsageError
-from demo.cluster import guide, workspace
-from demo.cluster.providers import KindProvider, chosen_provider
-from tests.cluster.node_lock import as_demo_owner, demo_owner
-from tests.e2e.pages import page, section, steps
+from devcluster.cluster_demo import guide, workspace
+from devcluster.cluster_demo.providers import KindProvider, chosen_provider
+from devcluster.local.node_lock import as_demo_owner, demo_owner
+from devcluster.pages import page, section, steps
 
 SCRIPTS = {
     "docker": "case $1 in info) echo 2 4000000000;; *) echo version 28.1.0;; esac",

@@ -1,12 +1,10 @@
-"""Background processes that a test starts and stops, each with a log file."""
+"""Background processes that are started and stopped, each with a log file."""
 
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-
-from tests.forking import popen
 
 STOP_TIMEOUT_SECONDS = 10
 TAIL_LINES = 20
@@ -15,7 +13,14 @@ TAIL_LINES = 20
 class Process:
     """A program in its own session, whose output goes to a file."""
 
-    def __init__(self, command: Sequence[str], log: Path, *, environment: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self,
+        command: Sequence[str],
+        log: Path,
+        *,
+        environment: Mapping[str, str] | None = None,
+        popen: Callable[..., subprocess.Popen[bytes]] = subprocess.Popen,
+    ) -> None:
         self.log = log
         with log.open("ab") as output:
             self._process = popen(
@@ -50,4 +55,4 @@ class Process:
 
     def tail(self) -> str:
         """Return the last lines of the log."""
-        return "\n".join(self.log.read_text(errors="replace").splitlines()[-TAIL_LINES:])
+        return "\n".join(self.log.read_text(errors="replace", encoding="utf-8").splitlines()[-TAIL_LINES:])

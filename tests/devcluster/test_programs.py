@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.programs import NoCluster, install
+from devcluster.programs import NoCluster, install
 
 
 @pytest.fixture

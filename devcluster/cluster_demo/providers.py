@@ -13,11 +13,11 @@ from typing import Protocol
 from datavector.demo.steps import print_text
 from datavector.errors import DataVectorError, UsageError
 from datavector.utils.console import format_count
-from demo.cluster import node_owner, workspace
-from tests.cluster.images import build_for_node, build_with_docker, docker_runs, load_into_node
-from tests.cluster.kind import create_kind_cluster, delete_kind_cluster
-from tests.cluster.node import require_node
-from tests.cluster.programs import NoCluster, cache, install, link_programs
+from devcluster.cluster_demo import node_owner, workspace
+from devcluster.images import build_for_node, build_with_docker, docker_runs, load_into_node
+from devcluster.kind import create_kind_cluster, delete_kind_cluster
+from devcluster.local.node import require_node
+from devcluster.programs import NoCluster, cache, install, link_programs
 
 KIND_CLUSTER = "datavector-demo"
 GUIDE_PROGRAMS = ("bash", "curl", "tar")

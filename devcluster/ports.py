@@ -17,10 +17,10 @@ def free_port() -> int:
     counter = Path(tempfile.gettempdir(), f"datavector-tests-{os.getuid()}.port")
     with locked(counter.with_suffix(".lock")):
         counter.touch()
-        start = int(counter.read_text() or 0)
+        start = int(counter.read_text(encoding="utf-8") or 0)
         for index in range(start, start + len(PORTS)):
             port = PORTS[index % len(PORTS)]
             with suppress(OSError), socket.create_server(("127.0.0.1", port)):
-                counter.write_text(str(index + 1))
+                counter.write_text(str(index + 1), encoding="utf-8")
                 return port
     raise OSError(f"no port in {PORTS} is free")

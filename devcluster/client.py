@@ -9,7 +9,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from tests.cluster.connection import Connection, Json, KubectlFailed, ServerUnavailable
+from devcluster.connection import Connection, Json, KubectlFailed, ServerUnavailable
 
 __all__ = ["Cluster", "KubectlFailed", "ServerUnavailable", "write_kubeconfig"]
 
@@ -70,6 +70,7 @@ class Cluster:
             env={**os.environ, "KUBECACHEDIR": str(self._folder / "kubectl")},
             capture_output=True,
             text=True,
+            check=False,
         )
         if result.returncode == 0:
             return result.stdout
@@ -187,5 +188,5 @@ def write_kubeconfig(path: Path, *, url: str, ca: Path, user: dict[str, str], na
         "current-context": "context",
     }
     path.touch(mode=0o600)
-    path.write_text(json.dumps(config, indent=1))
+    path.write_text(json.dumps(config, indent=1), encoding="utf-8")
     return path

@@ -14,11 +14,11 @@ from datavector.commands.main import run
 from datavector.demo.steps import print_text
 from datavector.errors import DataVectorError, Interrupted
 from datavector.utils.fs import locked
-from demo.cluster import guide, workspace
-from demo.cluster.providers import PROVIDERS, chosen_provider
-from tests.cluster import setup_commands
-from tests.cluster.programs import cache
-from tests.e2e.pages import CommandFailed
+from devcluster import setup_commands
+from devcluster.cluster_demo import guide, workspace
+from devcluster.cluster_demo.providers import PROVIDERS, chosen_provider
+from devcluster.pages import CommandFailed
+from devcluster.programs import cache
 
 ENTER = f"""
 The cluster stays up until `make demo-cluster-down`. To use it in this terminal:
@@ -74,7 +74,7 @@ def down() -> None:
 
 def main() -> None:
     actions = {"up": up, "empty": empty, "down": down}
-    parser = argparse.ArgumentParser(prog="python -m demo.cluster", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m devcluster.cluster_demo", description=__doc__)
     parser.add_argument("action", choices=actions)
     action = actions[parser.parse_args().action]
     setup_commands.logger.addHandler(logging.StreamHandler(sys.stdout))

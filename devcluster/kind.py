@@ -7,8 +7,8 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.cluster.images import IMAGES
-from tests.cluster.setup_commands import run
+from devcluster.images import IMAGES
+from devcluster.setup_commands import run
 
 
 def create_kind_cluster(name: str, kubeconfig: Path, host_folders: Sequence[Path] = ()) -> None:
@@ -20,7 +20,9 @@ def create_kind_cluster(name: str, kubeconfig: Path, host_folders: Sequence[Path
     mounts = [{"hostPath": str(path), "containerPath": str(path), "readOnly": True} for path in host_folders]
     nodes = [{"role": "control-plane", "extraMounts": mounts}]
     config = kubeconfig.with_name("kind.yaml")
-    config.write_text(json.dumps({"apiVersion": "kind.x-k8s.io/v1alpha4", "kind": "Cluster", "nodes": nodes}))
+    config.write_text(
+        json.dumps({"apiVersion": "kind.x-k8s.io/v1alpha4", "kind": "Cluster", "nodes": nodes}), encoding="utf-8"
+    )
     options = [f"--name={name}", f"--config={config}", f"--kubeconfig={kubeconfig}", "--wait=180s"]
     if node_image := os.environ.get("KIND_NODE_IMAGE"):
         options.append(f"--image={node_image}")

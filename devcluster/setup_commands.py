@@ -21,7 +21,9 @@ def run(*command: str, environment: Mapping[str, str] | None = None, capture: bo
     """Run a command, and return its stdout. Without `capture`, it prints its own progress."""
     logger.info("$ %s", shlex.join(command))
     variables = {**os.environ, **(environment or {})}
-    result = subprocess.run(command, env=variables, stdin=subprocess.DEVNULL, capture_output=capture, text=True)
+    result = subprocess.run(
+        command, env=variables, stdin=subprocess.DEVNULL, capture_output=capture, text=True, check=False
+    )
     if result.returncode:
         log_tail = (result.stderr or result.stdout or "").strip().splitlines()[-TAIL_LINES:]
         raise SetupFailed("\n".join([f"{' '.join(command[:2])} failed", *log_tail]))

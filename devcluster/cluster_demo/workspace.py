@@ -9,7 +9,7 @@ import shutil
 from datavector.demo.images.lesions import LABELS
 from datavector.demo.images.synthetic import ImageGroup, equal_shares, generate_groups
 from datavector.demo.steps import print_text
-from tests.e2e.pages import ROOT
+from devcluster import ROOT
 
 FOLDER = ROOT / "demo-cluster-out"
 DATA = FOLDER / "data"

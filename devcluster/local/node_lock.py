@@ -1,6 +1,6 @@
 """Who may use the local node. Test runs take turns, but none waits for the demo cluster, which stays up for long.
 
-`python -m tests.cluster.node_lock` fails while the demo cluster has the node.
+`python -m devcluster.local.node_lock` fails while the demo cluster has the node.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from datavector.utils.fs import locked
-from tests.cluster.programs import cache
+from devcluster.programs import cache
 
 DEMO_HAS_NODE = "The demo cluster has this machine's node. Remove it first: make demo-cluster-down"
 
@@ -35,18 +35,20 @@ def node_folder(busy_error: Exception | None = None) -> Iterator[Path]:
 @contextmanager
 def as_demo_owner() -> Iterator[None]:
     """Make this process the one that `demo_owner` returns."""
-    (cache() / "demo-owner.pid").write_text(str(os.getpid()))  # first, so that a held lock never has a stale ID
+    (cache() / "demo-owner.pid").write_text(
+        str(os.getpid()), encoding="utf-8"
+    )  # first, so that a held lock never has a stale ID
     with locked(cache() / "demo-owner.lock"):
         yield
 
 
 def demo_owner() -> int | None:
     """Return the ID of the process that owns the demo's node. The lock proves that this process is still running."""
-    with (cache() / "demo-owner.lock").open("w") as lock:
+    with (cache() / "demo-owner.lock").open("w", encoding="utf-8") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)  # shared, or two callers could take each other for it
         except BlockingIOError:
-            return int((cache() / "demo-owner.pid").read_text())
+            return int((cache() / "demo-owner.pid").read_text(encoding="utf-8"))
     return None
 
 

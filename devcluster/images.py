@@ -20,10 +20,10 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from tests.cluster.node import CTR
-from tests.cluster.setup_commands import run
+from devcluster import ROOT
+from devcluster.local.node import CTR
+from devcluster.setup_commands import run
 
-PROJECT = Path(__file__).parents[2]
 PACKAGES = "python3,python3-venv,ca-certificates,coreutils,dash,findutils,grep,libstdc++6,mawk,sed,tar"
 CA_BUNDLE = "etc/ssl/certs/ca-certificates.crt"  # the S3 client needs one even for plain HTTP
 BASE = f"localhost/python:{hashlib.sha256(f'{PACKAGES},{CA_BUNDLE}'.encode()).hexdigest()[:12]}"
@@ -59,7 +59,10 @@ IMAGES = (AGGREGATOR, AGENT)
 
 def docker_runs() -> bool:
     """Return whether a Docker engine is running."""
-    return bool(shutil.which("docker")) and subprocess.run(["docker", "info"], capture_output=True).returncode == 0
+    return (
+        bool(shutil.which("docker"))
+        and subprocess.run(["docker", "info"], capture_output=True, check=False).returncode == 0
+    )
 
 
 def build_with_docker() -> None:
@@ -75,7 +78,7 @@ def build_for_node(folder: Path) -> list[Path]:
     """Build the images with buildah in parallel, and return their archives in `folder`."""
     mounted = folder / "lent"
     mounted.mkdir()
-    (mounted / "environment").write_text(_INSTALLER)
+    (mounted / "environment").write_text(_INSTALLER, encoding="utf-8")
     shutil.copy(Path(sys.prefix) / "bin" / "uv", mounted)
     volumes = {mounted: HOST_MOUNT, _packages(): HOST_MOUNT / "packages"}
     volumes |= {path: path for path in map(Path, _CLIENT_SETTINGS) if path.exists()}
@@ -128,7 +131,7 @@ def container_mounts(folder: Path) -> list[dict[str, Any]]:
 
 def _packages() -> Path:
     """Return uv's cache, which has the packages that .venv was installed from."""
-    folder = Path(os.environ.get("UV_CACHE_DIR") or PROJECT / ".cache").resolve()
+    folder = Path(os.environ.get("UV_CACHE_DIR") or ROOT / ".cache").resolve()
     folder.mkdir(exist_ok=True)
     return folder
 
@@ -143,14 +146,14 @@ def _package_indexes() -> dict[str, str]:
 
 
 def _arguments(image: Image, torch_backend: str) -> list[str]:
-    arguments = ["--file", str(PROJECT / image.dockerfile), "--target", image.target, "--tag", image.tag]
+    arguments = ["--file", str(ROOT / image.dockerfile), "--target", image.target, "--tag", image.tag]
     arguments += [f"--build-arg={name}" for name in _package_indexes()]  # with the environment's value
-    return [*arguments, f"--build-arg=TORCH_BACKEND={torch_backend}", str(PROJECT)]
+    return [*arguments, f"--build-arg=TORCH_BACKEND={torch_backend}", str(ROOT)]
 
 
 def _make_base() -> None:
     """Build the base image from Debian packages, once per machine, without running their install scripts."""
-    if subprocess.run(["buildah", "inspect", "--type=image", BASE], capture_output=True).returncode == 0:
+    if subprocess.run(["buildah", "inspect", "--type=image", BASE], capture_output=True, check=False).returncode == 0:
         return
     with _mounted() as (container, root):
         run("mmdebstrap", "--variant=extract", f"--include={PACKAGES}", "bookworm", root)

@@ -13,10 +13,10 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from tests.cluster.certificates import Authority
-from tests.cluster.client import Cluster, write_kubeconfig
-from tests.cluster.processes import Process
-from tests.ports import free_port
+from devcluster.client import Cluster, write_kubeconfig
+from devcluster.local.certificates import Authority
+from devcluster.ports import free_port
+from devcluster.processes import Process
 
 SECONDS_TO_START = 90
 POLL_SECONDS = 0.1

@@ -6,9 +6,9 @@ import time
 from contextlib import closing
 
 from datavector.demo.steps import print_text, spinner
-from demo.cluster import workspace
-from tests.e2e.pages import Terminal, page, section
-from tests.ports import free_port
+from devcluster.cluster_demo import workspace
+from devcluster.pages import Terminal, page, section
+from devcluster.ports import free_port
 
 PAGE = "docs/run-on-kubernetes.md"
 SECTIONS = (

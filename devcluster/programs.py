@@ -48,7 +48,7 @@ def install() -> Path:
             with tempfile.TemporaryDirectory(dir=cache(), prefix="installing-") as unfinished:
                 create = ["micromamba", "create", "--yes", "--quiet", f"--prefix={unfinished}/made"]
                 channel = ["--override-channels", "--channel=conda-forge"]
-                result = subprocess.run([*create, *channel, *PACKAGES], capture_output=True, text=True)
+                result = subprocess.run([*create, *channel, *PACKAGES], capture_output=True, text=True, check=False)
                 if result.returncode:
                     last_line = (result.stderr.strip() or f"exit code {result.returncode}").splitlines()[-1]
                     raise NoCluster(f"Kubernetes could not be installed: {last_line}")

@@ -21,9 +21,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.cluster.control_plane import POLL_SECONDS, SECONDS_TO_START, ControlPlane, ControlPlaneFailed
-from tests.cluster.programs import NoCluster
-from tests.cluster.volumes import STORAGE_CLASS, Volumes
+from devcluster.local.control_plane import POLL_SECONDS, SECONDS_TO_START, ControlPlane, ControlPlaneFailed
+from devcluster.local.volumes import STORAGE_CLASS, Volumes
+from devcluster.programs import NoCluster
 
 PACKAGES = (
     "containerd", "runc", "containernetworking-plugins", "nftables", "iproute2", "busybox-static", "buildah",
@@ -125,7 +125,7 @@ class Node(ControlPlane):
         if _command("nft", "list", "table", "ip", "kube-proxy", check=False):
             raise NoCluster("Another kube-proxy has its rules on this machine, so no node of ours can run here.")
         RUN.mkdir(mode=0o700)
-        (RUN / FOREIGN).write_text("\n".join(_network_namespaces()))
+        (RUN / FOREIGN).write_text("\n".join(_network_namespaces()), encoding="utf-8")
         folder = RUN / "cluster"  # below RUN, so that a later run recognises the processes by their command lines
         super().__init__(folder, programs=programs, address=_host_address())
         try:
@@ -169,7 +169,9 @@ class Node(ControlPlane):
         self._make_network(folder)
         self._start_containerd()
         self._import_pause()
-        (folder / "kubelet.yaml").write_text(_KUBELET.format(socket=SOCKET, pki=self._pki, gateway=GATEWAY))
+        (folder / "kubelet.yaml").write_text(
+            _KUBELET.format(socket=SOCKET, pki=self._pki, gateway=GATEWAY), encoding="utf-8"
+        )
         self._run(
             "kubelet", programs / "kubelet", f"--config={folder}/kubelet.yaml", f"--kubeconfig={self.kubeconfig}",
             f"--root-dir={RUN}/kubelet", f"--hostname-override={NAME}", f"--node-ip={self.address}",
@@ -178,7 +180,7 @@ class Node(ControlPlane):
             "kube-proxy", programs / "kube-proxy", f"--kubeconfig={self.kubeconfig}", f"--hostname-override={NAME}",
             f"--cluster-cidr={PODS}", "--proxy-mode=nftables",
         )  # fmt: skip
-        (folder / "Corefile").write_text(_COREDNS.format(gateway=GATEWAY, kubeconfig=self.kubeconfig))
+        (folder / "Corefile").write_text(_COREDNS.format(gateway=GATEWAY, kubeconfig=self.kubeconfig), encoding="utf-8")
         self._run("coredns", programs / "coredns", "-conf", folder / "Corefile")
         self.kubectl("create", "-f", "-", input=STORAGE_CLASS)
         self._volumes = Volumes(self.kubeconfig, RUN / "volumes")
@@ -192,11 +194,11 @@ class Node(ControlPlane):
         container = json.loads(_command("ctr", "oci", "spec"))
         container["mounts"] += self._mounts
         container["process"] = {"cwd": "/", "user": {"uid": 0, "gid": 0}, "env": [*self._environment]}
-        (self._root / "container.json").write_text(json.dumps(container))
+        (self._root / "container.json").write_text(json.dumps(container), encoding="utf-8")
         content = _CONTAINERD.format(
             root=RUN / "images", state=RUN / "containerd", socket=SOCKET, pause=PAUSE, folder=self._root
         )
-        (self._root / "containerd.toml").write_text(content)
+        (self._root / "containerd.toml").write_text(content, encoding="utf-8")
         self._run("containerd", "containerd", "-c", self._root / "containerd.toml")
         deadline = time.monotonic() + SECONDS_TO_START
         while not _is_containerd_up():
@@ -208,7 +210,7 @@ class Node(ControlPlane):
         _command("ip", "link", "add", BRIDGE, "type", "bridge")
         _command("ip", "address", "add", f"{GATEWAY}/24", "dev", BRIDGE)
         _command("ip", "link", "set", BRIDGE, "up")
-        Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
+        Path("/proc/sys/net/ipv4/ip_forward").write_text("1", encoding="utf-8")
         bridge = {
             "type": "bridge",
             "bridge": BRIDGE,
@@ -223,7 +225,7 @@ class Node(ControlPlane):
         }
         (folder / "cni").mkdir()
         network = {"cniVersion": "0.4.0", "name": "pods", "plugins": [bridge]}
-        (folder / "cni" / "10-pods.conflist").write_text(json.dumps(network))
+        (folder / "cni" / "10-pods.conflist").write_text(json.dumps(network), encoding="utf-8")
 
     def _import_pause(self) -> None:
         archive = RUN / "pause.tar"
@@ -241,11 +243,11 @@ def remove_leftovers() -> None:
     _remove_containers()
     for pid, _ in _processes():
         _kill(pid, signal.SIGKILL)
-    mounts = [line.split()[1] for line in Path("/proc/mounts").read_text().splitlines()]
+    mounts = [line.split()[1] for line in Path("/proc/mounts").read_text(encoding="utf-8").splitlines()]
     for mount in sorted(mounts, reverse=True):
         if mount.startswith(f"{RUN}/"):
             _command("umount", "--lazy", mount, check=False)
-    foreign = (RUN / FOREIGN).read_text().split() if (RUN / FOREIGN).exists() else _network_namespaces()
+    foreign = (RUN / FOREIGN).read_text(encoding="utf-8").split() if (RUN / FOREIGN).exists() else _network_namespaces()
     for name in _network_namespaces().difference(foreign):
         _command("umount", "--lazy", f"/run/netns/{name}", check=False)
         _command("ip", "netns", "del", name, check=False)
@@ -299,7 +301,7 @@ def _ctr(*args: str, check: bool = True) -> str:
 
 def _command(*args: str, check: bool = True) -> str:
     """Run a command and return its stdout. With `check`, raise ControlPlaneFailed if it fails."""
-    result = subprocess.run(args, capture_output=True, text=True)
+    result = subprocess.run(args, capture_output=True, text=True, check=False)
     if check and result.returncode:
         raise ControlPlaneFailed(f"{' '.join(args)}: {result.stderr.strip()}")
     return result.stdout

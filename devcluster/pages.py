@@ -8,9 +8,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.cluster.processes import Process
+from devcluster import ROOT
+from devcluster.processes import Process
 
-ROOT = Path(__file__).parents[2]
 HEADING = re.compile(r"^(#+) (.+)$", re.MULTILINE)
 FILE = re.compile(r"# (\S+\.yaml)\n")
 
@@ -26,7 +26,7 @@ def page(name: str, replacements: Mapping[str, str] | None = None) -> str:
         name: The path relative to the project, such as docs/hospital.md.
         replacements: New text by original text. Each original must occur in the page.
     """
-    text = (ROOT / name).read_text()
+    text = (ROOT / name).read_text(encoding="utf-8")
     for original, replacement in (replacements or {}).items():
         assert original in text, f"{name} does not show {original!r}"
         text = text.replace(original, replacement)
@@ -123,7 +123,7 @@ class Terminal:
         return outputs
 
     def save(self, name: str, content: str) -> None:
-        (self.folder / name).write_text(content)
+        (self.folder / name).write_text(content, encoding="utf-8")
 
     def type(self, line: str) -> str:
         """Run a command, and return its stdout and stderr. A command that ends with `&` runs until `close`."""
@@ -134,9 +134,9 @@ class Terminal:
         result = subprocess.run(
             ["bash", "-o", "pipefail", "-ec", line],
             cwd=self.folder, env=dict(self.environment), stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False,
         )  # fmt: skip
-        with self.transcript.open("a") as file:
+        with self.transcript.open("a", encoding="utf-8") as file:
             file.write(f"$ {line}\n{result.stdout}\n")
         if result.returncode:
             raise CommandFailed(f"$ {line}\n{result.stdout}")

@@ -12,14 +12,14 @@ from contextlib import closing, contextmanager, suppress
 from datavector.demo.steps import print_text
 from datavector.errors import DataVectorError
 from datavector.utils.fs import atomic_write
-from demo.cluster import workspace
-from tests.cluster.control_plane import POLL_SECONDS, ControlPlaneFailed
-from tests.cluster.images import BYTECODE, container_mounts
-from tests.cluster.node import Node, remove_leftovers
-from tests.cluster.node_lock import as_demo_owner, demo_owner, node_folder
-from tests.cluster.processes import Process
-from tests.cluster.programs import NoCluster, install
-from tests.cluster.setup_commands import SetupFailed
+from devcluster.cluster_demo import workspace
+from devcluster.images import BYTECODE, container_mounts
+from devcluster.local.control_plane import POLL_SECONDS, ControlPlaneFailed
+from devcluster.local.node import Node, remove_leftovers
+from devcluster.local.node_lock import as_demo_owner, demo_owner, node_folder
+from devcluster.processes import Process
+from devcluster.programs import NoCluster, install
+from devcluster.setup_commands import SetupFailed
 
 STOP_SECONDS = 120
 
