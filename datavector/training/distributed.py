@@ -9,7 +9,6 @@ parent is killed.
 from __future__ import annotations
 
 import json
-import mmap
 import os
 import signal
 import subprocess
@@ -21,12 +20,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import torch
 from torch import distributed
 
 from datavector.artifacts.base_model import BaseModel
+from datavector.data.mapped_tensor import map_tensor
 from datavector.errors import DataVectorError, GpuBusy, Interrupted, rebuild_error
 from datavector.training.device import choose_device, find_matching_gpus, translate_device_errors
 from datavector.training.settings import TrainSettings
@@ -44,6 +44,7 @@ from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import TEMPORARY_SUFFIX, translate_disk_full
 
 POLL_INTERVAL_SECONDS = 0.2
+MAPPED_TENSORS = ("images", "val_images")
 
 
 def fit_distributed(
@@ -100,29 +101,47 @@ def fit_distributed(
 
 @contextmanager
 def _shared_data_file(run: TrainingRun) -> Iterator[Path]:
-    """Write the run's data to a temporary file that all workers memory-map.
+    """Write the run's data to temporary files, for `_read_shared_data` in each worker.
 
-    If this process is killed, `remove_leftovers` deletes the file later.
+    If this process is killed, `remove_leftovers` deletes the files later.
     """
-    data = {
-        "images": run.images,
+    data: dict[str, Any] = {
         "labels": run.labels,
-        "val_images": run.val_images,
         "val_labels": run.val_labels,
         "case_sizes": tuple(run.case_sizes),
         "val_case_sizes": tuple(run.val_case_sizes),
         "min_steps": run.min_steps,
         "initial_head": dict(run.initial_head),
     }
-    with translate_disk_full(run.folder):
+    with translate_disk_full(run.folder), ExitStack() as cleanup:
         run.folder.mkdir(parents=True, exist_ok=True)
-        with tempfile.NamedTemporaryFile(dir=run.folder, prefix=".images.", suffix=TEMPORARY_SUFFIX) as file:
-            torch_save(data, file)
+
+        def new_file() -> IO[bytes]:
+            return cleanup.enter_context(
+                tempfile.NamedTemporaryFile(dir=run.folder, prefix=".images.", suffix=TEMPORARY_SUFFIX)
+            )
+
+        for name in MAPPED_TENSORS:
+            images = getattr(run, name)
+            file = new_file()
+            file.writelines(image.numpy().tobytes() for image in images)
             file.flush()
-            try:
-                yield Path(file.name)
-            finally:
-                _rendezvous_path(Path(file.name)).unlink(missing_ok=True)
+            data[name] = (file.name, tuple(images.shape), images.dtype)
+        file = new_file()
+        torch_save(data, file)
+        file.flush()
+        cleanup.callback(_rendezvous_path(Path(file.name)).unlink, missing_ok=True)
+        yield Path(file.name)
+
+
+def _read_shared_data(path: Path) -> dict[str, Any]:
+    """Map the images. A private mapping of `torch.load` must fit into memory, and FUSE may refuse a shared one."""
+    data: dict[str, Any] = torch.load(path, weights_only=True)
+    for name in MAPPED_TENSORS:
+        file_name, shape, dtype = data[name]
+        with Path(file_name).open("rb") as file:
+            data[name] = map_tensor(file, shape, dtype)
+    return data
 
 
 def _rendezvous_path(data_path: Path) -> Path:
@@ -192,8 +211,7 @@ def main() -> None:
         _join_process_group(context, _rendezvous_path(Path(config["data"])))
         rendezvous_done.set()
         signal.signal(signal.SIGTERM, lambda *_: stop.set())
-        torch.serialization.set_default_mmap_options(mmap.MAP_SHARED)  # a private mapping must fit into memory
-        data = torch.load(config["data"], mmap=True, weights_only=True)
+        data = _read_shared_data(Path(config["data"]))
         base = BaseModel.load(Path(config["base"]))
         if config["start"]:
             base = base.starting_from(Path(config["start"]))
