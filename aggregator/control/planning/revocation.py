@@ -33,7 +33,8 @@ def revoke_affected(withdrawn: Collection[str], versions: Iterable[ModelVersion]
     for version in candidates:
         if version.name in affected:
             names = sorted(_describe_source(source) for source in version.sources if source.digest in withdrawn)
-            revoked.append(version.with_phase(Phase.REVOKED, now=now, message=f"{', '.join(names)} was withdrawn"))
+            message = f"{', '.join(names)} {'were' if len(names) > 1 else 'was'} withdrawn"
+            revoked.append(version.with_phase(Phase.REVOKED, now=now, message=message))
     return revoked
 
 
