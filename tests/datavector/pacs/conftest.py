@@ -1,17 +1,20 @@
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Callable, Iterator
+from ipaddress import ip_address
 from pathlib import Path
 
 import numpy as np
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from datavector.labels import Classes
 from datavector.pacs import listener as listener_module
 from datavector.pacs.settings import ArchiveSettings, Peer
 from devcluster.ports import free_port
 from tests.datavector.pacs.pacs import Pacs
+from tests.datavector.pki.foreign_certificates import write_certificate
 from tests.datavector.release.samples import CLASSES, release_of
 from tests.dicom import write_dicom
 
@@ -74,15 +77,9 @@ def tls_pair(tmp_path: Path) -> tuple[Path, Path]:
 
 
 def self_signed(stem: Path, hosts: str) -> tuple[Path, Path]:
-    certificate = stem.with_suffix(".crt")
-    key = stem.with_suffix(".key")
-    names = f"subjectAltName={hosts}"
-    subprocess.run(
-        ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-days", "2",
-         "-subj", f"/CN={stem.name}", "-addext", names, "-keyout", key, "-out", certificate],
-        check=True, capture_output=True,
-    )  # fmt: skip
-    return certificate, key
+    entries = [host.split(":") for host in hosts.split(",")]
+    names = [x509.DNSName(name) if kind == "DNS" else x509.IPAddress(ip_address(name)) for kind, name in entries]
+    return write_certificate(stem, ec.generate_private_key(ec.SECP256R1()), names)
 
 
 @pytest.fixture

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import random
-import subprocess
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from datavector.errors import ArtifactError, CertificateError
@@ -17,6 +17,7 @@ from datavector.pki import sealed_bundle
 from datavector.pki.authority import init_authority, issue_hospital
 from datavector.pki.certificate import load_certificates
 from datavector.pki.sealed_bundle import bundle_from_certificate, read_bundle, write_bundle
+from tests.datavector.pki.foreign_certificates import write_certificate
 
 MakeBundle = Callable[..., Path]
 
@@ -124,16 +125,10 @@ def test_bundle_with_expired_certificate_is_rejected(make_bundle: MakeBundle, au
 def test_non_p256_certificate_can_sign_bundle_but_not_serve_as_recipient_key(
     authority: Path, tmp_path: Path, make_bundle: MakeBundle, key_type: str
 ) -> None:
-    for name in ("ca.key", "ca.crt"):
-        (tmp_path / name).write_bytes((authority / name).read_bytes())
-    name = "URI:spiffe://datavector.local/hospital/south"
-    subprocess.run(
-        ["openssl", "req", "-x509", "-newkey", key_type, "-nodes", "-days", "2", "-subj", "/CN=south",
-         "-CA", tmp_path / "ca.crt", "-CAkey", tmp_path / "ca.key", "-addext", f"subjectAltName={name}",
-         "-addext", "basicConstraints=critical,CA:FALSE",
-         "-keyout", tmp_path / "south.key", "-out", tmp_path / "south.crt"],
-        check=True, capture_output=True,
-    )  # fmt: skip
+    key = rsa.generate_private_key(65537, 2048) if key_type == "rsa:2048" else ed25519.Ed25519PrivateKey.generate()
+    identity = x509.UniformResourceIdentifier("spiffe://datavector.local/hospital/south")
+    (tmp_path / "ca.crt").write_bytes((authority / "ca.crt").read_bytes())
+    write_certificate(tmp_path / "south", key, [identity], authority)
     assert [*read_bundle(make_bundle(folder=tmp_path), authority / "ca.crt").decrypt_parts(AGGREGATOR_KEY)] == PARTS
     with pytest.raises(CertificateError, match="has no P-256 key; have the hospital write the first bundle"):
         bundle_from_certificate(tmp_path / "south.crt", authority / "ca.crt")

@@ -113,6 +113,8 @@ def test_paths_match_ignoring_case_and_unicode_form_if_unambiguous(tmp_path: Pat
     path = create_manifest(
         tmp_path, "file,label\nfüße/müller.png,x\nFÜSSE/a.png,y\n", *map(partial(normalize, "NFD"), names)
     )
+    if (tmp_path / path.name.upper()).exists():
+        pytest.skip("this file system ignores case by itself")
     assert [normalize("NFC", name) for name in labels_by_path(path)] == ["Füße/Müller.PNG", "Füße/a.png"]
     path.write_text("file,label\nfüße/B.png,x\nfüße/Ä.png,y\n", encoding="utf-8")
     with pytest.raises(UnreadableData, match="row 3: the file does not exist"):
