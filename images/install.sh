@@ -10,7 +10,7 @@
 # A build may lend what its machine has already, as devcluster/images.py does: /lent/environment sets UV_PROGRAM, and
 # variables of uv's.
 set -eu
-venv=$1 lock=$(dirname "$0")/requirements.txt
+venv=$1 lock=$(dirname "$0")/requirements.txt excludes=$(dirname "$0")/excludes.txt
 shift
 [ -z "${PACKAGE_INDEX:-}" ] || export PIP_INDEX_URL="$PACKAGE_INDEX" UV_DEFAULT_INDEX="$PACKAGE_INDEX"
 export UV_SYSTEM_CERTS=1 UV_COMPILE_BYTECODE=1
@@ -18,7 +18,6 @@ export UV_SYSTEM_CERTS=1 UV_COMPILE_BYTECODE=1
 
 work=$(mktemp -d)
 trap 'rm -r "$work"' EXIT
-echo triton > "$work/excludes"  # 700 MB that compile GPU code; nothing here does
 uv=${UV_PROGRAM:-$work/installer/bin/uv}
 if [ ! -x "$uv" ]; then
   awk '/^uv==/ { found = 1 } found { print } found && !/\\$/ { exit }' "$lock" > "$work/uv.txt"
@@ -49,7 +48,7 @@ fi
 own='^$'  # another build of torch brings its own CUDA, which the lock does not know
 "$uv" pip freeze | grep -q '^torch==.*+' && own='^(cuda|nvidia)-'
 awk -v own="$own" '/^[a-z]/ { left_out = $0 ~ own } !left_out' "$lock" > "$work/constraints"
-"$uv" pip install --constraints "$work/constraints" --build-constraints "$lock" --excludes "$work/excludes" "$@"
+"$uv" pip install --constraints "$work/constraints" --build-constraints "$lock" --excludes "$excludes" "$@"
 
 sed -n 's/^\([^ #]*==[^ ]*\).*/\1/p' "$lock" > "$work/pins"
 if "$uv" pip freeze | grep == | grep -vE "$own" | sed 's/+.*//' | grep -vxF -f "$work/pins"; then

@@ -20,7 +20,7 @@ def main() -> None:
     oldest_on_mac = int(re.search(r"on a Mac at least 3\.(\d+)", manual)[1])
     environment = os.environ | {"MACOSX_DEPLOYMENT_TARGET": re.search(r"macOS (\d+)", manual)[1] + ".0"}
     command = [find_uv_bin(), "pip", "compile", "--quiet", "pyproject.toml", "--extra=dev", "--only-binary=:all:"]
-    command += [f"--python={sys.executable}", "--constraints=images/requirements.txt"]
+    command += [f"--python={sys.executable}", "--constraints=images/requirements.txt", "--excludes=images/excludes.txt"]
     command += [f"--no-binary={name}" for name in PURE_PYTHON]
     for minor, platform in product(range(oldest, newest + 1), PLATFORMS):
         if "apple" in platform and minor < oldest_on_mac:
