@@ -1,4 +1,4 @@
-# Everything that a developer or a newcomer does, one target each. Needs Python 3.11 to 3.13, make and a package index.
+# Everything that a developer or a newcomer does, one target each. Needs Python 3.11 to 3.14, make and a package index.
 PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
@@ -9,8 +9,8 @@ READY  := $(VENV)/.ready
 LOCK   := images/requirements.txt
 OUT    ?= demo-out
 CORES  := $(shell getconf _NPROCESSORS_ONLN)
-# Each takes over 600 MB, and WSL2 has all processors but half the memory.
-MAX_WORKERS ?= 4
+# One for each 2.5 GB of memory: WSL2, for example, has all processors but half the memory.
+MAX_WORKERS ?= $(shell $(PYTHON) -c 'from datavector.utils.cpu_memory import available_memory; print(max(1, int(available_memory() / 2.5e9)))')
 TESTS   = pytest --numprocesses=$(shell expr $(CORES) + 1) --maxprocesses=$(MAX_WORKERS) --dist=worksteal --basetemp=.tests-$@ $(if $(CI),--durations=25)
 QUICK  := -m "not slow and not kubernetes"
 CORE   := tests/agent/training/test_finetune.py tests/datavector/training/test_full_fine_tuning.py \
@@ -24,14 +24,14 @@ export UV_SYSTEM_CERTS := 1
 unexport PYTHONDONTWRITEBYTECODE
 ifdef PACKAGE_INDEX
 export UV_DEFAULT_INDEX := $(PACKAGE_INDEX)
-else
-TORCH_BACKEND ?= auto
 endif
+# The build of torch, for .venv and for the clusters' images; see images/install.sh. A mirror has only the usual one.
+export TORCH_BACKEND ?= $(if $(PACKAGE_INDEX),,auto)
 
 # A worker for each core, and one for the time that others wait.
 test test-core test-all test-oldest test-recorded test-released record e2e-api: export OMP_NUM_THREADS := 1
 
-.PHONY: install demo demo-cluster demo-cluster-empty demo-cluster-down node-is-free e2e-demo test test-core test-all test-oldest test-recorded test-released record e2e e2e-api e2e-node e2e-smoke check docs reference bench bench-gpu stubs crds values lock format clean
+.PHONY: install demo demo-cluster demo-cluster-empty demo-cluster-down e2e-demo test test-core test-all test-oldest test-recorded test-released record e2e e2e-api e2e-node e2e-smoke check docs reference bench bench-gpu stubs crds values lock format clean
 
 demo: $(USABLE)         ## from images to one merged ONNX model, in minutes
 	@$(BIN)/datavector demo --output $(OUT)
@@ -79,21 +79,21 @@ record: $(READY)        ## what a release writes, for test-released: make record
 	$(BIN)/$(TESTS) tests/released/record.py
 	@rm -rf .tests-$@
 
-e2e: node-is-free e2e-api e2e-node ## with Kubernetes: KUBECONFIG's, or kind; CLUSTER=here runs one on this machine
-
-node-is-free: $(READY)
-	@$(BIN)/python -m devcluster.local.node_lock
+e2e: e2e-node e2e-api   ## with Kubernetes: KUBECONFIG's, or kind; CLUSTER=here runs one on this machine
 
 e2e-api: $(READY)
+	@$(BIN)/python -m devcluster.choice api
 	$(BIN)/$(TESTS) -m kubernetes
 
 e2e-node: $(READY)
+	@$(BIN)/python -m devcluster.choice node
 	$(BIN)/pytest tests/e2e
 
 e2e-smoke: $(READY)     ## the beginning of e2e-node: install, upload, Job and serve
 	$(BIN)/pytest tests/e2e -m smoke
 
-e2e-demo: node-is-free  ## make demo-cluster, the rest of its guide, and make demo-cluster-down
+e2e-demo: $(READY)      ## make demo-cluster, the rest of its guide, and make demo-cluster-down
+	@$(BIN)/python -m devcluster.choice node
 	$(BIN)/pytest tests/e2e/demo_cluster.py
 
 check: docs             ## style, types, architecture, generated files, charts, the manual
@@ -134,17 +134,17 @@ values: $(READY)        ## charts' values and tables of settings, from agent/set
 	$(BIN)/python tests/charts/check_values.py --write
 
 lock:                   ## the newest versions that pyproject.toml allows, with hashes, for development, CI and images
-	PYTHON=$(PYTHON) sh images/install.sh .cache/lock uv
+	PYTHON=$(PYTHON) TORCH_BACKEND= sh images/install.sh .cache/lock uv
 	.cache/lock/bin/uv pip compile --quiet --universal --python-version 3.11 --extra dev --extra gpu --upgrade --generate-hashes \
 	  --no-annotate --no-header --output-file $(LOCK) pyproject.toml
 	.cache/lock/bin/python tests/check_wheels.py
 
 INSTALL_LOG := .cache/install.log
 define install
-	@$(PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15) and "Python 3.11 to 3.13 is needed: make demo PYTHON=python3.12")'
+	@$(PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15) and "Python 3.11 to 3.14 is needed: make demo PYTHON=python3.12")'
 	@echo "Installing into $(VENV), which can take some minutes (details in $(INSTALL_LOG))"
 	@mkdir -p $(dir $(INSTALL_LOG))
-	@PYTHON=$(PYTHON) TORCH_BACKEND=$(TORCH_BACKEND) sh images/install.sh $(VENV) --editable '$(1)' $(2) \
+	@PYTHON=$(PYTHON) sh images/install.sh $(VENV) --editable '$(1)' $(2) \
 	  > $(INSTALL_LOG) 2>&1 || { cat $(INSTALL_LOG) >&2; exit 1; }
 	@touch $@
 endef

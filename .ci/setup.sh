@@ -7,7 +7,7 @@ export TORCH_BACKEND= REQUIRE_GPU_TESTS=1
 export FORBID_SKIPS=1  # see tests/skips.py
 
 # What a node, a Prometheus, a browser, an archive and the guides need beside Python and micromamba. Where they cannot
-# be installed, their tests are skipped, except the guide's that needs curl.
+# be installed, their tests are skipped, except those on a node and the guide's that needs curl, which fail.
 packages="containerd runc containernetworking-plugins nftables iproute2 busybox-static buildah mmdebstrap prometheus chromium orthanc dicom3tools curl eatmydata"
 if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null && ! dpkg -s $packages >/dev/null 2>&1; then
   { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $packages; } \

@@ -87,14 +87,14 @@ class Cluster:
             args: a kind and names, or kind/name; flags: --namespace, --all-namespaces, --selector, --field-selector.
         """
         positional = [item for item in args if not item.startswith("--")]
-        flags = dict(item.split("=", 1) if "=" in item else (item, "") for item in args if item.startswith("--"))
+        flags = dict(item.partition("=")[::2] for item in args if item.startswith("--"))
         namespace = "" if "--all-namespaces" in flags else flags.pop("--namespace", self.connection.namespace)
         flags.pop("--all-namespaces", None)
         kind, *names = positional[0].split("/") + positional[1:]
         resource = self.connection.resource(kind)
         if len(names) == 1:
             return self.connection.request("GET", resource.path(namespace, names[0]))
-        query = {_SELECTORS[name]: value for name, value in flags.items()}
+        query: Json = {_SELECTORS[name]: value for name, value in flags.items()}
         listing = self.connection.request("GET", resource.path(namespace), **query)
         return {"items": [item for item in listing["items"] if not names or item["metadata"]["name"] in names]}
 
@@ -104,14 +104,14 @@ class Cluster:
         Args:
             may_warn: If false, a warning from the server is an error.
         """
-        query = {"fieldValidation": "Strict", **({"dryRun": "All"} if dry_run else {})}
+        query: Json = {"fieldValidation": "Strict", **({"dryRun": "All"} if dry_run else {})}
         return self.connection.request(
             "POST", self._collection_path(content, namespace), content, may_warn=may_warn, **query
         )
 
     def apply(self, *contents: Json, namespace: str = "") -> None:
         """Create or update objects, like `kubectl apply --server-side --force-conflicts`."""
-        query = {"fieldManager": "kubectl", "force": "true", "fieldValidation": "Strict"}
+        query: Json = {"fieldManager": "kubectl", "force": "true", "fieldValidation": "Strict"}
         for manifest in contents:
             path = f"{self._collection_path(manifest, namespace)}/{manifest['metadata']['name']}"
             self.connection.request("PATCH", path, manifest, content_type="application/apply-patch+yaml", **query)
@@ -124,7 +124,7 @@ class Cluster:
             part: a subresource: "status".
         """
         path = "/".join(filter(None, (self._path(what, namespace), part)))
-        query = {"dryRun": "All"} if dry_run else {}
+        query: Json = {"dryRun": "All"} if dry_run else {}
         return self.connection.request("PATCH", path, change, content_type="application/merge-patch+json", **query)
 
     def bind_pod(self, name: str, node: str, *, namespace: str) -> None:

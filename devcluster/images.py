@@ -9,20 +9,18 @@ from __future__ import annotations
 import hashlib
 import os
 import shutil
-import subprocess
 import sys
 import sysconfig
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
 from devcluster import ROOT
 from devcluster.local.node import CTR
-from devcluster.setup_commands import run
+from devcluster.setup_commands import progress, run, succeeds
 
 PACKAGES = "python3,python3-venv,ca-certificates,coreutils,dash,findutils,grep,libstdc++6,mawk,sed,tar"
 CA_BUNDLE = "etc/ssl/certs/ca-certificates.crt"  # the S3 client needs one even for plain HTTP
@@ -57,21 +55,14 @@ AGENT = Image("datavector-agent", "Dockerfile.agent", "agent")
 IMAGES = (AGGREGATOR, AGENT)
 
 
-def docker_runs() -> bool:
-    """Return whether a Docker engine is running."""
-    return (
-        bool(shutil.which("docker"))
-        and subprocess.run(["docker", "info"], capture_output=True, check=False).returncode == 0
-    )
-
-
 def build_with_docker() -> None:
-    """Build the images for a cluster without GPUs. Behind a package mirror, PyTorch's own index may be out of reach."""
-    indexes = _package_indexes()
-    torch_backend = "" if indexes else "cpu"
-    environment = {**indexes, "DOCKER_BUILDKIT": "1"}
+    """Build the images. On a terminal, BuildKit shows its own progress."""
+    # An attestation has a time, and so would give an unchanged image a new ID.
+    environment = {**_package_indexes(), "DOCKER_BUILDKIT": "1", "BUILDX_NO_DEFAULT_ATTESTATIONS": "1"}
+    is_terminal = sys.stdout.isatty()
     for image in IMAGES:
-        run("docker", "build", "--load", *_arguments(image, torch_backend), environment=environment, capture=False)
+        with nullcontext() if is_terminal else progress(f"building {image.name}"):
+            run("docker", "build", "--load", *_arguments(image), environment=environment, capture=not is_terminal)
 
 
 def build_for_node(folder: Path) -> list[Path]:
@@ -83,13 +74,12 @@ def build_for_node(folder: Path) -> list[Path]:
     volumes = {mounted: HOST_MOUNT, _packages(): HOST_MOUNT / "packages"}
     volumes |= {path: path for path in map(Path, _CLIENT_SETTINGS) if path.exists()}
     volume_flags = [f"--volume={path}:{inside}" for path, inside in volumes.items()]
-    _, _, torch_backend = version("torch").partition("+")  # must match .venv, whose packages are mounted
     indexes = _package_indexes()
 
     def build(image: Image) -> Path:
         archive = folder / f"{image.name}.tar"
-        options = ["--isolation=chroot", "--network=host", "--layers=false", f"--build-arg=PYTHON={BASE}"]
-        run("buildah", "build", *options, *volume_flags, *_arguments(image, torch_backend), environment=indexes)
+        options = ["--isolation=chroot", "--network=host", "--layers=false"]
+        run("buildah", "build", *options, *volume_flags, *_arguments(image, BASE), environment=indexes)
         run("buildah", "push", "--quiet", image.tag, f"docker-archive:{archive}:{image.tag}")
         run("buildah", "rmi", image.tag)
         return archive
@@ -145,15 +135,18 @@ def _package_indexes() -> dict[str, str]:
     return indexes
 
 
-def _arguments(image: Image, torch_backend: str) -> list[str]:
+def _arguments(image: Image, default_base: str = "") -> list[str]:
+    """Return a build's arguments. TORCH_BACKEND is the Makefile's, with which .venv was installed too."""
     arguments = ["--file", str(ROOT / image.dockerfile), "--target", image.target, "--tag", image.tag]
     arguments += [f"--build-arg={name}" for name in _package_indexes()]  # with the environment's value
-    return [*arguments, f"--build-arg=TORCH_BACKEND={torch_backend}", str(ROOT)]
+    if base := os.environ.get("BASE_IMAGE") or default_base:
+        arguments.append(f"--build-arg=PYTHON={base}")
+    return [*arguments, f"--build-arg=TORCH_BACKEND={os.environ.get('TORCH_BACKEND', 'auto')}", str(ROOT)]
 
 
 def _make_base() -> None:
     """Build the base image from Debian packages, once per machine, without running their install scripts."""
-    if subprocess.run(["buildah", "inspect", "--type=image", BASE], capture_output=True, check=False).returncode == 0:
+    if succeeds("buildah", "inspect", "--type=image", BASE):
         return
     with _mounted() as (container, root):
         run("mmdebstrap", "--variant=extract", f"--include={PACKAGES}", "bookworm", root)

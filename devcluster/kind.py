@@ -4,15 +4,22 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
+from datavector.utils.fs import atomic_write, locked
+from devcluster.client import Cluster
 from devcluster.images import IMAGES
-from devcluster.setup_commands import run
+from devcluster.programs import cache
+from devcluster.setup_commands import logger, progress, run
+
+# Docker's image IDs by tag, beside the kubeconfig. With Docker's containerd store, the node's own IDs are others.
+LOADED_IMAGES = "loaded-images.json"
 
 
 def create_kind_cluster(name: str, kubeconfig: Path, host_folders: Sequence[Path] = ()) -> None:
-    """Create a cluster, write its kubeconfig, and load the images that `build_with_docker` has built.
+    """Create a cluster, and write its kubeconfig.
 
     Args:
         host_folders: folders of this machine that the node gets, read-only and at the same paths.
@@ -27,9 +34,39 @@ def create_kind_cluster(name: str, kubeconfig: Path, host_folders: Sequence[Path
     if node_image := os.environ.get("KIND_NODE_IMAGE"):
         options.append(f"--image={node_image}")
     run("kind", "create", "cluster", *options, capture=False)
+    kubeconfig.with_name(LOADED_IMAGES).unlink(missing_ok=True)
+
+
+def load_images(name: str, kubeconfig: Path) -> None:
+    """Load those images of `build_with_docker` that the cluster lacks."""
+    record = kubeconfig.with_name(LOADED_IMAGES)
+    loaded = json.loads(record.read_bytes()) if record.exists() else {}
     environment = {"TMPDIR": str(kubeconfig.parent)}  # the Docker snap cannot write to /tmp
-    for image in IMAGES:  # one at a time, because kind writes them to a temporary archive first
-        run("kind", "load", "docker-image", f"--name={name}", image.tag, capture=False, environment=environment)
+    for number, image in enumerate(IMAGES, start=1):  # one at a time, because kind writes a temporary archive first
+        image_id, size = run("docker", "image", "inspect", "--format={{.Id}} {{.Size}}", image.tag).split()
+        if loaded.get(image.tag) == image_id:
+            logger.info("The node has this image already")
+            continue
+        with progress(f"loading image {number} of {len(IMAGES)}, {int(size) / 1e9:.1f} GB at about 1 GB a minute"):
+            run("kind", "load", "docker-image", f"--name={name}", image.tag, environment=environment)
+        loaded[image.tag] = image_id
+        with atomic_write(record) as file:
+            file.write(json.dumps(loaded).encode())
+
+
+@contextmanager
+def temporary_kind_cluster(name: str, folder: Path) -> Iterator[Cluster]:
+    """Yield a new cluster without the images. It waits for a running one of that name, and replaces a leftover."""
+    kubeconfig = folder / "kubeconfig"
+    with locked(cache() / f"{name}.lock"):
+        delete_kind_cluster(name, kubeconfig)
+        try:
+            create_kind_cluster(name, kubeconfig)
+            cluster = Cluster(kubeconfig, folder)
+            cluster.is_disposable = True
+            yield cluster
+        finally:
+            delete_kind_cluster(name, kubeconfig)
 
 
 def delete_kind_cluster(name: str, kubeconfig: Path) -> None:

@@ -9,14 +9,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from devcluster import ROOT
-from devcluster.processes import Process
+from devcluster.processes import Process, describe_exit
 
 HEADING = re.compile(r"^(#+) (.+)$", re.MULTILINE)
 FILE = re.compile(r"# (\S+\.yaml)\n")
 
 
 class CommandFailed(AssertionError):
-    """The message has the command, and what it printed."""
+    """The message has the exit status, the command, and what it printed."""
 
 
 def page(name: str, replacements: Mapping[str, str] | None = None) -> str:
@@ -139,5 +139,7 @@ class Terminal:
         with self.transcript.open("a", encoding="utf-8") as file:
             file.write(f"$ {line}\n{result.stdout}\n")
         if result.returncode:
-            raise CommandFailed(f"$ {line}\n{result.stdout}")
+            raise CommandFailed(
+                f"this command failed with {describe_exit(result.returncode)}:\n$ {line}\n{result.stdout}"
+            )
         return result.stdout

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -56,3 +57,12 @@ class Process:
     def tail(self) -> str:
         """Return the last lines of the log."""
         return "\n".join(self.log.read_text(errors="replace", encoding="utf-8").splitlines()[-TAIL_LINES:])
+
+
+def describe_exit(returncode: int) -> str:
+    """Say how a failed command ended. A shell reports its child's signal as 128 plus the signal's number."""
+    number = -returncode if returncode < 0 else returncode - 128
+    if number not in set(signal.Signals):
+        return f"exit status {returncode}"
+    hint = ", perhaps for lack of memory" if number == signal.SIGKILL else ""
+    return f"exit status {128 + number} ({signal.Signals(number).name}{hint})"

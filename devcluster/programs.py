@@ -10,6 +10,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from datavector.errors import DataVectorError
 from datavector.utils.fs import locked
 
 KUBERNETES_VERSION = os.environ.get("KUBERNETES_VERSION", "1.34.3")
@@ -24,8 +25,8 @@ PACKAGES = (
 )
 
 
-class NoCluster(Exception):
-    """No cluster can run here. The message says why."""
+class NoCluster(DataVectorError):
+    """The chosen cluster cannot run here."""
 
 
 def install() -> Path:
@@ -38,9 +39,9 @@ def install() -> Path:
         NoCluster: CLUSTER=here is not set, micromamba is missing, or the installation failed.
     """
     if os.environ.get("CLUSTER") != "here":
-        raise NoCluster("Kubernetes is installed where that is asked for: CLUSTER=here.")
+        raise NoCluster("Kubernetes and Helm are not installed", remedy="add CLUSTER=here to install them")
     if not shutil.which("micromamba"):
-        raise NoCluster("Kubernetes comes from conda-forge, and there is no micromamba here.")
+        raise NoCluster("Kubernetes comes from conda-forge, and there is no micromamba here", remedy="install it")
     folder = cache() / hashlib.sha256(repr(PACKAGES).encode()).hexdigest()
     with locked(folder.with_suffix(".lock")):
         if not folder.exists():
@@ -51,7 +52,9 @@ def install() -> Path:
                 result = subprocess.run([*create, *channel, *PACKAGES], capture_output=True, text=True, check=False)
                 if result.returncode:
                     last_line = (result.stderr.strip() or f"exit code {result.returncode}").splitlines()[-1]
-                    raise NoCluster(f"Kubernetes could not be installed: {last_line}")
+                    raise NoCluster(
+                        f"Kubernetes could not be installed: {last_line}", remedy="correct that, and try again"
+                    )
                 Path(unfinished, "made").rename(folder)
     return folder / "bin"
 

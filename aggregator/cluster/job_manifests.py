@@ -22,6 +22,7 @@ MANAGED_LABELS = {MANAGED_BY: "datavector"}
 VERSION_LABEL = f"{GROUP}/version"  # the ModelVersion that a Job builds
 TEMPLATE_ANNOTATION = f"{GROUP}/template"  # digest of the Pod template, to detect changed settings
 STORE_LABELS = {f"{GROUP}/store": "true"}  # marks Pods that mount the store; the chart keeps them on one node
+JOB_LABELS = {**MANAGED_LABELS, **STORE_LABELS, "app.kubernetes.io/name": "datavector-job"}
 # Jobs need no network. A service mesh's proxy would outlive the Job's container, and so keep the Pod from ending.
 NO_ISTIO_LABELS = {"sidecar.istio.io/inject": "false"}
 NO_LINKERD_ANNOTATIONS = {"linkerd.io/inject": "disabled"}
@@ -67,7 +68,7 @@ def merge_job(version: ModelVersion, settings: JobSettings, defaults: JobDefault
     Args:
         weight_bytes: size of the base model's weights, which determines the default memory; 0 if unknown.
     """
-    labels = {**MANAGED_LABELS, **STORE_LABELS, "app.kubernetes.io/name": "datavector-job", VERSION_LABEL: version.name}
+    labels = {**JOB_LABELS, VERSION_LABEL: version.name}
     metadata = {"labels": {**labels, **NO_ISTIO_LABELS}, "annotations": NO_LINKERD_ANNOTATIONS}
     template = {"metadata": metadata, "spec": _pod_spec(version, settings, defaults, weight_bytes)}
     digest = hashlib.sha256(canonical_json(template)).hexdigest()

@@ -15,9 +15,9 @@ from datavector.demo.steps import print_text
 from datavector.errors import DataVectorError, Interrupted
 from datavector.utils.fs import locked
 from devcluster import setup_commands
-from devcluster.cluster_demo import guide, workspace
-from devcluster.cluster_demo.providers import PROVIDERS, chosen_provider
-from devcluster.pages import CommandFailed
+from devcluster.choice import ClusterChoice, demo_choice
+from devcluster.cluster_demo import guide, reuse, workspace
+from devcluster.cluster_demo.providers import PROVIDERS
 from devcluster.programs import cache
 
 ENTER = f"""
@@ -34,14 +34,20 @@ NEXT_STEPS = f"""Then try:
 {guide.PAGE} explains each step, and goes on with a withdrawal."""
 
 
-def create_cluster() -> None:
-    """Create an empty cluster with the images loaded. It replaces an earlier one, in whatever state that is."""
-    provider = chosen_provider()
+def prepare_cluster() -> None:
+    """Provide an empty cluster with the current images. The quick steps come first, so that a failure costs little."""
+    provider = PROVIDERS[demo_choice()]
     provider.check_prerequisites()
-    remove_cluster()
+    guide.check_prerequisites()
     guide.print_heading("Create a cluster")
-    workspace.create()
-    provider.create()
+    if reuse.empty_existing_cluster():
+        workspace.reset()
+    else:
+        remove_cluster()
+        workspace.reset()
+        provider.create()
+        reuse.mark_reusable()
+    provider.provide_images()
 
 
 def remove_cluster() -> None:
@@ -52,7 +58,7 @@ def remove_cluster() -> None:
 
 def up() -> None:
     started_at = time.monotonic()
-    create_cluster()
+    prepare_cluster()
     created_at = time.monotonic()
     guide.follow()
     print_text(
@@ -63,7 +69,7 @@ def up() -> None:
 
 
 def empty() -> None:
-    create_cluster()
+    prepare_cluster()
     print_text(f"{ENTER}\nThen follow {guide.PAGE}.")
 
 
@@ -72,26 +78,32 @@ def down() -> None:
     print_text("No demo cluster is left.")
 
 
+def make_command(action: str) -> str:
+    target = "demo-cluster" if action == "up" else f"demo-cluster-{action}"
+    return f"make {target} CLUSTER=here" if demo_choice() is ClusterChoice.HERE else f"make {target}"
+
+
 def main() -> None:
     actions = {"up": up, "empty": empty, "down": down}
     parser = argparse.ArgumentParser(prog="python -m devcluster.cluster_demo", description=__doc__)
     parser.add_argument("action", choices=actions)
-    action = actions[parser.parse_args().action]
+    name = parser.parse_args().action
     setup_commands.logger.addHandler(logging.StreamHandler(sys.stdout))
     setup_commands.logger.setLevel(logging.INFO)
     setup_commands.logger.propagate = False
     busy = DataVectorError("another `make demo-cluster` is running", remedy="wait for it, or stop it with Ctrl-C")
-    start_again = "the same command starts again, and `make demo-cluster-down` removes what is left"
+    start_again = (
+        f"`{make_command(name)}` starts again, and keeps the node if that works; `make demo-cluster-down` removes it"
+    )
     try:
         with locked(cache() / "demo.lock", busy):
-            action()
+            actions[name]()
     except KeyboardInterrupt:
         raise Interrupted("interrupted", remedy=start_again) from None
     except setup_commands.SetupFailed as error:
         raise DataVectorError(str(error), remedy=start_again) from error
-    except CommandFailed as error:
-        inspect = f"`cd {workspace.FOLDER.name} && . ./activate && kubectl get pods --all-namespaces` shows the Pods"
-        raise DataVectorError(f"this command failed:\n{error}", remedy=f"{inspect}; {start_again}") from error
+    except guide.StepFailed as error:
+        raise DataVectorError(error.message, remedy=f"{error.remedy}. Or {start_again}") from error
 
 
 if __name__ == "__main__":

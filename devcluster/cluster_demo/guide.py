@@ -5,10 +5,13 @@ from __future__ import annotations
 import time
 from contextlib import closing
 
+from datavector.backbones.pretrained import find_weights
 from datavector.demo.steps import print_text, spinner
+from datavector.errors import BaseModelError, DataVectorError
 from devcluster.cluster_demo import workspace
-from devcluster.pages import Terminal, page, section
+from devcluster.pages import CommandFailed, Terminal, page, section
 from devcluster.ports import free_port
+from devcluster.prerequisites import require_programs
 
 PAGE = "docs/run-on-kubernetes.md"
 SECTIONS = (
@@ -21,6 +24,11 @@ SECTIONS = (
     "Request a prediction",
 )
 FORWARDED_PORT = "8080"
+ARCHITECTURE = "dinov2_small"  # of the guide's base model
+
+
+class StepFailed(DataVectorError):
+    """A command of the guide has failed."""
 
 
 class PrintingTerminal(Terminal):
@@ -40,13 +48,29 @@ class PrintingTerminal(Terminal):
         return output
 
 
+def check_prerequisites() -> None:
+    """Check the programs that the guide calls, and download the weights that it needs."""
+    require_programs("bash", "curl", "tar")
+    try:
+        find_weights(ARCHITECTURE, None)
+    except BaseModelError as error:
+        raise DataVectorError(error.message, remedy="check your network, or set HTTPS_PROXY or HF_ENDPOINT") from error
+
+
 def follow() -> None:
     text = page(PAGE, {FORWARDED_PORT: str(free_port())})
     terminal = PrintingTerminal(workspace.FOLDER, workspace.environment(), workspace.FOLDER / "transcript.txt")
     with closing(terminal):
         for number, heading in enumerate(SECTIONS, start=1):
             print_heading(f"[{number}/{len(SECTIONS)}] {heading}")
-            terminal.follow(section(text, heading))
+            try:
+                terminal.follow(section(text, heading))
+            except CommandFailed as error:
+                raise StepFailed(
+                    str(error).rstrip(),
+                    remedy=f"the cluster is still up: `cd {workspace.FOLDER.name} && . ./activate`, "
+                    f'and go on by hand at "{heading}" in {PAGE}',
+                ) from error
 
 
 def print_heading(text: str) -> None:

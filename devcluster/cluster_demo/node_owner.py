@@ -6,8 +6,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 
 from datavector.demo.steps import print_text
 from datavector.errors import DataVectorError
@@ -18,7 +17,7 @@ from devcluster.local.control_plane import POLL_SECONDS, ControlPlaneFailed
 from devcluster.local.node import Node, remove_leftovers
 from devcluster.local.node_lock import as_demo_owner, demo_owner, node_folder
 from devcluster.processes import Process
-from devcluster.programs import NoCluster, install
+from devcluster.programs import install
 from devcluster.setup_commands import SetupFailed
 
 STOP_SECONDS = 120
@@ -36,12 +35,10 @@ def require_no_tests() -> None:
             pass
 
 
-@contextmanager
-def starting() -> Iterator[None]:
-    """Start the node while the block runs, and then wait until it is ready. After an error, stop it again."""
-    owner = Process([sys.executable, "-m", __name__], workspace.FOLDER / "node.log")
+def start() -> None:
+    """Start the node, and wait until it is ready. After an error, stop it again."""
+    owner = Process([sys.executable, "-m", __name__], workspace.CLUSTER / "node.log")
     try:
-        yield
         while not workspace.KUBECONFIG.exists():
             if not owner.running:
                 raise SetupFailed(f"the node did not start:\n{owner.tail()}")
@@ -87,5 +84,5 @@ def _exit_once(_signal: int, _frame: object) -> None:
 if __name__ == "__main__":
     try:
         _own_node()
-    except (DataVectorError, NoCluster, ControlPlaneFailed) as error:
+    except (DataVectorError, ControlPlaneFailed) as error:
         sys.exit(str(error))

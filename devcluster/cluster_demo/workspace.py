@@ -13,15 +13,25 @@ from devcluster import ROOT
 
 FOLDER = ROOT / "demo-cluster-out"
 DATA = FOLDER / "data"
-PROGRAMS = FOLDER / "bin"
-KUBECONFIG = FOLDER / "kubeconfig"
+CLUSTER = FOLDER / "cluster"  # what lasts as long as the cluster
+PROGRAMS = CLUSTER / "bin"
+KUBECONFIG = CLUSTER / "kubeconfig"
 
 IMAGES_BY_OWNER = {"north": {"train": 100, "test": 50}, "south": {"train": 100, "test": 50}, "reference": {"train": 40}}
 # Variables that would point a command to another cluster or namespace, or change its settings.
 IGNORED_PREFIXES = ("HELM_KUBE", "HELM_NAMESPACE", "KUBERNETES_MASTER", "DATAVECTOR_")
 
 
-def create() -> None:
+def reset() -> None:
+    """Give the folder the content with which the guide begins."""
+    kept = {CLUSTER, DATA}  # kind's node has mounted DATA, and would not see a new folder of that name
+    for folder in kept:
+        folder.mkdir(parents=True, exist_ok=True)
+    for path in {*FOLDER.iterdir(), *DATA.iterdir()} - kept:
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
     print_text(f"Drawing synthetic skin lesions into {DATA}")
     for clinic, (owner, counts) in enumerate(IMAGES_BY_OWNER.items()):
         groups = [ImageGroup(split, clinic, count, equal_shares(LABELS)) for split, count in counts.items()]

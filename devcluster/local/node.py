@@ -30,6 +30,7 @@ PACKAGES = (
     "mmdebstrap",
 )  # fmt: skip
 PROGRAMS = ("containerd", "ctr", "runc", "nft", "ip", "busybox", "buildah", "mmdebstrap")
+USE_KIND = "leave out CLUSTER=here to use kind"
 
 RUN = Path("/run/datavector-node")
 SOCKET = RUN / "containerd.sock"
@@ -93,9 +94,9 @@ def require_node() -> None:
         NoCluster: It cannot; the message says why.
     """
     if os.geteuid() != 0:
-        raise NoCluster("A Kubernetes node needs root.")
+        raise NoCluster("a node on this machine needs root", remedy=USE_KIND)
     if missing := [name for name in PROGRAMS if shutil.which(name) is None]:
-        raise NoCluster(f"A Kubernetes node needs {', '.join(missing)}: apt-get install {' '.join(PACKAGES)}")
+        raise NoCluster(f"a node needs {', '.join(missing)}", remedy=f"apt-get install {' '.join(PACKAGES)}")
 
 
 class Node(ControlPlane):
@@ -123,7 +124,7 @@ class Node(ControlPlane):
         self._mounts, self._environment = mounts, environment
         remove_leftovers()
         if _command("nft", "list", "table", "ip", "kube-proxy", check=False):
-            raise NoCluster("Another kube-proxy has its rules on this machine, so no node of ours can run here.")
+            raise NoCluster("another cluster's kube-proxy has its rules on this machine", remedy=USE_KIND)
         RUN.mkdir(mode=0o700)
         (RUN / FOREIGN).write_text("\n".join(_network_namespaces()), encoding="utf-8")
         folder = RUN / "cluster"  # below RUN, so that a later run recognises the processes by their command lines

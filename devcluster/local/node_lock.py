@@ -1,22 +1,16 @@
-"""Who may use the local node. Test runs take turns, but none waits for the demo cluster, which stays up for long.
-
-`python -m devcluster.local.node_lock` fails while the demo cluster has the node.
-"""
+"""Who may use the local node. Test runs take turns, but none waits for the demo cluster, which stays up for long."""
 
 from __future__ import annotations
 
 import fcntl
 import os
 import shutil
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 from datavector.utils.fs import locked
-from devcluster.programs import cache
-
-DEMO_HAS_NODE = "The demo cluster has this machine's node. Remove it first: make demo-cluster-down"
+from devcluster.programs import NoCluster, cache
 
 
 @contextmanager
@@ -52,5 +46,6 @@ def demo_owner() -> int | None:
     return None
 
 
-if __name__ == "__main__":
-    sys.exit(DEMO_HAS_NODE if demo_owner() else 0)
+def require_no_demo() -> None:
+    if demo_owner():
+        raise NoCluster("the demo cluster has this machine's node", remedy="remove it first: make demo-cluster-down")

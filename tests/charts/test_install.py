@@ -147,6 +147,12 @@ def test_release_upgrades_rolls_back_and_keeps_its_volume_on_uninstall(
 
 def remove_finalizers(space: Namespace) -> None:
     """Finalize deleted volumes and claims, as the controllers that this server lacks would."""
+    if space.cluster.runs_pods:  # it has them
+        kinds = "pv", "pvc"
+        space.until(
+            lambda: all("deletionTimestamp" not in item["metadata"] for kind in kinds for item in space.items(kind))
+        )
+        return
     for kind in ("pv", "pvc"):
         for resource in space.items(kind):
             claim_namespace = resource["spec"].get("claimRef", resource["metadata"])["namespace"]

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import socket
 import uuid
 from collections.abc import Callable, Iterator
@@ -18,15 +17,17 @@ from pathlib import Path
 import pytest
 
 from datavector.utils.fs import locked
+from devcluster.choice import ClusterChoice, e2e_choice, require_cluster
 from devcluster.client import Cluster
 from devcluster.ports import free_port
 from devcluster.processes import Process
-from devcluster.programs import NoCluster, install
+from devcluster.programs import NoCluster, find_helm, install
 from tests.cluster.aggregation import Namespace
 from tests.cluster.kubelet import Kubelet
-from tests.cluster.sharing import shared_control_plane
+from tests.cluster.sharing import shared_cluster
 
 CRD_FOLDER = Path(__file__).parents[2] / "charts" / "crds" / "templates"
+ONLY_HERE = "need a stand-in kubelet, a control plane of their own or MinIO"
 RESTRICTED = {"pod-security.kubernetes.io/enforce": "restricted"}
 
 
@@ -38,24 +39,28 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
-    """Install the programs that the selected tests need."""
-    needed = {name for item in session.items for name in getattr(item, "fixturenames", ())}
-    must_install = ("cluster" in needed and not _external_kubeconfig()) or (
-        "helm" in needed and not shutil.which("helm")
-    )
-    must_install = must_install or "object_store" in needed
-    if must_install and not session.config.option.collectonly:
+    """Install the programs, if the selected tests need them."""
+    if any(item.get_closest_marker("kubernetes") for item in session.items) and not session.config.option.collectonly:
         with session.config.pluginmanager.getplugin("capturemanager").global_and_fixture_disabled():
-            _install()
+            _why_no_cluster()
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> Iterator[None]:
+    yield
+    skipped = terminalreporter.stats.get("skipped", [])
+    if count := sum(ONLY_HERE in str(report.longrepr) for report in skipped):
+        terminalreporter.write_line(f"{count} tests {ONLY_HERE}. To run them too: make e2e-api CLUSTER=here")
 
 
 @pytest.fixture(scope="session")
 def programs() -> Path:
-    """The folder with the Kubernetes programs and helm. Skips the test if they cannot be installed."""
-    folder = _install()
-    if isinstance(folder, NoCluster):
-        pytest.skip(str(folder))
-    return folder
+    """The folder with the programs of Kubernetes, helm and MinIO."""
+    if e2e_choice() is not ClusterChoice.HERE:
+        pytest.skip(ONLY_HERE)
+    if reason := _why_no_cluster():
+        pytest.skip(reason)
+    return install()
 
 
 @pytest.fixture(scope="session")
@@ -66,23 +71,24 @@ def run_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="session")
-def cluster(
-    run_folder: Path, tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
-) -> Iterator[Cluster]:
-    """The cluster of KUBECONFIG if that names a file, else a control plane on loopback, one for all workers."""
+def cluster(run_folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """The chosen cluster, one for all workers."""
+    if reason := _why_no_cluster():
+        pytest.skip(reason)
     folder = tmp_path_factory.mktemp("cluster")
-    if kubeconfig := _external_kubeconfig():
-        yield Cluster(kubeconfig, folder)
+    if e2e_choice() is ClusterChoice.KUBECONFIG:
+        yield Cluster(Path(os.environ["KUBECONFIG"]), folder)
         return
-    with shared_control_plane(run_folder, folder, programs=request.getfixturevalue("programs")) as control_plane:
-        yield control_plane
+    with shared_cluster(run_folder, folder) as shared:
+        yield shared
 
 
 @pytest.fixture(scope="session")
-def helm(request: pytest.FixtureRequest) -> Path:
-    """The helm on PATH, or else the one from conda-forge."""
-    on_path = shutil.which("helm")
-    return Path(on_path) if on_path else request.getfixturevalue("programs") / "helm"
+def helm() -> Path:
+    try:
+        return find_helm()
+    except NoCluster as error:
+        pytest.skip(str(error))
 
 
 @pytest.fixture
@@ -137,7 +143,7 @@ def namespace(cluster: Cluster) -> Iterator[str]:
 def start_kubelet(cluster: Cluster, namespace: str, tmp_path: Path) -> Iterator[Callable[..., Kubelet]]:
     """Return a function that starts a `Kubelet` for the namespace: `start_kubelet(volumes={"store": path})`."""
     if cluster.runs_pods:
-        pytest.skip("the cluster in KUBECONFIG has nodes of its own")
+        pytest.skip(ONLY_HERE)
     with ExitStack() as stack:
 
         def start(**options: object) -> Kubelet:
@@ -155,8 +161,6 @@ def nodes(cluster: Cluster, programs: Path, tmp_path: Path) -> Iterator[str]:
 
     It leaves other tests' Pods alone. No Pod runs on these nodes.
     """
-    if cluster.runs_pods:
-        pytest.skip("the cluster in KUBECONFIG has nodes of its own")
     for name, size in (("small", 8), ("large", 80)):
         status = {
             "allocatable": {"cpu": size, "memory": f"{size}Gi", "ephemeral-storage": "100Gi", "pods": 100},
@@ -190,16 +194,11 @@ def install_crds(cluster: Cluster) -> tuple[str, ...]:
     return names
 
 
-def _external_kubeconfig() -> Path | None:
-    """Return the file that KUBECONFIG names, if it exists."""
-    path = Path(os.environ.get("KUBECONFIG", ""))
-    return path if path.is_file() else None
-
-
 @cache
-def _install() -> Path | NoCluster:
-    """Install the programs once. A failure is cached too, so that later tests do not retry."""
+def _why_no_cluster() -> str:
+    """Return "" if there is an API server to be had. A failed installation is not repeated for each test."""
     try:
-        return install()
+        require_cluster(with_node=False)
     except NoCluster as error:
-        return error
+        return str(error)
+    return ""

@@ -1,7 +1,6 @@
 """Fixtures of the end-to-end tests: one real cluster with nodes for the whole run, the project's images, and helm.
 
-The cluster is that of KUBECONFIG if this names a file, else kind if Docker runs, else a node on this machine.
-Otherwise the tests are skipped with the reason. It is set up before the first test, outside any test's time limit.
+The cluster is set up before the first test, outside any test's time limit. Without one, the run fails.
 """
 
 from __future__ import annotations
@@ -13,23 +12,24 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
+from devcluster.choice import ClusterChoice, e2e_choice, require_cluster
 from devcluster.client import Cluster
 from devcluster.images import (
     BYTECODE,
     build_for_node,
     build_with_docker,
     container_mounts,
-    docker_runs,
     load_into_node,
 )
-from devcluster.kind import create_kind_cluster, delete_kind_cluster
-from devcluster.local.node import Node, require_node
-from devcluster.local.node_lock import DEMO_HAS_NODE, demo_owner, node_folder
+from devcluster.kind import load_images, temporary_kind_cluster
+from devcluster.local.node import Node
+from devcluster.local.node_lock import node_folder
 from devcluster.pages import Terminal
-from devcluster.programs import NoCluster, find_helm, install, link_programs
+from devcluster.programs import NoCluster, install, link_programs
 from devcluster.setup_commands import SetupFailed
 from tests.integration.processes import ENVIRONMENT
 
@@ -37,23 +37,19 @@ LOGS = Path(__file__).parents[2] / "e2e-logs"
 KIND = "datavector-e2e"
 
 _stages: list[tuple[str, float]] = []
-_cluster_or_reason: Cluster | str = "no test asked for a cluster"
+_cluster: Cluster | None = None
 _cleanup = ExitStack()
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
-    global _cluster_or_reason
+    global _cluster
     needs_cluster = any("cluster" in getattr(item, "fixturenames", ()) for item in session.items)
     if not needs_cluster or session.config.option.collectonly:
         return
-    if demo_owner():
-        pytest.exit(DEMO_HAS_NODE, returncode=1)
     with session.config.pluginmanager.getplugin("capturemanager").global_and_fixture_disabled():
         try:
-            _cluster_or_reason = _prepare()
-        except NoCluster as error:
-            _cluster_or_reason = str(error)
-        except SetupFailed as error:
+            _cluster = _prepare()
+        except (NoCluster, SetupFailed) as error:
             pytest.exit(str(error), returncode=1)
 
 
@@ -76,23 +72,15 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
 def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
     """Save the Pods' logs when a test fails, and stop the run, because each test depends on the previous one."""
     report = yield
-    if report.failed and isinstance(_cluster_or_reason, Cluster):
-        save_logs(_cluster_or_reason, LOGS / item.name)
+    if report.failed and _cluster:
+        save_logs(_cluster, LOGS / item.name)
         item.session.shouldfail = f"{item.name} failed, and the others go on from it"
     return report
 
 
 @pytest.fixture(scope="session")
 def cluster() -> Cluster:
-    if isinstance(_cluster_or_reason, str):
-        pytest.skip(_cluster_or_reason)
-    return _cluster_or_reason
-
-
-@pytest.fixture(scope="session")
-def helm(cluster: Cluster) -> Path:
-    """The helm program."""
-    return find_helm()
+    return _cluster
 
 
 @pytest.fixture(scope="module")
@@ -148,30 +136,29 @@ def _prepare() -> Cluster:
     Raises:
         NoCluster: No cluster can run here.
     """
+    require_cluster(with_node=True)
     shutil.rmtree(LOGS, ignore_errors=True)
     LOGS.mkdir()
-    folder = _cleanup.enter_context(node_folder())
-    kubeconfig = Path(os.environ.get("KUBECONFIG", ""))
-    if kubeconfig.is_file():
-        return Cluster(kubeconfig, folder)
-    if shutil.which("kind") and docker_runs():
-        kubeconfig = folder / "kubeconfig"
-        with stage("images built"):
-            build_with_docker()
-        _cleanup.callback(delete_kind_cluster, KIND, kubeconfig)
-        with stage("kind cluster up, and images loaded"):
-            create_kind_cluster(KIND, kubeconfig)
-        kind = Cluster(kubeconfig, folder)
-        kind.is_disposable = True
-        return kind
-    require_node()
-    with stage("Kubernetes and helm installed"):
-        programs = install()
+    if e2e_choice() is ClusterChoice.HERE:
+        return _start_node(_cleanup.enter_context(node_folder()))
+    folder = Path(_cleanup.enter_context(TemporaryDirectory(dir=LOGS)))  # where the Docker snap may write
+    if e2e_choice() is ClusterChoice.KUBECONFIG:
+        return Cluster(Path(os.environ["KUBECONFIG"]), folder)
+    with stage("images built"):
+        build_with_docker()
+    with stage("kind cluster up"):
+        kind = _cleanup.enter_context(temporary_kind_cluster(KIND, folder))
+    with stage("images loaded"):
+        load_images(KIND, kind.kubeconfig)
+    return kind
+
+
+def _start_node(folder: Path) -> Node:
     with ThreadPoolExecutor(1) as pool:
         images = pool.submit(build_for_node, folder)
         with stage("node up"):
             mounts = container_mounts(folder / "bytecode")
-            node = Node(programs=programs, mounts=mounts, environment=[BYTECODE])
+            node = Node(programs=install(), mounts=mounts, environment=[BYTECODE])
             _cleanup.callback(node.close)
         with stage("images built, from then on"):
             archives = images.result()

@@ -11,7 +11,7 @@ from devcluster import ROOT
 from devcluster.client import Cluster
 from devcluster.cluster_demo import guide, workspace
 from devcluster.local.node import RUN
-from devcluster.local.node_lock import DEMO_HAS_NODE, demo_owner
+from devcluster.local.node_lock import demo_owner
 from devcluster.pages import Terminal, not_printed, page, section
 from tests.e2e.conftest import LOGS, save_logs
 
@@ -30,7 +30,7 @@ def test_demo_cluster_prints_what_the_guide_shows_and_is_removed(tmp_path, monke
         demo = make("demo-cluster")
         assert demo.returncode == 0, demo.stdout
         if os.environ.get("CLUSTER") == "here":
-            assert DEMO_HAS_NODE in make("e2e").stdout
+            assert "remove it first" in make("e2e").stdout
         terminal = Terminal(workspace.FOLDER, workspace.environment(), tmp_path / "transcript.txt")
         for heading in ("Describe the policy", "Withdraw a hospital"):
             terminal.follow(section(text, heading))

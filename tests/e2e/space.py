@@ -16,22 +16,22 @@ class Space(Namespace):
         """Run `kubectl wait --for=...`."""
         return self.kubectl("wait", f"--for={condition}", what, *options, f"--timeout={SECONDS}s")
 
+    def run_pod(
+        self, name: str, image: str, command: list[str], *, labels: dict[str, str] | None = None, claim: str = ""
+    ) -> None:
+        """Start a restricted Pod, with the claim at /data, and wait until it is ready."""
+        container: dict[str, Any] = {"name": "main", "image": image, "command": command, "securityContext": _CONFINED}
+        pod = {"securityContext": _USER, "containers": [container], "terminationGracePeriodSeconds": 1}
+        if claim:
+            container["volumeMounts"] = [{"name": "data", "mountPath": "/data"}]
+            pod["volumes"] = [{"name": "data", "persistentVolumeClaim": {"claimName": claim}}]
+        self.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": labels or {}}, "spec": pod})
+        self.wait(f"pod/{name}", "condition=Ready")
+
     def fill_claim(self, name: str, folder: Path, image: str) -> None:
         """Create a PersistentVolumeClaim with the files of a folder, copied through a temporary Pod."""
-        claim: dict[str, Any] = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "100Mi"}}}
-        container = {
-            "name": "main", "image": image, "command": ["sleep", "3600"], "securityContext": _CONFINED,
-            "volumeMounts": [{"name": "data", "mountPath": "/data"}],
-        }  # fmt: skip
-        volume = {"name": "data", "persistentVolumeClaim": {"claimName": name}}
-        pod = {
-            "securityContext": _USER, "containers": [container], "volumes": [volume],
-            "terminationGracePeriodSeconds": 1,
-        }  # fmt: skip
-        self.apply(
-            {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": claim},
-            {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "loader"}, "spec": pod},
-        )
-        self.wait("pod/loader", "condition=Ready")
+        claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "100Mi"}}}
+        self.apply({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": claim})
+        self.run_pod("loader", image, ["sleep", "3600"], claim=name)
         self.kubectl("cp", f"{folder}/.", "loader:/data", "--no-preserve=true")
         self.kubectl("delete", "pod", "loader")

@@ -6,7 +6,6 @@ With TWO_YEARS=1, the story of tests/integration/two_years.py goes on to its end
 import os
 import re
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
@@ -14,6 +13,7 @@ from devcluster.images import AGGREGATOR
 from devcluster.ports import free_port
 from tests.e2e.conftest import terminal
 from tests.e2e.space import Space
+from tests.e2e.store_mirror import mirror_store
 from tests.integration.processes import policy_file
 from tests.integration.two_years import TwoYears
 
@@ -23,8 +23,6 @@ KUBECTL = f"kubectl -n {NAMESPACE}"
 
 @pytest.mark.timeout(3600)
 def test_late_joiner_gets_the_weight_of_the_founders(cluster, shell_environment, tmp_path_factory):
-    if not cluster.is_local:
-        pytest.skip("the store's volume is not on this machine")
     platform = terminal("years", shell_environment, tmp_path_factory)
     space = Space(cluster, NAMESPACE)
     port = free_port()
@@ -36,7 +34,8 @@ def test_late_joiner_gets_the_weight_of_the_founders(cluster, shell_environment,
         )
         (platform.folder / "policy.yaml").write_text(policy_file(policy))
         platform.type(f"{KUBECTL} apply -f policy.yaml")
-        space.until(lambda: "0 of 2 hospitals" in (story.store / "view.json").read_text())
+        view = story.store / "view.json"
+        story.until(lambda: view.exists() and "0 of 2 hospitals" in view.read_text(), "the policy")
 
     def apply_secrets():
         platform.type(f"datavector certs secret --server --namespace {NAMESPACE} | kubectl apply -f -")
@@ -57,9 +56,9 @@ def test_late_joiner_gets_the_weight_of_the_founders(cluster, shell_environment,
         platform.type(f"helm install aggregator charts/aggregator --namespace {NAMESPACE} --set {values} --wait")
         running.callback(platform.close)
         platform.type(f"{KUBECTL} port-forward service/aggregator-receiver {port}:8443 &")
-        volume = cluster.get(f"pv/{space.get('pvc/aggregator-store')['spec']['volumeName']}")
         story.address = f"127.0.0.1:{port}"
-        story.store = Path(volume["spec"]["hostPath"]["path"])
+        story.store = platform.folder / "store"
+        story.refresh_store = lambda: mirror_store(space, story.store)
         story.use_base = use_base
         story.load_certificate = apply_secrets
         story.begin()

@@ -28,7 +28,6 @@ POLICY_NAME = "trial"
 COLOURS = {"bcc": (70, 190, 90), "melanoma": (60, 90, 200), "nevus": (200, 90, 60)}
 TRAINING = {"epochs": 3, "max_retrains_per_day": 1000}
 TEST_PATIENTS = 6  # of each class at each hospital
-until = partial(processes.until, interval=0.25)  # pages and views take time to read
 DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
@@ -39,6 +38,7 @@ class TwoYears:
         address, store: Of the aggregator.
         use_base: Imports `consortium.base`, and applies the given spec of the policy.
         load_certificate: Hands the renewed certificate to the aggregator.
+        refresh_store: Updates `store`, if that is only a copy.
     """
 
     address: str
@@ -53,6 +53,7 @@ class TwoYears:
         self.agents: dict[str, Process] = {}
         self.classes = ["melanoma", "nevus"]
         self.url = ""
+        self.refresh_store: Callable[[], None] = lambda: None
         self._rng = np.random.default_rng(0)
         self._command("certs", "init", "--output", "certs")
 
@@ -75,7 +76,7 @@ class TwoYears:
         self._add_patients("west", *self.classes)
         self.consortium.agent("west", self.address, "--once").succeed()
         awaited = re.compile("is retraining, and waits until [^;]* for west(;|$)")
-        until(partial(self._status_matches, awaited), "the update to wait for west")
+        self.until(partial(self._status_matches, awaited), "the update to wait for west")
         while_waiting()
         self._restart("west")
         self.check()
@@ -92,9 +93,9 @@ class TwoYears:
             assert ("Left for the next update" in output) == (len(sizes) > 1)
             if step:
                 awaited = re.compile(f"is {step}, and waits until [^;]* for north(;|$)")
-                until(partial(self._status_matches, awaited), step)
+                self.until(partial(self._status_matches, awaited), step)
                 assert self._release()["version"] == before
-        until(lambda: self._release()["version"] != before, "the update's model")
+        self.until(lambda: self._release()["version"] != before, "the update's model")
         release = self._release()
         assert [entry["sampleCount"] for entry in release["inputs"] if entry["hospital"] == "north"] == sizes[:1] * 2
         assert release["head"]["hospitals"].keys() == self.agents.keys() | {"north"}
@@ -159,7 +160,7 @@ class TwoYears:
         self.load_certificate()
         self._restart("south", training=TRAINING)
         soon = datetime.now(UTC) + timedelta(days=400)
-        until(lambda: read_overview(self.store).certificates.dates["aggregator"] > soon, "the new certificate")
+        self.until(lambda: read_overview(self.store).certificates.dates["aggregator"] > soon, "the new certificate")
         assert "expire soon" not in self._page()
         self.check()
 
@@ -169,10 +170,10 @@ class TwoYears:
         *early, late = sorted(self.agents)
         self._change_base(name, *options)
         missing = f"{', '.join((*early, late))} : not moved to the base model {name} yet"
-        until(lambda: missing in self._page(), missing)
+        self.until(lambda: missing in self._page(), missing)
         for hospital in early:
             self._restart(hospital)
-        until(
+        self.until(
             lambda: f"have not finished training the new base model: {late} (" in self._page(), "the third to be missed"
         )
         assert f"Missing west : withdrawn. {late} : not moved" in self._page()
@@ -184,7 +185,7 @@ class TwoYears:
         served = self._release()["version"]
         self._stop(hospital)
         assert served in self.consortium.run(hospital, "withdraw", "--yes").succeed()
-        until(lambda: not (self.store / "releases" / served).exists(), "the revocation")
+        self.until(lambda: not (self.store / "releases" / served).exists(), "the revocation")
 
     # --- The truth
 
@@ -200,7 +201,7 @@ class TwoYears:
         patients = {name: result["images"] + (result["refused"] or 0) for name, result in results.items()}
         assert patients == dict.fromkeys(sizes, TEST_PATIENTS * len(self.classes))
 
-        until(lambda: f"{release['version']} is served" in self._page(), "the server to load the model")
+        self.until(lambda: f"{release['version']} is served" in self._page(), "the server to load the model")
         assert [self._predict(label)["label"] for label in self.classes] == self.classes
         report = self._page(f"/releases/{release['version']}/report.html")
         assert f"trained on {sum(sizes.values())} images of {len(sizes)} hospitals" in report
@@ -231,7 +232,7 @@ class TwoYears:
                 and self._release()["version"] == served.name
             )
 
-        until(is_final, "the final model")
+        self.until(is_final, "the final model")
 
     def _release(self) -> dict:
         return json.loads((self.store / "releases" / POLICY_NAME / "release.json").read_bytes())
@@ -246,6 +247,13 @@ class TwoYears:
             return json.load(response)
 
     # --- Helpers
+
+    def until(self, condition: Callable[[], object], what: str, **options: Process) -> None:
+        def holds() -> object:
+            self.refresh_store()
+            return condition()
+
+        processes.until(holds, what, interval=0.25, **options)  # pages and views take time to read
 
     def _command(self, *arguments: str | Path) -> None:
         self.consortium.start(*arguments, log="command").succeed()
@@ -263,7 +271,9 @@ class TwoYears:
         self._stop(hospital)
         agent = self.consortium.agent(hospital, self.address, visits={"a_day": 1000}, **changes)
         self.agents[hospital] = agent
-        until(lambda: re.search("(delivered|already uploaded|not sent): ", agent.output), "the upload", process=agent)
+        self.until(
+            lambda: re.search("(delivered|already uploaded|not sent): ", agent.output), "the upload", process=agent
+        )
 
     def _stop(self, hospital: str) -> None:
         if agent := self.agents.pop(hospital, None):

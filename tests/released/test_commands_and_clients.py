@@ -11,7 +11,7 @@ from tests.forking import start
 from tests.integration.processes import ENVIRONMENT, ROOT
 
 HERE = Path(__file__).parent
-PACKAGES = ("datavector", "agent", "aggregator", "demo")
+PACKAGES = ("datavector", "agent", "aggregator", "devcluster")
 TESTS = COMMANDS, INFERENCE, README = [
     f"tests/integration/test_{name}.py" for name in ("commands", "inference", "readme")
 ]

@@ -1,0 +1,57 @@
+"""Which cluster the tests and the demo use.
+
+`python -m devcluster.choice api` fails unless the tests can have an API server, and `node` unless they can run Pods.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from enum import StrEnum
+from pathlib import Path
+
+from datavector.commands.main import run
+from datavector.errors import UsageError
+from devcluster.local.node import require_node
+from devcluster.local.node_lock import require_no_demo
+from devcluster.prerequisites import require_kind, require_programs
+from devcluster.programs import install
+
+
+class ClusterChoice(StrEnum):
+    KIND = "kind"
+    HERE = "here"
+    KUBECONFIG = "kubeconfig"
+
+
+def demo_choice() -> ClusterChoice:
+    """Return what the variable CLUSTER asks for, by default kind."""
+    value = os.environ.get("CLUSTER") or ClusterChoice.KIND
+    if value not in (ClusterChoice.KIND, ClusterChoice.HERE):
+        raise UsageError(f"CLUSTER is {value!r}", remedy="set it to kind or here")
+    return ClusterChoice(value)
+
+
+def e2e_choice() -> ClusterChoice:
+    """Return the same, except that without CLUSTER, a file in KUBECONFIG comes before kind."""
+    if not os.environ.get("CLUSTER") and Path(os.environ.get("KUBECONFIG", "")).is_file():
+        return ClusterChoice.KUBECONFIG
+    return demo_choice()
+
+
+def require_cluster(*, with_node: bool) -> None:
+    """Raise NoCluster unless the tests can have the chosen cluster. With CLUSTER=here, this installs Kubernetes."""
+    match e2e_choice():
+        case ClusterChoice.KUBECONFIG:
+            require_programs("kubectl", "helm")
+        case ClusterChoice.KIND:
+            require_kind()
+        case ClusterChoice.HERE:
+            if with_node:
+                require_node()
+                require_no_demo()
+            install()
+
+
+if __name__ == "__main__":
+    run(lambda: require_cluster(with_node=sys.argv[1:] != ["api"]))
