@@ -26,14 +26,15 @@ jobs:
       - run: make check
 
   test:
-    runs-on: ubuntu-24.04
+    runs-on: ${{ matrix.system || 'ubuntu-24.04' }}
     timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
         include:
           - {python: "3.11", target: test-all}
-          - {python: "3.13", target: test}
+          - {python: "3.14", target: demo test}
+          - {python: "3.13", target: test, system: macos-15}
           - {python: "3.11", target: test-oldest}
           - {python: "3.11", target: test-released}
     env:
@@ -59,7 +60,7 @@ jobs:
 
   e2e:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
@@ -70,7 +71,7 @@ jobs:
             node: kindest/node:v1.34.0@sha256:7416a61b42b1662ca6ca89f02028ac133a309a2a30ba309614e8ec94d976dc5a
     name: e2e (Kubernetes ${{ matrix.kubernetes }})
     env:
-      KUBERNETES_VERSION: ${{ matrix.kubernetes }}  # of the API server that most tests use
+      KUBERNETES_VERSION: ${{ matrix.kubernetes }}  # with CLUSTER=here
       KIND_NODE_IMAGE: ${{ matrix.node }}
     steps:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09  # v5
@@ -86,8 +87,8 @@ jobs:
       - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39  # v3
       - name: Free disk space  # the job needs about 16 GB, and a runner guarantees 14
         run: sudo rm -rf /usr/share/dotnet /usr/local/lib/android /opt/ghc && df -h /
-      - run: make e2e CLUSTER=here  # a control plane for most tests, kind for those that want nodes
-      - run: make e2e-demo  # on kind
+      - run: make e2e-api CLUSTER=here  # also the tests that kind cannot run
+      - run: make e2e e2e-demo  # on kind
       - if: failure()
         uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f  # v6
         with:
