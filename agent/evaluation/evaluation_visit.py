@@ -61,6 +61,7 @@ from datavector.head.linear import features_by_label, is_one_vs_rest, one_vs_res
 from datavector.head.nested_statistics import allowed_dimensions, leading_dimensions, pad
 from datavector.head.ridge import FeatureStatistics, compute_row_statistics
 from datavector.labels import UNKNOWN, Classes, encode_labels, keep_classes
+from datavector.release.formatting import model_warning
 from datavector.release.graph.ood import OodDetector
 from datavector.release.inference.heatmap import Heatmap, occlude
 from datavector.release.inference.prevalence import Prevalence
@@ -220,7 +221,7 @@ class Visitor:
                 baselines = {LOCAL_HEAD: logits, **baselines}
             # Heat maps take 300 predictions, which is too much for a version that these statistics will replace.
             explain = None if sends_statistics else partial(self._compute_heatmap, network)
-            self._write_local_report(poll.version, held_out_images, outputs, baselines, is_ood, explain)
+            self._write_local_report(poll, held_out_images, outputs, baselines, is_ood, explain)
         if sends_statistics:
             statistics = self._feature_statistics(training_outputs(), load_training(), projection)
             if statistics is not None:
@@ -235,7 +236,7 @@ class Visitor:
 
     def _write_local_report(
         self,
-        version: str,
+        poll: PollReply,
         images: DecodedImages,
         outputs: ModelOutputs,
         baselines: Mapping[str, FloatArray],
@@ -249,8 +250,9 @@ class Visitor:
             key_images = find_decisive_images(
                 outputs.image_logits.numpy(), images.case_sizes, is_multilabel=classes.is_multilabel
             )
+        untrained = [label for label in classes.output_names if label in poll.untrained]
         comparison = Comparison(
-            version,
+            poll.version,
             classes,
             images,
             {RELEASE: outputs.logits.numpy(), **baselines},
@@ -260,6 +262,7 @@ class Visitor:
             is_ood=is_ood,
             key_images=key_images,
             explain=explain,
+            model_warning=model_warning(untrained, is_provisional=poll.is_provisional),
         )
         comparison.write(self.page)
         write_tables(comparison, self.page)

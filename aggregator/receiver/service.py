@@ -527,6 +527,8 @@ class Receiver:
         version = version_to_offer(state, lambda version: visits.is_due(hospital, version, corrected))
         if version is None or not await self._offer_weights(reply, version):
             return
+        reply.provisional = not version.has_final_head
+        reply.untrained.extend((self.store.report(version.name) or {}).get("untrained", ()))
         # In the protocol, `familiar` is the out-of-distribution detector, and `directions` the matrix that projects
         # features before statistics are computed.
         detector, block = self.store.load_ood_detector(version.name)

@@ -97,7 +97,7 @@ def predict(
         if heatmaps and result["status"] == "classified":
             explanation = draw_heatmap(model, result, heatmap_class)
             path = free_heatmap_path(heatmaps, result["file"], heatmap_class)
-            save_heatmap(explanation, path)
+            save_heatmap(explanation, path, model.warning)
             log(printable(f"{path}: {explanation.title} in {explanation.source}"))
         if dicom:
             predictions.append(prediction)

@@ -76,6 +76,7 @@ class PollReply:
         next_update: whether new images are wanted now; empty from older aggregators.
         notices: the hospital's work that is not used.
         evaluated: the versions of which the aggregator has the hospital's evaluation results.
+        is_provisional, untrained: the release's limits, for `model_warning`. Older aggregators do not say.
     """
 
     version: str
@@ -93,6 +94,8 @@ class PollReply:
     next_update: NextUpdate
     notices: tuple[Notice, ...]
     evaluated: frozenset[str]
+    is_provisional: bool
+    untrained: frozenset[str]
 
     @property
     def retrains_from_release(self) -> bool:
@@ -117,6 +120,8 @@ class PollReply:
             next_update=message.next_update,
             notices=tuple(message.notices),
             evaluated=frozenset(message.evaluated),
+            is_provisional=message.provisional,
+            untrained=frozenset(message.untrained),
         )
 
 

@@ -31,13 +31,15 @@ def free_heatmap_path(folder: Path, source: str, chosen_label: str) -> Path:
     return next(path for name in names if not (path := folder / f"{name}{tag}.heatmap.png").exists())
 
 
-def save_heatmap(explanation: Explanation, path: Path) -> None:
-    """Write a PNG file for its owner alone, with the title below the image and in the metadata."""
+def save_heatmap(explanation: Explanation, path: Path, warning: str = "") -> None:
+    """Write a PNG file for its owner alone, with the title and the model's warning below the image."""
     title = printable(explanation.title).encode(errors="backslashreplace").decode()
     metadata = PngInfo()
     metadata.add_text("Title", title)
+    if warning:
+        metadata.add_text("Warning", warning)
     with atomic_write(path, mode=0o600) as file:
-        _add_caption(explanation.image, title).save(file, "PNG", pnginfo=metadata)
+        _add_caption(explanation.image, f"{title}. {warning}" if warning else title).save(file, "PNG", pnginfo=metadata)
 
 
 def _shorten(name: str, max_bytes: int) -> str:

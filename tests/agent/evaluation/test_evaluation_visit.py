@@ -170,6 +170,18 @@ def test_detector_of_a_block_is_hidden_from_older_agents_and_refused_if_the_netw
     assert "detector is damaged" in refusal_reason(aggregator, evaluate(offer))
 
 
+@pytest.mark.parametrize("is_provisional", [True, False])
+def test_local_page_states_the_limits_of_the_release(aggregator, evaluate, tmp_path, is_provisional):
+    label = aggregator.base.classes[0]
+    offer = aggregator.release()
+    offer.provisional = is_provisional
+    offer.untrained.extend([label, "no class of ours"])
+    evaluate(offer)
+    page = (tmp_path / "page.html").read_text()
+    assert ("This model is provisional" in page) == is_provisional
+    assert f"never predicts {label}, for lack" in page
+
+
 def test_corrupt_ood_detector_is_refused(aggregator, evaluate):
     offer = aggregator.release()
     offer.familiar = b"1234567"

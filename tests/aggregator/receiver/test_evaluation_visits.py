@@ -150,6 +150,7 @@ def test_version_is_offered_until_evaluated_and_statistics_are_requested_once(re
     projection = np.frombuffer(offer.directions, dtype=FLOAT).reshape(-1, north.base.features)
     assert 1 <= len(projection) <= 2 * IMAGES / 8
     np.testing.assert_allclose(projection @ projection.T, np.eye(len(projection)), atol=1e-5)
+    assert offer.provisional
     assert north.client.begin_visit() == offer
     north.evaluate_release()
     next_offer = north.client.begin_visit()
@@ -157,6 +158,7 @@ def test_version_is_offered_until_evaluated_and_statistics_are_requested_once(re
     south.evaluate_release()
     second_version = receiver.release()
     offer = north.client.begin_visit()
+    assert not offer.provisional
     assert (offer.version, offer.directions) == (second_version.name, b"")
 
 

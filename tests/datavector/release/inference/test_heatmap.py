@@ -11,8 +11,9 @@ import datavector
 from datavector.artifacts.base_model import Input
 from datavector.commands.main import command_line
 from datavector.data import DisplayImage
-from datavector.release.inference.heatmap import Heatmap, explained_label, occlude
-from datavector.release.inference.heatmap_file import free_heatmap_path
+from datavector.release.formatting import PROVISIONAL_WARNING
+from datavector.release.inference.heatmap import Explanation, Heatmap, explained_label, occlude
+from datavector.release.inference.heatmap_file import free_heatmap_path, save_heatmap
 from tests.datavector.release.inference.test_predict import notice_bright
 from tests.datavector.release.inference.test_results import MODEL, result_for
 
@@ -85,3 +86,12 @@ def test_caption_names_the_chosen_class_and_only_the_log_names_the_input(tiny_re
     with Image.open("case.no_tumour.heatmap.png") as saved:
         assert saved.info["Title"] == "heat map for no tumour"
         assert np.ptp(np.asarray(saved)[256:]) > 200, "dark text on white, below the image"
+
+
+def test_caption_has_the_warning_of_a_provisional_model(tmp_path):
+    explanation = Explanation(Image.new("RGB", (224, 224)), "heat map for nevus")
+    save_heatmap(explanation, tmp_path / "final.png")
+    save_heatmap(explanation, tmp_path / "provisional.png", PROVISIONAL_WARNING)
+    with Image.open(tmp_path / "final.png") as final, Image.open(tmp_path / "provisional.png") as provisional:
+        assert provisional.height > final.height
+        assert provisional.info["Warning"] == PROVISIONAL_WARNING
