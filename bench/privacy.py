@@ -102,13 +102,13 @@ def attack_pool(target: Target) -> Attack:
         yield f"Pool: {title}", _best(target, real), _best(target, control)
 
     generation = target.experiment.generation(0)
-    body = generation.provisional.spec.backbone_id
-    projection = generation.store.load_projection(body)
-    if projection is None or not {target.name, _decoy(target)} <= generation.store.visits(body).keys():
+    backbone = generation.provisional.spec.backbone_id
+    projection = generation.store.load_projection(backbone)
+    if projection is None or not {target.name, _decoy(target)} <= generation.store.visits(backbone).keys():
         return
 
     def with_statistics(name: str, priors: Iterable[Array]) -> Result:
-        statistics = without_padding(generation.store.load_feature_statistics(body, name))
+        statistics = without_padding(generation.store.load_feature_statistics(backbone, name))
         pool = target.candidates(generation.provisional_weights).project(projection[: statistics.dimensions])
         return _best(target, (match_statistics(pool, statistics, prior) for prior in priors))
 
@@ -201,7 +201,7 @@ def attack_statistics(target: Target) -> Attack:
     federation = target.federation
     generation = target.experiment.generation(0)
     weights = generation.provisional_weights
-    body = generation.provisional.spec.backbone_id
+    backbone = generation.provisional.spec.backbone_id
     decoy = _decoy(target)
 
     def attack(statistics: FeatureStatistics, projection: FloatArray, without: str = "") -> list[Result]:
@@ -225,9 +225,9 @@ def attack_statistics(target: Target) -> Attack:
         ):
             yield f"{title}, d = {len(projection)}, {score}", results[0], results[1]
 
-    projection = generation.store.load_projection(body)
-    if projection is not None and target.name in generation.store.visits(body):
-        uploaded = without_padding(generation.store.load_feature_statistics(body, target.name))
+    projection = generation.store.load_projection(backbone)
+    if projection is not None and target.name in generation.store.visits(backbone):
+        uploaded = without_padding(generation.store.load_feature_statistics(backbone, target.name))
         yield from with_control("Statistics as uploaded", uploaded, projection[: len(uploaded.second)])
     # An aggregator may ask for more: here, for as many principal components as the agent would send.
     known = target.embed(weights, [target.federation.evaluator.test]).features

@@ -11,7 +11,7 @@ Terms used throughout the package:
 - *round*: one run of the loop until nothing is left to do. Rounds of federated training are called *generations*.
 - *store*: the folder that the aggregator's processes share, including the *receiver*, which hospitals call.
 - *parent model*: the weights that a version's vectors are added to, either the base model or an earlier version.
-- *body*: the digest of a merged backbone. Versions with the same body differ only in the head.
+- *backbone*: the merged layers before the head, named by a digest. Versions with the same one differ only in the head.
 - *visit*: a hospital evaluates a version locally, and uploads evaluation results and feature statistics.
 - *guest*: a DP-only participant, which uploads noisy feature statistics but no vector.
 - *view*: the copy of all resources that the reconciler writes to the store for the receiver.

@@ -68,7 +68,7 @@ class Files(Protocol):
     def record_releases(self, versions: Iterable[ModelVersion]) -> None: ...
     def record_evaluations(self, version: ModelVersion) -> ModelVersion: ...
     def erase_version(self, name: str, version: ModelVersion | None, /) -> None: ...
-    def erase_statistics(self, body: str) -> None: ...
+    def erase_statistics(self, backbone: str) -> None: ...
     def erase_vector(self, vector: DataVector) -> None: ...
 
 
@@ -113,8 +113,8 @@ def execute_action(
             jobs.stop(name)
         case EraseVersion(name):
             files.erase_version(name, registry.by_name(ModelVersion).get(name))
-        case EraseFeatureStatistics(body):
-            files.erase_statistics(body)
+        case EraseFeatureStatistics(backbone):
+            files.erase_statistics(backbone)
         case EraseBlob(vector):
             files.erase_vector(vector)
             registry.save(vector)
@@ -166,8 +166,8 @@ class StoreFiles:
         }
         if not new_entries:
             return
-        for body, added in new_entries.items():
-            self.store.record_release(body, added)
+        for backbone, added in new_entries.items():
+            self.store.record_release(backbone, added)
         previously_revealed = revealed_hospitals([*history.values()])
         newly_revealed = revealed_hospitals([*history.values(), *new_entries.values()]) - previously_revealed
         if newly_revealed:
@@ -195,9 +195,9 @@ class StoreFiles:
         phase = f" ({version.status.phase.value}: {version.status.message})" if version else ""
         logger.info("%s: its weights and release are erased%s", name, phase)
 
-    def erase_statistics(self, body: str) -> None:
-        self.store.erase_visits(body)
-        logger.info("visits/%s: the feature statistics are erased, as no version uses that backbone any more", body)
+    def erase_statistics(self, backbone: str) -> None:
+        self.store.erase_visits(backbone)
+        logger.info("visits/%s: the feature statistics are erased, as no version uses that backbone any more", backbone)
 
     def erase_vector(self, vector: DataVector) -> None:
         self.store.erase_blob(vector.spec.hospital, vector.spec.artifact.digest)

@@ -84,7 +84,7 @@ def take_snapshot(
         restore=RestoreState.read(store),
         on_disk=store.versions(),
         blobs=blobs,
-        bodies_with_statistics=store.visited_backbones(),
+        backbones_with_statistics=store.visited_backbones(),
         withdrawn=frozenset(withdrawn),
         withdrawn_results=_find_withdrawn_results(store, versions),
         running=running,

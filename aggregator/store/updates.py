@@ -14,6 +14,8 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Literal, TypeVar
 
+from pydantic import Field
+
 from aggregator.resources.common import UNIX_EPOCH, FrozenModel
 from aggregator.resources.update import Outcome, UpdateReason
 from aggregator.store.files import Store
@@ -52,7 +54,7 @@ class Update(FrozenModel):
         base: The digest of the base model.
         replaces_final_model: Whether clients have a model with a final head, and so need no interim ones.
         merged_at: When the stage FINISHING began.
-        first_body: The backbone of generation 0.
+        first_backbone: The backbone of generation 0.
         inputs: The names of the vectors, and the digests of the feature statistics, that were taken so far.
         revoked: The versions that were Revoked when it began.
         reason, choices, outcome: None in a record of DataVector 0.17. `choices` are those at `merged_at`.
@@ -70,7 +72,7 @@ class Update(FrozenModel):
     started_at: datetime
     replaces_final_model: bool = False
     merged_at: datetime = UNIX_EPOCH
-    first_body: str = ""
+    first_backbone: str = Field(default="", alias="firstBody")
     inputs: frozenset[str] = frozenset()
     revoked: frozenset[str] = frozenset()
     reason: UpdateReason | None = None

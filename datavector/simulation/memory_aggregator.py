@@ -138,8 +138,8 @@ class MemoryFiles:
         self.evaluations.pop(name, None)
         self.reports.pop(name, None)
 
-    def erase_statistics(self, body: str) -> None:
-        del self.visits[body]
+    def erase_statistics(self, backbone: str) -> None:
+        del self.visits[backbone]
 
     def erase_vector(self, vector: DataVector) -> None:
         self.blobs.discard(vector.name)
@@ -189,8 +189,8 @@ class MemoryAggregator(ABC):
         if not vector.status.erased_at:
             self.files.blobs.add(vector.name)
 
-    def add_statistics(self, hospital: str, body: str, visit: Visit) -> None:
-        self.files.visits[body] = {hospital: visit, **self.files.visits.get(body, {})}
+    def add_statistics(self, hospital: str, backbone: str, visit: Visit) -> None:
+        self.files.visits[backbone] = {hospital: visit, **self.files.visits.get(backbone, {})}
 
     def reconcile(self) -> datetime | None:
         """Do what is due now, including the jobs, and return when more is due."""
@@ -268,7 +268,7 @@ class MemoryAggregator(ABC):
             on_disk=frozenset(files.on_disk),
             releases=frozenset(files.on_disk),
             blobs={vector.blob_key for vector in stored},
-            bodies_with_statistics=frozenset(files.visits),
+            backbones_with_statistics=frozenset(files.visits),
             running=self.jobs.running(),
             policy_states=states,
         )

@@ -65,9 +65,9 @@ class VirtualAggregator(MemoryAggregator):
         metadata = Metadata(name=vector_name(hospital, base_digest, sha256))
         self.add_vector(DataVector(metadata=metadata, spec=spec, status=VectorStatus(stored_at=self.now)))
 
-    def receive_statistics(self, hospital: str, body: str, statistics: FeatureStatistics) -> None:
-        self.store.save_feature_statistics(body, hospital, statistics)
-        self.add_statistics(hospital, body, replace(self.store.visits(body)[hospital], at=self.now))
+    def receive_statistics(self, hospital: str, backbone: str, statistics: FeatureStatistics) -> None:
+        self.store.save_feature_statistics(backbone, hospital, statistics)
+        self.add_statistics(hospital, backbone, replace(self.store.visits(backbone)[hospital], at=self.now))
 
     def reconcile(self) -> datetime | None:
         due_at = super().reconcile()

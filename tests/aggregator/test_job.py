@@ -79,7 +79,7 @@ def prepare(deliver) -> Prepare:
     ) -> ModelVersion:
         store.import_base(base.path)
         vectors = tuple(deliver(store, base, name, far=1e9 * (name == far)) for name in hospitals or HOSPITALS)
-        visits = {body: store.visits(body) for body in store.visited_backbones()}
+        visits = {backbone: store.visits(backbone) for backbone in store.visited_backbones()}
         state = PolicyState(policy(base=base.digest, method=method, together=1), base, vectors, visits=visits)
         version = state.desired_version
         store.write_version(version.name, version.dump())

@@ -79,9 +79,9 @@ class EraseVersion(VersionAction):
 
 @dataclass(frozen=True)
 class EraseFeatureStatistics(Action):
-    """Delete the hospitals' feature statistics for a merged backbone (`body`) that no version uses any more."""
+    """Delete the hospitals' feature statistics for a merged backbone that no version uses any more."""
 
-    body: str
+    backbone: str
 
 
 @dataclass(frozen=True)

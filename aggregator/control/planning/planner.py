@@ -155,7 +155,7 @@ def _plan_cleanup(snapshot: Snapshot, now: datetime) -> dict[str, list[Action]]:
         running=snapshot.running,
         on_disk=snapshot.on_disk,
         blobs=snapshot.blobs,
-        bodies_with_statistics=snapshot.bodies_with_statistics,
+        backbones_with_statistics=snapshot.backbones_with_statistics,
         policies={policy.name for policy in snapshot.policies},
         now=now,
     )

@@ -213,7 +213,7 @@ class PolicyState:
             failed=frozenset(version.name for version in self.versions if version.status.phase is Phase.FAILED),
             lost=self.lost_inputs,
             choices=self.admin_choices,
-            first_body=self.collected_body,
+            first_backbone=self.collected_backbone,
             has_deferred_work=bool(self.hospitals_awaiting_update),
             had_other_base=self.update is not self.admission.update,
         )
@@ -258,15 +258,15 @@ class PolicyState:
         return [row for row in self.table.generations if row.merged]
 
     @cached_property
-    def first_body(self) -> str:
+    def first_backbone(self) -> str:
         """The backbone of generation 0; empty if it has nothing to merge."""
         return self._merge_version(None, self._rows[0].merged.values()).spec.backbone_id if self._rows else ""
 
     @property
-    def collected_body(self) -> str:
+    def collected_backbone(self) -> str:
         """The same, but empty while one of its vectors lacks a cohort."""
         row = self.table.generations[0]
-        return "" if row.waiting or row.withheld else self.first_body
+        return "" if row.waiting or row.withheld else self.first_backbone
 
     @cached_property
     def built(self) -> tuple[ModelVersion, ...]:
@@ -274,7 +274,7 @@ class PolicyState:
 
         Of several that differ only in the head, this has the one that the next generation builds on, or the newest.
         """
-        matches = [version for version in self.ready if version.spec.backbone_id == self.first_body]
+        matches = [version for version in self.ready if version.spec.backbone_id == self.first_backbone]
         for row in self._rows[1:]:
             added = {vector.name: hospital for hospital, vector in row.merged.items()}
             starts = {version.name for version in matches}

@@ -23,7 +23,7 @@ def plan_erasure(
     *,
     running: Collection[str],
     on_disk: Collection[str],
-    bodies_with_statistics: Collection[str],
+    backbones_with_statistics: Collection[str],
     policies: Collection[str],
     now: datetime,
     blobs: Collection[tuple[str, str]] = (),
@@ -43,7 +43,7 @@ def plan_erasure(
         vectors_by_base: All vectors, grouped by base model.
         running: The versions with a running job.
         on_disk: The versions with files in the store.
-        bodies_with_statistics: The digests of the backbones for which there are feature statistics.
+        backbones_with_statistics: The digests of the backbones for which there are feature statistics.
         policies: The names of the existing policies.
         blobs: (hospital, SHA-256) of each vector file. A restore may bring back the file of an erased vector.
     """
@@ -78,7 +78,7 @@ def plan_erasure(
                 actions[f"the file of {vector.name}"] = EraseBlob(mark_erased(vector, now, revoked_start=revoked_start))
 
     terminal_backbones = {version.spec.backbone_id for version in versions if version.status.phase in TERMINAL_PHASES}
-    for backbone in sorted(terminal_backbones.intersection(bodies_with_statistics) - live_backbones):
+    for backbone in sorted(terminal_backbones.intersection(backbones_with_statistics) - live_backbones):
         actions[f"the feature statistics for {backbone}"] = EraseFeatureStatistics(backbone)
     return actions
 

@@ -36,7 +36,7 @@ class Snapshot:
         bases: The store's base models, by digest.
         file_sizes: The file size in bytes, or None without a file, of each vector that is not marked as stored or
             whose file has disappeared.
-        released: The release history, as {body: {name of a vector that was merged into it: hospital}}.
+        released: The release history, as {backbone: {name of a vector that was merged into it: hospital}}.
         replay_grace_until: End of the grace period after a restore or a long outage, in which hospitals resend their
             withdrawals of consent. No version is built earlier.
         restore: After a restore from a backup: whether merging is paused, and which hospitals have yet to connect.
@@ -44,7 +44,7 @@ class Snapshot:
         on_disk: The versions with files in the store.
         releases: The versions with a complete release in the store.
         blobs: (hospital, SHA-256) of each vector file in the store.
-        bodies_with_statistics: The backbones for which the store has feature statistics.
+        backbones_with_statistics: The backbones for which the store has feature statistics.
         withdrawn: The digests of all withdrawn vectors and guest statistics.
         withdrawn_results: By version, the hospitals whose withdrawn evaluation results it still has.
         running: The versions with a running job.
@@ -69,7 +69,7 @@ class Snapshot:
     on_disk: Collection[str] = ()
     releases: Collection[str] = ()
     blobs: Collection[tuple[str, str]] = ()
-    bodies_with_statistics: Collection[str] = ()
+    backbones_with_statistics: Collection[str] = ()
     withdrawn: frozenset[str] = frozenset()
     withdrawn_results: Mapping[str, frozenset[str]] = field(default_factory=dict)
     running: frozenset[str] = frozenset()

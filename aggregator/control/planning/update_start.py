@@ -41,7 +41,7 @@ class StartFacts(NamedTuple):
     Attributes:
         revoked, failed: The names of the versions in these phases.
         lost: The model's inputs that are lost or quarantined.
-        first_body: The backbone that the admitted first vectors give; empty while one of them lacks a cohort.
+        first_backbone: The backbone that the admitted first vectors give; empty while one of them lacks a cohort.
         has_deferred_work: Whether a vector or feature statistics wait for the next update. The receiver knows no
             statistics, so it may get no reason in place of LATE_WORK. The pace is the same for both.
         had_other_base: Whether the last update was of another base model.
@@ -51,7 +51,7 @@ class StartFacts(NamedTuple):
     failed: frozenset[str]
     lost: frozenset[str]
     choices: AdminChoices
-    first_body: str
+    first_backbone: str
     has_deferred_work: bool
     had_other_base: bool
 
@@ -76,7 +76,7 @@ def why_begin(admission: Admission, facts: StartFacts) -> UpdateStart:
         return UpdateStart(UpdateReason.JOINING_HOSPITAL)
 
     # 3. Routine reasons.
-    has_other_first_vectors = has_ended and facts.first_body != update.first_body
+    has_other_first_vectors = has_ended and facts.first_backbone != update.first_backbone
     reason = None
     if admission.with_new_data:
         reason = UpdateReason.NEW_DATA
@@ -99,7 +99,7 @@ def _reason_without_record(admission: Admission, facts: StartFacts) -> UpdateRea
 def _has_admin_acted(update: Update, facts: StartFacts) -> bool:
     """Whether a failed version was deleted, a vector accepted, or the policy changed in a way that alters the model."""
     if update.choices is None:  # DataVector 0.17 recorded none, so only their effect shows
-        return facts.first_body != update.first_body and not facts.lost
+        return facts.first_backbone != update.first_backbone and not facts.lost
     has_deleted_failure = bool(update.failed_version) and update.failed_version not in facts.failed
     has_accepted_vector = bool(facts.choices.accepted - update.choices.accepted)
     return has_deleted_failure or has_accepted_vector or facts.choices.settings != update.choices.settings

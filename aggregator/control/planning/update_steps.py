@@ -64,7 +64,7 @@ def has_timed_out(state: PolicyState, now: datetime) -> bool:
 def _merging_step(update: Update, state: PolicyState, now: datetime) -> Step:
     """While new first vectors wait for a top-up, late work on the previous model gives no version of its own."""
     until = discard_future(update.started_at, now) + MAX_STALL
-    is_unchanged = update.replaces_final_model and state.first_body == update.first_body
+    is_unchanged = update.replaces_final_model and state.first_backbone == update.first_backbone
     expects_top_up = is_unchanged and now < until and state.training_plan.trainers(0, now) & state.agents.keys()
     return Step(StepName.COLLECTING, until=until, delays_merge=True) if expects_top_up else Step(StepName.COLLECTING)
 

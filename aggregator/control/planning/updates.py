@@ -62,7 +62,9 @@ def _advance(state: PolicyState, now: datetime) -> Update | None:
             return _begin(state, now) if is_next_due else None
         case Stage.MERGING:
             return _close(update, state, now)
-        case _ if state.collected_body != update.first_body:  # a first vector was quarantined or lost: merge the rest
+        case _ if (
+            state.collected_backbone != update.first_backbone
+        ):  # a first vector was quarantined or lost: merge the rest
             return merging
         case Stage.COLLECTING:
             have_all_answered = admission.stage is Stage.MERGING
@@ -100,7 +102,7 @@ def _begin(state: PolicyState, now: datetime) -> Update:
         stage=Stage.COLLECTING if asks_members and can_wait else Stage.MERGING,
         started_at=now,
         replaces_final_model=admission.has_final_model,
-        first_body=previous.first_body if previous else "",
+        first_backbone=previous.first_backbone if previous else "",
         inputs=previous.inputs if previous else frozenset(),
         members=previous.members if previous else frozenset(),
         revoked=state.revoked_names,
@@ -109,12 +111,12 @@ def _begin(state: PolicyState, now: datetime) -> Update:
 
 def _close(update: Update, state: PolicyState, now: datetime) -> Update | None:
     """Take no further first vectors once their merge has begun."""
-    body = state.collected_body
+    backbone = state.collected_backbone
     begun = (version for version in state.table.versions.values() if version.status.phase is not Phase.SUPERSEDED)
-    if not any(version.spec.backbone_id == body for version in begun):
+    if not any(version.spec.backbone_id == backbone for version in begun):
         return None
     inputs = {vector.name for vector in state.vectors if vector.status.stored_at}
-    changes = {"stage": Stage.FINISHING, "merged_at": now, "first_body": body, "inputs": frozenset(inputs)}
+    changes = {"stage": Stage.FINISHING, "merged_at": now, "first_backbone": backbone, "inputs": frozenset(inputs)}
     newest = state.admission.vectors.newest
     members = frozenset(
         vector.spec.hospital

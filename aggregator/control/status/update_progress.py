@@ -93,12 +93,12 @@ def _explain_step(step: Step, state: PolicyState, now: datetime) -> tuple[Step, 
     if step.hospitals:
         work = f"for {format_names(step.hospitals)} to {AWAITED_WORK[step.name]}"
         return step, f"{work}, until {step.until:{TIME_FORMAT}}"
-    if not state.pending and not state.collected_body and (trainers := plan.trainers(0, now)):
+    if not state.pending and not state.collected_backbone and (trainers := plan.trainers(0, now)):
         return Step(step.name, trainers), (
             f"without a time limit for a new vector from any of {format_names(trainers)}, because vectors are merged "
             f"only in cohorts of {state.min_cohort_size} hospitals, which hide each one's vector"
         )
-    has_vectors = state.collected_body and len(state.hospitals) >= state.policy.spec.trigger.min_hospitals
+    has_vectors = state.collected_backbone and len(state.hospitals) >= state.policy.spec.trigger.min_hospitals
     wait = "for a merge" if state.pending or has_vectors else "without a time limit for vectors from more hospitals"
     return Step(step.name), wait
 

@@ -114,8 +114,8 @@ class Aggregator(MemoryAggregator):
         evaluators = self.files.evaluations.get(version.name, version.status.evaluation).hospitals
         self.files.evaluations[version.name] = evaluation(**dict.fromkeys((*evaluators, hospital), True))
         if with_statistics:
-            body = version.spec.backbone_id
-            self.add_statistics(hospital, body, visit(f"{hospital} {body}", at=self._elapsed_seconds))
+            backbone = version.spec.backbone_id
+            self.add_statistics(hospital, backbone, visit(f"{hospital} {backbone}", at=self._elapsed_seconds))
 
     def delete(self, resource: DataVector | ModelVersion) -> None:
         self.registry.remove(resource)

@@ -52,7 +52,7 @@ def erasure_actions(*states: PolicyState, now: datetime, on_disk: frozenset[str]
         [VectorIndex(vectors.values())],
         running={name for state in states for name in state.running},
         on_disk=on_disk,
-        bodies_with_statistics={body for state in states for body in state.visits},
+        backbones_with_statistics={backbone for state in states for backbone in state.visits},
         policies=[state.policy.name for state in states],
         now=now,
     )

@@ -165,7 +165,7 @@ def test_newer_vector_without_file_neither_replaces_nor_erases_older_one():
             [VectorIndex((older, other, newer))],
             running=(),
             on_disk=(),
-            bodies_with_statistics=(),
+            backbones_with_statistics=(),
             policies=(),
             now=at(0),
         )

@@ -31,7 +31,7 @@ def test_revoked_version_is_erased_even_if_policy_is_deleted():
     ready = version(policy("gone"), EAST, SOUTH, phase=Phase.READY)
     names = {revoked.name, ready.name}
     actions = plan_erasure(
-        (revoked, ready), (), running=(), on_disk=names, bodies_with_statistics=(), policies=(), now=at(1)
+        (revoked, ready), (), running=(), on_disk=names, backbones_with_statistics=(), policies=(), now=at(1)
     )
     assert list(actions.values()) == [EraseVersion(revoked.name)]
 
@@ -67,7 +67,7 @@ def test_vector_without_policy_is_kept():
             [VectorIndex((NORTH, SOUTH))],
             running=(),
             on_disk=(),
-            bodies_with_statistics=(),
+            backbones_with_statistics=(),
             policies=(),
             now=at(1e6),
         )

@@ -111,11 +111,11 @@ def test_revocation_stops_job_then_erases_version_then_blob():
 
 def test_withdrawal_triggers_merge_and_erases_statistics_of_revoked_backbone():
     state = state_after_visits("north", "south")
-    (body,) = state.visits
+    (backbone,) = state.visits
     assert erasure_actions(state, now=at(1100)) == []
     assert erasure_actions(replace(state, versions=()), now=at(1100)) == [], (
         "its version may have been deleted by mistake"
     )
     state = after_withdrawal(state, "east", at(1100))
     assert created_vector_sets(state, at(1100)) == [("north-1", "south-1")]
-    assert EraseFeatureStatistics(body) in erasure_actions(state, now=at(1100))
+    assert EraseFeatureStatistics(backbone) in erasure_actions(state, now=at(1100))
