@@ -13,7 +13,7 @@ class ImageWatch:
     """Decides when the images are read again: once for each update, and daily while the aggregator would take them.
 
     Attributes:
-        is_enabled: the setting `data.watch`. A policy's pace has the same effect.
+        is_enabled: the setting `data.watch`. A policy's minimum interval has the same effect.
         update: as the aggregator has last described it.
         read_at: when the images were last read, in seconds.
         has_waiting_images: whether that left new ones out. They are trained on even if the agent does not watch.

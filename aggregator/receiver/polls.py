@@ -63,8 +63,8 @@ def next_update(hospital: str, state: PolicyState, now: datetime) -> NextUpdate:
     if update:
         message.number = update.number
         message.new_images_wait = _new_images_wait(hospital, state, now)
-        if paced_until := state.next_start.paced_until(now):
-            message.not_before = int(paced_until.timestamp())
+        if not_before := state.next_start.not_before(now):
+            message.not_before = int(not_before.timestamp())
     return message
 
 
@@ -75,8 +75,8 @@ def _new_images_wait(hospital: str, state: PolicyState, now: datetime) -> bool:
     """
     admission = state.admission
     if admission.stage is Stage.MERGING:
-        is_paced = bool(state.policy.spec.trigger.min_interval_seconds) and admission.has_final_model
-        return is_paced and hospital in state.table.generations[0].waiting
+        has_min_interval = bool(state.policy.spec.trigger.min_interval_seconds) and admission.has_final_model
+        return has_min_interval and hospital in state.table.generations[0].waiting
     if hospital not in admission.members | admission.with_new_data:
         return False
     if admission.update and admission.update.failed_version:  # the remedy may be a corrected vector
@@ -85,7 +85,7 @@ def _new_images_wait(hospital: str, state: PolicyState, now: datetime) -> bool:
         return True
     if admission.stage is Stage.COLLECTING:
         return hospital in admission.uploaders
-    is_idle = admission.stage is Stage.ENDED and state.next_start.paced_until(now) is None
+    is_idle = admission.stage is Stage.ENDED and state.next_start.not_before(now) is None
     has_missed = hospital in admission.unanswered and not (admission.update and admission.update.is_repair)
     return not (is_idle or has_missed)
 

@@ -59,7 +59,7 @@ class Update(FrozenModel):
         revoked: The versions that were Revoked when it began.
         reason, choices, outcome: None in a record of DataVector 0.17. `choices` are those at `merged_at`.
         follows: If it began without notice, as after a withdrawal or a remedy, the last update that did not.
-        interval_start: If it is a repair, the start of the last update that was none, from which the pace counts.
+        interval_start: If it is a repair, the start of the last update that was none, from which the minimum interval counts.
         members: The hospitals that had a first vector at `merged_at`, even a quarantined one.
         failed_version: The version whose failure has ended it, until that resource expires.
         lost: The served model's inputs that were already lost when it ended.

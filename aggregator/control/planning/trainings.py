@@ -149,7 +149,7 @@ class TrainingPlan:
     def _is_between_updates(self, now: datetime) -> bool:
         """Whether a retraining would be wasted: its vector would be deferred, and outdated by the next update."""
         admission = self.admission
-        return admission.is_closed and (admission.stage is Stage.COLLECTING or bool(self.next_start.paced_until(now)))
+        return admission.is_closed and (admission.stage is Stage.COLLECTING or bool(self.next_start.not_before(now)))
 
     @cached_property
     def _members(self) -> frozenset[str]:

@@ -19,20 +19,20 @@ class UpdateStart(NamedTuple):
     """The conditions of the next update.
 
     Attributes:
-        reason: None while nothing calls for one. The pace is then that which new data would have to wait for.
+        reason: None while nothing calls for one. The minimum interval is then that which new data would have to wait for.
         interrupts: Whether it replaces the running update, instead of following it.
-        pace: The time that must have passed since the `last_start`.
+        min_interval: The time that must have passed since the `last_start`.
     """
 
     reason: UpdateReason | None
     interrupts: bool = False
-    pace: timedelta = timedelta()
+    min_interval: timedelta = timedelta()
     last_start: datetime = UNIX_EPOCH
 
-    def paced_until(self, now: datetime) -> datetime | None:
-        """Return when the pace allows the update, or None if it does now."""
-        until = self.last_start + self.pace
-        return until if self.pace and self.last_start - MAX_CLOCK_SKEW <= now < until else None
+    def not_before(self, now: datetime) -> datetime | None:
+        """Return when the minimum interval allows the update, or None if it does now."""
+        until = self.last_start + self.min_interval
+        return until if self.min_interval and self.last_start - MAX_CLOCK_SKEW <= now < until else None
 
 
 class StartFacts(NamedTuple):
@@ -43,7 +43,7 @@ class StartFacts(NamedTuple):
         lost: The model's inputs that are lost or quarantined.
         first_backbone: The backbone that the admitted first vectors give; empty while one of them lacks a cohort.
         has_deferred_work: Whether a vector or feature statistics wait for the next update. The receiver knows no
-            statistics, so it may get no reason in place of LATE_WORK. The pace is the same for both.
+            statistics, so it may get no reason in place of LATE_WORK. The minimum interval is the same for both.
         had_other_base: Whether the last update was of another base model.
     """
 
@@ -68,7 +68,7 @@ def why_begin(admission: Admission, facts: StartFacts) -> UpdateStart:
     if not update.is_open and _has_admin_acted(update, facts):  # an open update takes the action in
         return UpdateStart(UpdateReason.ADMIN_ACTION, interrupts=True)
 
-    # 2. Reasons that wait for its end, but not for the pace.
+    # 2. Reasons that wait for its end, but not for the minimum interval.
     has_ended = update.stage is Stage.ENDED
     if has_ended and facts.lost - update.lost:  # a running update deals with a loss itself
         return UpdateStart(UpdateReason.INPUT_LOST)
@@ -83,11 +83,11 @@ def why_begin(admission: Admission, facts: StartFacts) -> UpdateStart:
     elif facts.has_deferred_work or has_other_first_vectors:
         reason = UpdateReason.LATE_WORK
 
-    # 4. These wait for the pace, once there is a model to use meanwhile.
+    # 4. These wait for the minimum interval, once there is a model to use meanwhile.
     if _lacks_first_model(update, admission):
         return UpdateStart(UpdateReason.FIRST_MODEL if reason else None)
-    pace = timedelta(seconds=admission.policy.spec.trigger.min_interval_seconds or 0)
-    return UpdateStart(reason, pace=pace, last_start=update.interval_start or update.started_at)
+    min_interval = timedelta(seconds=admission.policy.spec.trigger.min_interval_seconds or 0)
+    return UpdateStart(reason, min_interval=min_interval, last_start=update.interval_start or update.started_at)
 
 
 def _reason_without_record(admission: Admission, facts: StartFacts) -> UpdateReason:

@@ -58,7 +58,7 @@ def _advance(state: PolicyState, now: datetime) -> Update | None:
     merging = update.model_copy(update={"stage": Stage.MERGING})
     match update.stage:
         case Stage.ENDED:
-            is_next_due = start.reason and not start.paced_until(now)
+            is_next_due = start.reason and not start.not_before(now)
             return _begin(state, now) if is_next_due else None
         case Stage.MERGING:
             return _close(update, state, now)

@@ -72,10 +72,10 @@ def plan_gate(state: PolicyState, now: datetime) -> list[Action]:
 
 
 def _deadlines(state: PolicyState, now: datetime) -> list[Action]:
-    """Wake up when a wait for hospitals, or for the pace, is over."""
+    """Wake up when a wait for hospitals, or for the minimum interval, is over."""
     step = current_step(state, now)
     waits = (wait.until for wait in state.training_plan.waits(now).values())
-    return [WakeAt(time) for time in (*waits, step.until if step else None, state.next_start.paced_until(now)) if time]
+    return [WakeAt(time) for time in (*waits, step.until if step else None, state.next_start.not_before(now)) if time]
 
 
 def abandon_versions(versions: Iterable[ModelVersion], now: datetime) -> list[Action]:

@@ -43,9 +43,9 @@ def describe_update(state: PolicyState, now: datetime) -> list[str]:
             f", and waits until {step.until:{TIME_FORMAT}} for {format_names(step.hospitals)}" if step.hospitals else ""
         )
         clauses.append(f"update {update.number} is {STEP_ACTIVITIES[step.name]}{wait}")
-    paced_until = state.next_start.paced_until(now)
-    if waiting or paced_until:
-        when = f"at {paced_until:{TIME_FORMAT}}" if paced_until else "when this one has ended"
+    not_before = state.next_start.not_before(now)
+    if waiting or not_before:
+        when = f"at {not_before:{TIME_FORMAT}}" if not_before else "when this one has ended"
         inputs = f", with the waiting uploads of {format_names(waiting)}" if waiting else ""
         clauses.append(f"the next update can begin {when}{inputs}")
     failures = {name: agent.failure for name, agent in state.agents.items() if name in state.admission.members}

@@ -12,7 +12,7 @@ from tests.aggregator.control.consortium import Consortium, agent_settings
 DAY = timedelta(days=1)
 WEEK = 7 * DAY
 FILE_GIGABYTES = 0.085  # a vector or the weights of DINOv2-small
-PACED = {"trigger": {"minIntervalSeconds": 30 * 86400}, "generations": {"waitSeconds": 8 * 86400}}
+MONTHLY = {"trigger": {"minIntervalSeconds": 30 * 86400}, "generations": {"waitSeconds": 8 * 86400}}
 FOUNDING_WEEKS = 6
 
 
@@ -56,6 +56,6 @@ def run_year(size: int, period: timedelta | None, spec: dict) -> Year:
 
 
 if __name__ == "__main__":
-    for hospitals, interval, policy in product(map(int, sys.argv[1:]), (None, WEEK), (PACED, {})):
+    for hospitals, interval, policy in product(map(int, sys.argv[1:]), (None, WEEK), (MONTHLY, {})):
         cells = (hospitals, "Weekly" if interval else "Always on", "30 days" if policy else "None")
         print("", *cells, *run_year(hospitals, interval, policy), "", sep=" | ", flush=True)

@@ -16,10 +16,10 @@ from aggregator.store.updates import Update
 from tests.aggregator.control.consortium import Consortium, agent_settings
 from tests.aggregator.control.planning.test_timing import SEEDS, assert_promises
 from tests.aggregator.control.planning.test_updates import founded
-from tests.aggregator.control.year import DAY, PACED
+from tests.aggregator.control.year import DAY, MONTHLY
 
 HOUR = timedelta(hours=1)
-PACE = timedelta(seconds=PACED["trigger"]["minIntervalSeconds"])
+MIN_INTERVAL = timedelta(seconds=MONTHLY["trigger"]["minIntervalSeconds"])
 
 
 def add_images_daily(consortium: Consortium, days: int) -> None:
@@ -46,17 +46,17 @@ def remedy(consortium: Consortium) -> None:
 
 
 class BadDays(Consortium):
-    """A paced consortium that checks its promises at every step of the clock.
+    """A consortium with a minimum interval, which checks its promises at every step of the clock.
 
     Attributes:
-        excuses: For each event that may begin an update within the pace, its time and that update's reason.
+        excuses: For each event that may begin an update within the minimum interval, its time and that update's reason.
     """
 
     def __init__(self, seed: int) -> None:
         self.rng = rng = random.Random(seed)
         minutes = {f"h{number}": rng.choice((5, 40, 200)) for number in range(rng.randint(2, 4))}
         gate = rng.choice((None, None, {}, {"demands": [{"label": "none of its classes", "measure": "auroc"}]}))
-        super().__init__(minutes, gate=gate, historyLimit=rng.choice((1, 5)), **PACED)
+        super().__init__(minutes, gate=gate, historyLimit=rng.choice((1, 5)), **MONTHLY)
         self.aggregator.files.has_large_test_sets = rng.random() < 0.8
         self.excuses = []
         self.candidate = None
@@ -105,7 +105,9 @@ class BadDays(Consortium):
         if is_remedy:
             newest = newest_ready(aggregator.state.versions)
             kind = (newest.has_final_head, newest.spec.generation, newest.latest_contributors, newest.spec.method.name)
-            assert kind == (True, 1, self.members, aggregator.state.method["name"]), "a remedy waits for the pace"
+            assert kind == (True, 1, self.members, aggregator.state.method["name"]), (
+                "a remedy waits for the minimum interval"
+            )
 
     def _step(self):
         next_at = super()._step()
@@ -121,11 +123,11 @@ class BadDays(Consortium):
         self.candidate = newest if self.policy.spec.gate and newest in state.held_at_gate else None
         return next_at
 
-    def assert_paced(self) -> None:
+    def assert_min_interval(self) -> None:
         """An early update's reason must be true, by this history's own account."""
         last_regular = self.aggregator.updates[1]
         for earlier, later in pairwise(self.aggregator.updates.values()):
-            is_early = later.started_at - last_regular.started_at < PACE
+            is_early = later.started_at - last_regular.started_at < MIN_INTERVAL
             if not later.is_repair:
                 last_regular = later
             if not is_early:
@@ -151,7 +153,7 @@ def test_history_with_faults_and_remedies_keeps_every_promise(seed):
         if seed % 3 == 0:
             history.happen("harmless edit")
     history.repair(changes_method=False)
-    history.assert_paced()
+    history.assert_min_interval()
     history.candidate = None
     history.edit_policy(gate=None)
     history.run()
@@ -160,8 +162,8 @@ def test_history_with_faults_and_remedies_keeps_every_promise(seed):
 
 @pytest.mark.parametrize("generation", [0, 1])
 @pytest.mark.parametrize("agent", [{}, {"period": DAY}, {"period": DAY, "knows_updates": False}], ids=str)
-def test_quarantine_does_not_cancel_the_pace(generation, agent):
-    consortium = founded("", retentionDays=1, **PACED)
+def test_quarantine_does_not_cancel_the_min_interval(generation, agent):
+    consortium = founded("", retentionDays=1, **MONTHLY)
     consortium.aggregator.is_outlier = lambda vector: vector.slot[::2] == ("d", generation)
     consortium.send_new_data(*"abcd")
     consortium.run(2 * DAY)
@@ -171,8 +173,8 @@ def test_quarantine_does_not_cancel_the_pace(generation, agent):
     assert consortium.trainings["a"] == 2
 
 
-def test_first_model_at_the_gate_starts_the_pace():
-    consortium = founded(gate={}, **PACED)
+def test_first_model_at_the_gate_starts_the_min_interval():
+    consortium = founded(gate={}, **MONTHLY)
     candidate = consortium.aggregator.state.version_to_evaluate
     add_images_daily(consortium, 14)
     assert consortium.aggregator.state.version_to_evaluate == candidate
@@ -191,8 +193,8 @@ def test_model_under_review_outlasts_the_next_updates_interim_versions():
     assert candidate in aggregator.state.ready
 
 
-def test_consortium_that_never_gets_a_final_head_is_paced():
-    consortium = founded("", **PACED)
+def test_consortium_that_never_gets_a_final_head_keeps_the_min_interval():
+    consortium = founded("", **MONTHLY)
     for agent in consortium.agents.values():
         agent.settings = agent_settings(evaluation={"enabled": False})
     consortium.send_new_data(*"abc")
@@ -202,7 +204,7 @@ def test_consortium_that_never_gets_a_final_head_is_paced():
 
 
 def after_failed_update(generation: int, **spec: object) -> Consortium:
-    consortium = founded(**PACED, **spec)
+    consortium = founded(**MONTHLY, **spec)
     consortium.aggregator.fails = lambda version: version.spec.generation == generation
     consortium.send_new_data(*"abc")
     consortium.run(29 * DAY)
@@ -228,7 +230,7 @@ def test_expiry_of_a_failed_version_is_no_administrators_action():
 
 
 def test_accepted_retrained_vector_is_served_within_hours():
-    consortium = founded("", **PACED)
+    consortium = founded("", **MONTHLY)
     consortium.aggregator.is_outlier = lambda vector: vector.name == "d-2"
     consortium.send_new_data(*"abcd")
     consortium.run(2 * DAY)
@@ -237,16 +239,16 @@ def test_accepted_retrained_vector_is_served_within_hours():
     assert "d-2" in consortium.served.vector_names
 
 
-def test_further_generation_waits_for_no_pace_and_asks_for_no_new_images():
-    consortium = founded(**PACED)
+def test_further_generation_waits_for_no_min_interval_and_asks_for_no_new_images():
+    consortium = founded(**MONTHLY)
     consortium.edit_policy(generations={"most": 2})
     add_images_daily(consortium, 2)
     assert consortium.served.spec.generation == 2
     assert consortium.trainings["a"] == 3
 
 
-def test_lost_vector_of_the_served_model_is_replaced_without_the_pace():
-    consortium = founded(**PACED)
+def test_lost_vector_of_the_served_model_is_replaced_without_the_min_interval():
+    consortium = founded(**MONTHLY)
     consortium.aggregator.files.blobs.remove("c-2")
     consortium.run(DAY)
     assert reasons(consortium)[1:] == [UpdateReason.INPUT_LOST]
@@ -274,7 +276,7 @@ def test_each_update_names_its_reason():
 
 
 def test_record_without_a_reason_begins_no_update():
-    consortium = founded(**PACED)
+    consortium = founded(**MONTHLY)
     updates = consortium.aggregator.files.updates
     updates["trial"] = Update(**updates["trial"].model_dump(exclude={"reason", "choices", "members", "outcome"}))
     add_images_daily(consortium, 2)
@@ -296,11 +298,11 @@ def test_status_names_what_is_awaited_and_then_the_timeout():
     assert (status.step, status.outcome, status.waits_until) == ("Ended", "TimedOut", None)
 
 
-def test_corrected_vector_after_a_failed_merge_does_not_wait_for_the_pace():
-    consortium = Consortium(dict.fromkeys("abc", 10), **PACED)
+def test_corrected_vector_after_a_failed_merge_does_not_wait_for_the_min_interval():
+    consortium = Consortium(dict.fromkeys("abc", 10), **MONTHLY)
     aggregator = consortium.aggregator
     aggregator.fails = lambda version: ("a", 2) in map(consortium.data.get, version.added_vectors)
-    for hospitals, time in (("abc", PACE + DAY), ("abc", DAY), ("a", DAY)):
+    for hospitals, time in (("abc", MIN_INTERVAL + DAY), ("abc", DAY), ("a", DAY)):
         consortium.send_new_data(*hospitals)
         consortium.run(time)
     aggregator.delete(aggregator.versions[aggregator.state.update.failed_version])
@@ -311,16 +313,16 @@ def test_corrected_vector_after_a_failed_merge_does_not_wait_for_the_pace():
 @pytest.mark.parametrize("seed", SEEDS)
 def test_neither_a_hospital_that_leaves_nor_a_harmless_edit_delays_new_images(seed):
     rng = random.Random(seed)
-    consortium = founded("abcd", expectedMembers=[*"abcd"], **PACED)
+    consortium = founded("abcd", expectedMembers=[*"abcd"], **MONTHLY)
     aggregator = consortium.aggregator
-    deadline = aggregator.state.update.started_at + PACE + 2 * DAY
+    deadline = aggregator.state.update.started_at + MIN_INTERVAL + 2 * DAY
     for agent in consortium.agents.values():
         agent.edition += 1
     for event in rng.sample(("edit", "edit", "lost file", rng.choice(("leaves", "withdraws"))), 3):
         consortium.run(rng.choice((HOUR, 2 * DAY, 9 * DAY)))
         if event == "edit":
             minimum = 5 - consortium.policy.spec.trigger.min_hospitals
-            consortium.edit_policy(trigger={**PACED["trigger"], "minHospitals": minimum})
+            consortium.edit_policy(trigger={**MONTHLY["trigger"], "minHospitals": minimum})
         elif event == "lost file":
             aggregator.files.blobs.discard("c-2")
         elif event == "leaves":
@@ -334,7 +336,7 @@ def test_neither_a_hospital_that_leaves_nor_a_harmless_edit_delays_new_images(se
 
 
 def test_update_has_the_outcome_served_after_a_late_approval():
-    consortium = founded(gate={}, **PACED)
+    consortium = founded(gate={}, **MONTHLY)
     aggregator = consortium.aggregator
     assert update_status(aggregator.state, aggregator.now).outcome is Outcome.HELD_BACK
     consortium.edit_policy(gate={"approved": aggregator.state.version_to_evaluate.name})

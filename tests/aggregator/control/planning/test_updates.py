@@ -15,7 +15,7 @@ from aggregator.control.status.policy_status import with_policy_status
 from aggregator.store.updates import Stage
 from tests.aggregator.control.consortium import Consortium, agent_settings
 from tests.aggregator.control.planning.test_timing import SEEDS, assert_promises, status
-from tests.aggregator.control.year import DAY, PACED, WEEK, run_year
+from tests.aggregator.control.year import DAY, MONTHLY, WEEK, run_year
 
 MAX_CONNECTIONS = 12  # weekly ones, until a hospital's new images are in a served final model
 HARD_SEEDS = [
@@ -28,7 +28,7 @@ def grow(seed: int, *, plans_updates: bool = True) -> Consortium:
     """Hospitals add images, and connect weekly or always, through upgrades, a move or a withdrawal."""
     rng = random.Random(seed)
     minutes = {f"h{number}": rng.choice((5, 40, 600)) for number in range(rng.randint(2, 5))}
-    spec = rng.choice(({}, {"expectedMembers": [*minutes]}, {"generations": PACED["generations"]}, PACED))
+    spec = rng.choice(({}, {"expectedMembers": [*minutes]}, {"generations": MONTHLY["generations"]}, MONTHLY))
     consortium = Consortium(minutes, retentionDays=1, **spec)
     aggregator = consortium.aggregator
     rates = {name: rng.choice((0, 0.3, 1, 1)) for name in minutes}
@@ -109,8 +109,8 @@ def test_model_freezes_without_updates():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("period", "max_age"), [(None, 45), (WEEK, 65)])
-def test_monthly_pace_bounds_the_cost_of_a_year(period, max_age):
-    year = run_year(2, period, PACED)
+def test_monthly_min_interval_bounds_the_cost_of_a_year(period, max_age):
+    year = run_year(2, period, MONTHLY)
     assert 10 <= year.models <= 13
     assert year.trainings <= 30
     assert year.age_days <= max_age
@@ -123,8 +123,8 @@ def founded(hospitals: str = "abc", **spec: object) -> Consortium:
     return consortium
 
 
-def test_new_images_wait_for_the_pace_and_only_older_agents_train_meanwhile():
-    consortium = founded(**PACED)
+def test_new_images_wait_for_the_min_interval_and_only_older_agents_train_meanwhile():
+    consortium = founded(**MONTHLY)
     consortium.agents["b"].knows_updates = False
     consortium.send_new_data("a", "b")
     consortium.run(27 * DAY)
@@ -134,8 +134,8 @@ def test_new_images_wait_for_the_pace_and_only_older_agents_train_meanwhile():
     assert consortium.editions_in(consortium.served) == {"a": 2, "b": 2, "c": 1}
 
 
-def test_joining_withdrawing_and_moving_do_not_wait_for_the_pace():
-    consortium = founded(**PACED)
+def test_joining_withdrawing_and_moving_do_not_wait_for_the_min_interval():
+    consortium = founded(**MONTHLY)
     consortium.send_new_data("d")
     consortium.run(2 * DAY)
     assert consortium.served.hospitals == ("a", "b", "c", "d")
@@ -148,7 +148,7 @@ def test_joining_withdrawing_and_moving_do_not_wait_for_the_pace():
 
 
 def test_update_collects_until_the_slowest_member_has_answered():
-    consortium = founded(generations=PACED["generations"])
+    consortium = founded(generations=MONTHLY["generations"])
     consortium.offline.add("c")
     consortium.send_new_data("a", "b")
     consortium.run(WEEK)
@@ -170,7 +170,7 @@ def test_no_time_limit_merges_a_single_vector():
 
 
 def test_vector_without_a_cohort_is_not_replaced_daily():
-    consortium = founded("ab", **PACED)
+    consortium = founded("ab", **MONTHLY)
     consortium.offline.add("b")
     for _ in range(60):
         consortium.agents["a"].edition += 1
