@@ -75,7 +75,7 @@ def record_hospital(state: StateFolder, hospital: str) -> None:
     if not identity.hospital:
         identity.write(state, hospital=hospital)
     elif identity.hospital != hospital:
-        evaluated = frozenset(entry.version for entry in state.ledger.entries() if entry.what == EntryKind.VISIT)
+        evaluated = frozenset(entry.version for entry in state.ledger.entries() if entry.what == EntryKind.EVALUATION)
         former_vectors = frozenset(state.ledger.vectors(withdrawn=True))
         identity.write(state, hospital=hospital, former_vectors=former_vectors, former_evaluations=evaluated)
 

@@ -26,14 +26,15 @@ from datavector.labels import Classes
 from datavector.utils.console import format_count
 from datavector.utils.fs import sha256_file
 from datavector.utils.log import printable
-from datavector.wire.evaluation_visits import parse_patient_ids
-from datavector.wire.private_visits import from_guest_message
-from datavector.wire.v1.exchange_pb2 import Counts, FeatureSums, GuestSums, Rest, VectorInfo, VisitReport
+from datavector.wire.evaluation_reports import parse_patient_ids
+from datavector.wire.guest_statistics import from_guest_message
+from datavector.wire.names import EvaluationReport
+from datavector.wire.v1.exchange_pb2 import Counts, FeatureSums, GuestSums, Rest, VectorInfo
 
-# Fields of a VisitReport that reveal no patient. `about` describes the dataset; `guest` holds DP statistics.
+# Fields of a EvaluationReport that reveal no patient. `about` describes the dataset; `guest` holds DP statistics.
 _NON_DISCLOSING_FIELDS = {"version", "refusal", "about", "guest"}
 _TITLES: dict[str, str] = {
-    EntryKind.VISIT: "evaluation",
+    EntryKind.EVALUATION: "evaluation",
     EntryKind.GUARANTEE: "DP budget",
     EntryKind.RECOVERED_QUERY: "DP query, reported by the aggregator",
     EntryKind.WITHDRAWAL_REPLAY: "withdrawal, replayed",
@@ -102,7 +103,7 @@ def _describe_entry(entry: Entry, state: StateFolder) -> Iterator[str]:
     if entry.what != EntryKind.VECTOR and entry.payload is None:
         yield "An older version wrote this line, and did not record the content."
         return
-    if entry.what not in (EntryKind.ANNOUNCEMENT, EntryKind.VECTOR, EntryKind.VISIT):
+    if entry.what not in (EntryKind.ANNOUNCEMENT, EntryKind.VECTOR, EntryKind.EVALUATION):
         yield from _format_payload(entry)
         return
     folder = state.base(entry.base)
@@ -116,7 +117,7 @@ def _describe_entry(entry: Entry, state: StateFolder) -> Iterator[str]:
     elif entry.what == EntryKind.ANNOUNCEMENT:
         yield from _describe_announcement(ParseDict(dict(entry.payload or {}), VectorInfo()), base)
     else:
-        yield from _describe_visit(ParseDict(dict(entry.payload or {}), VisitReport()), base)
+        yield from _describe_evaluation(ParseDict(dict(entry.payload or {}), EvaluationReport()), base)
 
 
 def _format_payload(entry: Entry) -> list[str]:
@@ -151,7 +152,7 @@ def _describe_vector(entry: Entry, path: Path, base: BaseModel) -> Iterator[str]
             yield f"{values.size:>10,}  {np.sqrt(np.square(values, dtype=np.float64).mean()):>16.3g}  {spec.name}"
 
 
-def _describe_visit(report: VisitReport, base: BaseModel) -> Iterator[str]:
+def _describe_evaluation(report: EvaluationReport, base: BaseModel) -> Iterator[str]:
     """List everything that an evaluation report reveals about the hospital's data."""
     yield f"The report on {report.version}."
     if report.refusal:
@@ -262,7 +263,11 @@ def _is_unprotected(entry: Entry) -> bool:
     """Whether the entry sent patient-derived data without noise, or content that this version does not know."""
     if entry.state != "sending" or entry.what in WITHDRAWALS:
         return False
-    return entry.what != EntryKind.VISIT or entry.payload is None or not entry.payload.keys() <= _NON_DISCLOSING_FIELDS
+    return (
+        entry.what != EntryKind.EVALUATION
+        or entry.payload is None
+        or not entry.payload.keys() <= _NON_DISCLOSING_FIELDS
+    )
 
 
 def _describe_private_statistics(message: GuestSums, base: BaseModel) -> Iterator[str]:

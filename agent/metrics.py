@@ -28,7 +28,7 @@ class Metrics:
         )
         self.sent_bytes = Counter("datavector_agent_sent_bytes", "Bytes of vectors sent.", registry=self.registry)
         self.uploads = Counter("datavector_agent_uploads", "Uploads by outcome.", ["outcome"], registry=self.registry)
-        self.visits = Counter(
+        self.polls = Counter(
             "datavector_agent_visits",
             "Polls for a release to evaluate, by outcome.",
             ["outcome"],

@@ -27,7 +27,8 @@ from agent.transport.offline_client import OfflineClient
 from agent.transport.withdrawal_replay import WithdrawalReplay
 from datavector.errors import TryAgain, UsageError
 from datavector.utils.fs import locked, remove_temporary_files
-from datavector.wire.v1.exchange_pb2 import BeginVisitRequest, PolicyInfo
+from datavector.wire.names import PollRequest
+from datavector.wire.v1.exchange_pb2 import PolicyInfo
 
 if TYPE_CHECKING:
     from datavector.data import ImageDataset
@@ -177,7 +178,7 @@ def connect(
     state = StateFolder(settings.state)
     if settings.offline_dir:
         # `guest`: sends only differentially private statistics. `only_looks`: evaluates releases, but never retrains.
-        poll_request = BeginVisitRequest(
+        poll_request = PollRequest(
             policy=policy_name(settings), guest=settings.privacy.as_guest, only_looks=not settings.accepts_retraining
         )
         return OfflineClient(

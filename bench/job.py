@@ -20,7 +20,7 @@ import numpy as np
 from aggregator.job import build_version
 from aggregator.store.files import Store
 from bench.resources import Usage, measure_command
-from bench.runs import create_runs_parser, open_runs, without_visits
+from bench.runs import create_runs_parser, open_runs, without_evaluations
 from bench.tables import print_table
 from datavector.artifacts.base_model import BaseModel, is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FloatArray, write_tensors
@@ -63,7 +63,7 @@ def measure(federation: Federation, folder: Path, count: int) -> Usage:
         return build_version(store, version)  # only reads the report
 
     with patch("datavector.simulation.virtual_aggregator.build_version", build_in_process_of_its_own):
-        generation = without_visits(replace(federation, folder=folder, hospitals=hospitals)).release(vectors)
+        generation = without_evaluations(replace(federation, folder=folder, hospitals=hospitals)).release(vectors)
     if len(generation.provisional.hospitals) != count:
         sys.exit(f"not all {count} vectors were merged: {'; '.join(generation.notes)}")
     return usages[0]

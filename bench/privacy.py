@@ -104,7 +104,7 @@ def attack_pool(target: Target) -> Attack:
     generation = target.experiment.generation(0)
     backbone = generation.provisional.spec.backbone_id
     projection = generation.store.load_projection(backbone)
-    if projection is None or not {target.name, _decoy(target)} <= generation.store.visits(backbone).keys():
+    if projection is None or not {target.name, _decoy(target)} <= generation.store.feature_statistics(backbone).keys():
         return
 
     def with_statistics(name: str, priors: Iterable[Array]) -> Result:
@@ -226,7 +226,7 @@ def attack_statistics(target: Target) -> Attack:
             yield f"{title}, d = {len(projection)}, {score}", results[0], results[1]
 
     projection = generation.store.load_projection(backbone)
-    if projection is not None and target.name in generation.store.visits(backbone):
+    if projection is not None and target.name in generation.store.feature_statistics(backbone):
         uploaded = without_padding(generation.store.load_feature_statistics(backbone, target.name))
         yield from with_control("Statistics as uploaded", uploaded, projection[: len(uploaded.second)])
     # An aggregator may ask for more: here, for as many principal components as the agent would send.

@@ -169,8 +169,8 @@ def with_generations(federation: Federation, last: int) -> Federation:
     )
 
 
-def without_visits(federation: Federation) -> Federation:
-    """Switch off the hospitals' evaluation visits, so that every release keeps its provisional head."""
+def without_evaluations(federation: Federation) -> Federation:
+    """Switch off the hospitals' evaluations, so that every release keeps its provisional head."""
     evaluation = federation.settings.evaluation.model_copy(update={"enabled": False})
     return replace(federation, settings=federation.settings.model_copy(update={"evaluation": evaluation}))
 

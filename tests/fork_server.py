@@ -29,7 +29,7 @@ THIRD_PARTY_MODULES = (
 # These import onnxruntime. Its telemetry thread would not survive a fork, but datavector turns telemetry off.
 PROJECT_MODULES = (
     "datavector.commands.main", "agent.commands", "aggregator.commands", "agent.main", "agent.training.finetune",
-    "agent.training.retraining", "agent.evaluation.evaluation_visit", "aggregator.embedded.main",
+    "agent.training.retraining", "agent.evaluation.evaluator", "aggregator.embedded.main",
     "aggregator.pipeline.builder", "datavector.release.inference.predict", "datavector.training.create_base",
 )  # fmt: skip
 GC_THRESHOLD = 20_000  # allocations between garbage collections; Python's default is 700

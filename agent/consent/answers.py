@@ -56,7 +56,7 @@ class Answers:
         if record.corrected_entries <= record.closed_entries:
             return []
         entries = self._state.ledger.entries()
-        reports = [(index, entry) for index, entry in enumerate(entries) if entry.what == EntryKind.VISIT]
+        reports = [(index, entry) for index, entry in enumerate(entries) if entry.what == EntryKind.EVALUATION]
         # An offline report is "written" first, and "sent" with the reply, perhaps after the correction.
         written = {entry.sha256 for _, entry in reports if entry.state == "written"}
         positions = {
@@ -91,9 +91,11 @@ class Answers:
         self._write(record)
 
     def _closed_with(self, *fields: str) -> list[Entry]:
-        """The closed reports that have one of these fields of `VisitReport`. An unconfirmed one may have arrived."""
+        """The closed reports with one of these fields of `EvaluationReport`. An unconfirmed one may have arrived."""
         entries = self._state.ledger.entries()[: self._read().closed_entries]
-        return [entry for entry in entries if entry.what == EntryKind.VISIT and {*fields} & {*(entry.payload or ())}]
+        return [
+            entry for entry in entries if entry.what == EntryKind.EVALUATION and {*fields} & {*(entry.payload or ())}
+        ]
 
     def _read(self) -> _Record:
         try:

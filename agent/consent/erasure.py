@@ -20,7 +20,7 @@ def erase_caches_and_reports(state: StateFolder) -> None:
     for suffix in ("json", "begun", "pixels", "part"):
         _delete(state.images.glob(f"*.{suffix}"))
     _delete([state.baselines, *state.local_heads.glob("*.npy"), *state.root.glob(f"{state.page.stem}.*")])
-    _delete(filter(Path.is_dir, state.visit.glob("*")))  # the activations of a killed evaluation
+    _delete(filter(Path.is_dir, state.evaluation_folder.glob("*")))  # the activations of a killed evaluation
 
 
 def erase_local_heads(state: StateFolder) -> None:

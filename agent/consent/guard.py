@@ -184,7 +184,7 @@ class ConsentGuard:
         count = format_count(len(review.excluded), self._base.classes.unit)
         logger.info("excluded from now on, and erased from the state folder: %s", count)
         ledger = self._state.ledger
-        if ledger.active_vectors() or any(entry.what == EntryKind.VISIT for entry in ledger.entries()):
+        if ledger.active_vectors() or any(entry.what == EntryKind.EVALUATION for entry in ledger.entries()):
             logger.warning(EARLIER_UPLOADS)
 
     def _adopt_state_folder(self, current: ImageDataset) -> None:

@@ -149,7 +149,7 @@ def delivered_vectors(state: StateFolder) -> set[str]:
 
 def has_ever_delivered(state: StateFolder) -> bool:
     """Whether the aggregator has confirmed a vector or an evaluation report of this hospital, withdrawn or not."""
-    has_reported = any((entry.what, entry.state) == (EntryKind.VISIT, "sent") for entry in state.ledger.entries())
+    has_reported = any((entry.what, entry.state) == (EntryKind.EVALUATION, "sent") for entry in state.ledger.entries())
     return has_reported or bool(delivered_vectors(state))
 
 

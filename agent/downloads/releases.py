@@ -1,6 +1,6 @@
 """`datavector release fetch`: downloads the served release once, or keeps a folder up to date with `--watch`.
 
-The BeginVisit call, which agents use to poll for a release to evaluate, also reports revocations.
+The reply to a poll also reports revocations.
 """
 
 from __future__ import annotations
@@ -79,8 +79,8 @@ def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newe
     _require_replaceable(output)
     with open_agent(settings, patience_seconds=FETCH_RETRY_SECONDS, reading=True) as agent:
         if fetched := _folders_by_version([output]):
-            with suppress(NotFound):  # raised by old aggregators, whose BeginVisit reports no revocations
-                revoked = agent.client.begin_visit(settings.policy or "", fetched, trains=False).revoked
+            with suppress(NotFound):  # raised by old aggregators, whose polls report no revocations
+                revoked = agent.client.poll(settings.policy or "", fetched, trains=False).revoked
                 log_revoked(revoked, fetched)
                 delete_local_heads(agent.state, revoked, output)
         version = _download_served(agent, fetched, output, verify, newest=newest)
@@ -349,7 +349,7 @@ def _remove_revoked(agent: Agent, client: Client, current: Path, triton: Triton 
     try:
         installed = _linked_version(current)
         versions = {installed, *(triton.releases if triton else ())} - {""}
-        revoked = client.begin_visit(agent.settings.policy or "", versions, trains=False).revoked if versions else ()
+        revoked = client.poll(agent.settings.policy or "", versions, trains=False).revoked if versions else ()
         if triton:
             triton.revoked = revoked
         if installed in revoked:

@@ -29,8 +29,8 @@ from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 
 if TYPE_CHECKING:
-    from agent.evaluation.evaluation_visit import Visitor
-    from agent.evaluation.private_visit import GuestVisitor
+    from agent.evaluation.evaluator import Evaluator
+    from agent.evaluation.guest_evaluator import GuestEvaluator
 
 logger = logging.getLogger(__name__)
 
@@ -39,23 +39,23 @@ def evaluate_release(agent: Agent, phase: Participating, poll: PollReply, guard:
     """Evaluate the release that a poll names, and return whether that was done or declined, and not left for later."""
     if not (poll.version and agent.settings.evaluation.enabled):
         return False
-    if _must_skip(agent, create_visitor(agent, phase.inputs, phase.vector), poll):
+    if _must_skip(agent, create_evaluator(agent, phase.inputs, phase.vector), poll):
         return False
     permit = guard.permit(ALL_SPLITS)
-    visitor = create_visitor(agent, replace(phase.inputs, images=permit.images), phase.vector)
-    if _must_skip(agent, visitor, poll):  # the check may have closed a guest's earlier answer
+    evaluator = create_evaluator(agent, replace(phase.inputs, images=permit.images), phase.vector)
+    if _must_skip(agent, evaluator, poll):  # the check may have closed a guest's earlier answer
         return False
     with guard.sending(agent.client, permit):
-        logger.info("evaluation of %s: %s", poll.version, visitor.visit(poll, agent.state.visit))
+        logger.info("evaluation of %s: %s", poll.version, evaluator.evaluate(poll, agent.state.evaluation_folder))
     return True
 
 
-def _must_skip(agent: Agent, visitor: Visitor | GuestVisitor, poll: PollReply) -> bool:
+def _must_skip(agent: Agent, evaluator: Evaluator | GuestEvaluator, poll: PollReply) -> bool:
     """Whether the release is not evaluated now. If so, log once why."""
     if poll.version in Identity.read(agent.state).former_evaluations:
         reason = f"{poll.version} was evaluated under this hospital's earlier name"
     else:
-        reason = visitor.skip_reason(poll)
+        reason = evaluator.skip_reason(poll)
     agent.status.update("evaluation", reason, logging.WARNING)
     return bool(reason)
 
@@ -80,18 +80,18 @@ def fit_missing_local_heads(agent: Agent, inputs: TrainingInputs, guard: Consent
             agent.status.update(version, f"{version} gets no local head: {error}", logging.WARNING)
 
 
-def create_visitor(agent: Agent, inputs: TrainingInputs, vector_info: VectorInfo) -> Visitor | GuestVisitor:
+def create_evaluator(agent: Agent, inputs: TrainingInputs, vector_info: VectorInfo) -> Evaluator | GuestEvaluator:
     """Create the object that evaluates releases on the images of `inputs`."""
-    from agent.evaluation.evaluation_visit import Visitor
+    from agent.evaluation.evaluator import Evaluator
+    from agent.evaluation.guest_evaluator import GuestEvaluator
     from agent.evaluation.local_heads import LocalHeads
-    from agent.evaluation.private_visit import GuestVisitor
     from datavector.training.device import choose_device
     from datavector.training.precision import feature_dtype
 
     settings = agent.settings
     device = choose_device(settings.training.device)
     if settings.privacy.as_guest:
-        return GuestVisitor(
+        return GuestEvaluator(
             budget=PrivacyBudget(settings.privacy.dp_max_auroc, settings.privacy.dp_max_queries),
             answers=Answers(agent.state),
             client=agent.client,
@@ -103,7 +103,7 @@ def create_visitor(agent: Agent, inputs: TrainingInputs, vector_info: VectorInfo
         )
     # A hospital that has trained since has noted this in its history.
     has_lost_history = not vector_info.sha256 and inputs.policy.HasField("last_vector")
-    return Visitor(
+    return Evaluator(
         settings=settings.privacy,
         max_per_day=settings.evaluation.max_per_day,
         client=agent.client,

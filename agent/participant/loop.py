@@ -13,7 +13,7 @@ from contextlib import nullcontext, suppress
 from agent.consent.review import ConsentUnknown
 from agent.data.training_history import has_ever_delivered
 from agent.downloads.releases import fetched_releases
-from agent.participant.evaluations import create_visitor
+from agent.participant.evaluations import create_evaluator
 from agent.participant.failures import Activity, NotTrained, Reaction, Retry, Task, find_rule
 from agent.participant.phases import Participating, Paused, StandingBy, Starting, Uploading
 from agent.participant.polling import RETRYABLE_ERRORS, poll_aggregator, repeat_withdrawals
@@ -68,9 +68,9 @@ class Loop:
                 if task.activity is Activity.CONTRIBUTION:
                     has_contributed = isinstance(participant.phase, Participating)
             with suppress(OSError):
-                self._agent.state.visit_weights.unlink(missing_ok=True)
+                self._agent.state.evaluation_weights.unlink(missing_ok=True)
             if was_participating:
-                self._agent.metrics.visits.labels(participant.outcome).inc()
+                self._agent.metrics.polls.labels(participant.outcome).inc()
             # 3. Sleep, unless a new vector may have changed the aggregator's answer.
             if has_contributed:
                 self._retries.clear()
@@ -134,7 +134,7 @@ class Loop:
         errors = [retry.error for retry in self._retries.values() if retry.error]
         if self._reply and isinstance(phase, Participating):
             if not (self._retries or (self._reply.version and settings.evaluation.enabled)):
-                logger.info(create_visitor(self._agent, phase.inputs, phase.vector).IDLE_MESSAGE)
+                logger.info(create_evaluator(self._agent, phase.inputs, phase.vector).IDLE_MESSAGE)
             if (self._retries or phase.declined_retraining) and not settings.offline_dir:
                 self._attempt(Task(Activity.POLL, self._poll))
         if errors:

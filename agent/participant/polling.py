@@ -40,7 +40,7 @@ def poll_aggregator(
     # In offline bundles, further versions could crowd out the fetched ones.
     if trains and not settings.offline_dir:
         versions |= agent.state.local_head_versions()
-    message = agent.client.begin_visit(
+    message = agent.client.poll(
         policy,
         sorted(versions),
         as_guest=settings.privacy.as_guest,

@@ -262,7 +262,7 @@ class Participant:
             self.outcome = "done"
 
     def _retrain(self, phase: Participating, poll: PollReply) -> None:
-        from agent.evaluation.evaluation_visit import VisitDeclined  # imports torchvision, which takes seconds
+        from agent.evaluation.evaluator import EvaluationDeclined  # imports torchvision, which takes seconds
 
         request = poll.retraining
         if request and request.name == phase.declined_retraining:
@@ -270,7 +270,7 @@ class Participant:
         self.phase = replace(phase, declined_retraining="")
         try:
             skip_reason = retrain(self.agent, phase.inputs, request, phase.vector, self._guard(phase))
-        except VisitDeclined as error:
+        except EvaluationDeclined as error:
             assert request  # noqa: S101  otherwise there is nothing to decline
             logger.error("not retrained %s: %s", describe_start(request), error)
             self.phase = replace(phase, declined_retraining=request.name)

@@ -45,7 +45,7 @@ def retrain(
         Why the retraining is skipped or postponed; "" if there is nothing to report.
     Raises:
         AlreadyWithdrawn: the hospital has withdrawn.
-        VisitDeclined: the weights are too far from the base model.
+        EvaluationDeclined: the weights are too far from the base model.
         Interrupted: the agent is stopped, or `training.hours` have ended. The next call resumes.
         DataVectorError: the retraining has failed. The next call resumes too.
     """
@@ -54,9 +54,9 @@ def retrain(
         return ""
     folder = _folder(agent, start)
     delete_retraining_files(agent, keep=folder)
-    if agent.state.visit_weights.is_file():  # the release that was just evaluated; `fetch` verifies its checksum
+    if agent.state.evaluation_weights.is_file():  # the release that was just evaluated; `fetch` verifies its checksum
         folder.mkdir(parents=True, exist_ok=True)
-        agent.state.visit_weights.replace(folder / START_WEIGHTS_FILE)
+        agent.state.evaluation_weights.replace(folder / START_WEIGHTS_FILE)
     settings = agent.settings.training
     origin = describe_start(start)
     # A retraining from the base model has generation 0, but max_generation = 0 must forbid it as well.
@@ -79,12 +79,12 @@ def retrain(
 
 def _train(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest, announced: VectorInfo, folder: Path) -> None:
     """Fetch and check the starting weights, if any, then fine-tune in `folder` and upload the vector."""
-    from agent.evaluation.evaluation_visit import require_near_base
+    from agent.evaluation.evaluator import require_near_base
 
     files = StateFolder(folder)
     if start.version:
         weights = folder / START_WEIGHTS_FILE
-        agent.client.fetch(start.weights, weights, visit=start.version)
+        agent.client.fetch(start.weights, weights, weights_of=start.version)
         require_near_base(inputs.base, agent.state.vector, weights, agent.settings.privacy.max_update_norm_ratio)
         inputs = replace(inputs, base=inputs.base.starting_from(weights))
     seed = retraining_seed(agent.settings.training.seed, start.name)

@@ -25,12 +25,18 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.errors import ArtifactError, NotFound, OtherVersion, ProtocolError
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import atomic_write, fsync, sha256_file, translate_disk_full
+from datavector.wire.names import (
+    POLL,
+    SUBMIT_EVALUATION,
+    EvaluationReceipt,
+    EvaluationReport,
+    PollRequest,
+    PollResponse,
+)
 from datavector.wire.upload_chunks import CHUNK_BYTES
 from datavector.wire.v1.exchange_pb2 import (
     AgentLimits,
     BeginUploadReply,
-    BeginVisitReply,
-    BeginVisitRequest,
     Chunk,
     DescribeReleaseReply,
     DescribeReleaseRequest,
@@ -41,8 +47,6 @@ from datavector.wire.v1.exchange_pb2 import (
     SentVector,
     UploadReply,
     VectorInfo,
-    VisitReply,
-    VisitReport,
     WithdrawReply,
     WithdrawRequest,
 )
@@ -80,7 +84,7 @@ class Client(Connection):
         """Return this hospital's name at the aggregator, and the aggregator's policies with their base models."""
         return self.with_retries(lambda: self.unary("Describe", DescribeRequest(), DescribeReply))
 
-    def begin_visit(
+    def poll(
         self,
         policy: str = "",
         held: Iterable[str] = (),
@@ -91,7 +95,7 @@ class Client(Connection):
         limits: AgentLimits | None = None,
         images_read_for: int | None = None,
         corrected: Iterable[str] = (),
-    ) -> BeginVisitReply:
+    ) -> PollResponse:
         """Poll for a release to evaluate. The reply's version is empty if there is no new one.
 
         Args:
@@ -104,7 +108,7 @@ class Client(Connection):
             images_read_for: the update for which it has looked for new images; None if it will not look.
             corrected: versions that it would evaluate again, with corrected labels.
         """
-        request = BeginVisitRequest(
+        request = PollRequest(
             policy=policy,
             held=held,
             guest=as_guest,
@@ -114,7 +118,7 @@ class Client(Connection):
             images_read_for=images_read_for,
             corrected=corrected,
         )
-        return self.with_retries(lambda: self.unary("BeginVisit", request, BeginVisitReply))
+        return self.with_retries(lambda: self.unary(POLL, request, PollResponse))
 
     def describe_release(self, policy: str = "", *, newest: bool = False) -> DescribeReleaseReply:
         """Describe the release that a policy currently serves.
@@ -135,18 +139,18 @@ class Client(Connection):
         target: Path,
         *,
         base_digest: str | None = None,
-        visit: str | None = None,
+        weights_of: str | None = None,
         release: str | None = None,
         on_progress: ProgressCallback | None = None,
     ) -> Path:
         """Download one file to `target`, resuming a partial download, and return `target`.
 
-        Exactly one of `base_digest`, `visit` and `release` names the source.
+        Exactly one of `base_digest`, `weights_of` and `release` names the source.
 
         Args:
             info: the file's name, size and checksum, as the aggregator announced them.
             base_digest: digest of a base model.
-            visit: version of a merged model, for its safetensors weights.
+            weights_of: version of a merged model, for its safetensors weights.
             release: version of a merged model, for a file of its release folder.
             on_progress: called with the bytes done and the total.
         Raises:
@@ -156,7 +160,7 @@ class Client(Connection):
         if target.is_file() and target.stat().st_size == info.size and sha256_file(target) == info.sha256:
             logger.debug("%s is already up to date", target)
             return target
-        request = FetchRequest(base_digest=base_digest, visit=visit, release=release, file=info.name)
+        request = FetchRequest(base_digest=base_digest, visit=weights_of, release=release, file=info.name)
         target.parent.mkdir(parents=True, exist_ok=True)
         partial = target.with_name(f".{target.name}.{info.sha256[:16]}.part")
         # If a resumed download has the wrong checksum, try once more from the start.
@@ -279,21 +283,21 @@ class Client(Connection):
     def _require_withdraw_flags(self) -> None:
         """Raise OtherVersion unless the aggregator honours `preview` and `only_sent` in Withdraw.
 
-        An aggregator that does so sets `poll_seconds` in its reply to BeginVisit. In older ones, BeginVisit looks up
+        An aggregator that does so sets `poll_seconds` in its reply to a poll. In older ones, a poll looks up
         a task, and finds none for an empty request.
         """
         with suppress(NotFound):
-            if self.unary("BeginVisit", BeginVisitRequest(), BeginVisitReply).poll_seconds:
+            if self.unary(POLL, PollRequest(), PollResponse).poll_seconds:
                 return
         raise OtherVersion(
             "the aggregator runs an older version of DataVector, which can neither preview nor replay a withdrawal",
             remedy="ask the aggregator to upgrade; a withdrawal itself works there, too",
         )
 
-    def complete_visit(self, report: VisitReport, base: BaseModel) -> VisitReply:
+    def submit_evaluation(self, report: EvaluationReport, base: BaseModel) -> EvaluationReceipt:
         """Send the report on a release: evaluation results, or the reason for declining."""
-        with self._sending(EntryKind.VISIT, report, base=base.digest, version=report.version) as sending:
-            return self.with_retries(lambda: self.unary("CompleteVisit", report, VisitReply), sending)
+        with self._sending(EntryKind.EVALUATION, report, base=base.digest, version=report.version) as sending:
+            return self.with_retries(lambda: self.unary(SUBMIT_EVALUATION, report, EvaluationReceipt), sending)
 
     def begin_upload(self, info: VectorInfo) -> BeginUploadReply:
         """Announce a vector, and get the offset at which `send_upload` resumes. Does not retry."""

@@ -36,7 +36,7 @@ class EntryKind(StrEnum):
     WITHDRAWAL = "withdrawal"
     REJOIN = "rejoin"
     GUARANTEE = "guarantee"  # a guest's privacy budget
-    VISIT = "visit"
+    EVALUATION = "visit"
     RECOVERED_QUERY = "visit, by the site"  # a DP query that was missing here, and that the aggregator reported
     ANNOUNCEMENT = "announcement"  # of a vector
     VECTOR = "vector"
@@ -225,7 +225,7 @@ class Ledger:
         bases: dict[str, str] = {}  # by version
         withdrawn: set[str] = set()
         for entry in self.entries():
-            if entry.what == EntryKind.VISIT and "validation" in (entry.payload or ()):
+            if entry.what == EntryKind.EVALUATION and "validation" in (entry.payload or ()):
                 bases[entry.version] = entry.base
                 withdrawn.discard(entry.version)
             elif entry.what == EntryKind.WITHDRAWAL:
@@ -351,7 +351,11 @@ def noise_scales(entries: Iterable[Entry]) -> dict[str, int]:
     """Map the SHA-256 of each DP report among `entries` to its noise scale."""
     scales = {}
     for entry in entries:
-        if entry.what in (EntryKind.VISIT, EntryKind.RECOVERED_QUERY) and entry.payload and entry.payload.get("guest"):
+        if (
+            entry.what in (EntryKind.EVALUATION, EntryKind.RECOVERED_QUERY)
+            and entry.payload
+            and entry.payload.get("guest")
+        ):
             scales[entry.sha256] = int(entry.payload["guest"]["noise"])
     return scales
 

@@ -22,16 +22,15 @@ from agent.transport.offline_spool import QUERIES, OfflineSpool
 from datavector.errors import AlreadyWithdrawn, DataVectorError, NotReady, TryAgain, UsageError
 from datavector.pki.certificate import AGGREGATOR, Identity
 from datavector.utils.console import ProgressCallback
+from datavector.wire.names import POLL, SUBMIT_EVALUATION, EvaluationReceipt, PollRequest
 from datavector.wire.offline_bundles import request_digest
 from datavector.wire.upload_chunks import parse_upload_message
 from datavector.wire.v1.exchange_pb2 import (
     BeginUploadReply,
-    BeginVisitRequest,
     FetchRequest,
     FileInfo,
     UploadReply,
     VectorInfo,
-    VisitReply,
     WithdrawReply,
     WithdrawRequest,
 )
@@ -64,7 +63,7 @@ class OfflineClient(Client):
         self,
         medium: Path,
         state: Path,
-        poll_request: BeginVisitRequest,
+        poll_request: PollRequest,
         files: CertificateFiles,
         *,
         ledger: Ledger,
@@ -109,7 +108,7 @@ class OfflineClient(Client):
             if stored_reply is None:
                 raise NotReady("the aggregator has not answered that yet", remedy=CARRY_REMEDY)
             reply: Any = _reply_type.FromString(stored_reply)  # type: ignore[attr-defined]
-            if method == "BeginVisit":
+            if method == POLL:
                 # The stored reply may also cover releases that other commands asked about.
                 reply.revoked[:] = fetched_versions.intersection(reply.revoked)
             return reply  # type: ignore[no-any-return]
@@ -119,9 +118,9 @@ class OfflineClient(Client):
             reply = BeginUploadReply.FromString(stored_reply)
             # A bundle always holds the whole vector, so the offset of a partial upload is ignored.
             return reply if reply.committed else BeginUploadReply()  # type: ignore[return-value]
-        if method == "CompleteVisit":
+        if method == SUBMIT_EVALUATION:
             self._spool.mark_handled("version")  # do not evaluate this release again
-            acknowledgement: Any = VisitReply(said="the report is in the bundle")  # a released name
+            acknowledgement: Any = EvaluationReceipt(said="the report is in the bundle")  # a released name
             return acknowledgement  # type: ignore[no-any-return]
         return _reply_type()
 

@@ -53,10 +53,9 @@ from datavector.pki.sealed_bundle import (
 from datavector.utils.console import format_list, print_line
 from datavector.utils.fs import atomic_write, fsync, locked, sha256_file, translate_disk_full, write_json
 from datavector.wire.error_status import error_from_refusal
+from datavector.wire.names import POLL, SUBMIT_EVALUATION, EvaluationReceipt, PollRequest, PollResponse
 from datavector.wire.offline_bundles import referenced_files, request_digest
 from datavector.wire.v1.exchange_pb2 import (
-    BeginVisitReply,
-    BeginVisitRequest,
     DescribeReleaseReply,
     DescribeReleaseRequest,
     DescribeReply,
@@ -64,7 +63,6 @@ from datavector.wire.v1.exchange_pb2 import (
     Part,
     UploadReply,
     VectorInfo,
-    VisitReply,
     WithdrawReply,
     WithdrawRequest,
 )
@@ -73,7 +71,7 @@ logger = logging.getLogger(__name__)
 
 QUERIES: dict[str, type[Any]] = {  # read-only methods, with their reply types
     "Describe": DescribeReply,
-    "BeginVisit": BeginVisitReply,
+    POLL: PollResponse,
     "DescribeRelease": DescribeReleaseReply,
 }
 CALLS = {  # the other methods, with their descriptions, in the order in which the aggregator must process them
@@ -81,10 +79,10 @@ CALLS = {  # the other methods, with their descriptions, in the order in which t
     "RepeatWithdrawal": "an earlier withdrawal",
     "Upload": "a vector",
     "BeginUpload": "an announcement",
-    "CompleteVisit": "an evaluation report",
+    SUBMIT_EVALUATION: "an evaluation report",
     "PreviewWithdrawal": "a question",
 }
-WORK = ("Upload", "BeginUpload", "CompleteVisit")  # the calls that were computed from images
+WORK = ("Upload", "BeginUpload", SUBMIT_EVALUATION)  # the calls that were computed from images
 SPOOL_FOLDER = "post"
 MAX_QUERIES = 8  # older ones are dropped
 MAX_CARRIED_VERSIONS = 100  # limit on the downloaded releases that a poll copies from the previous poll
@@ -119,14 +117,14 @@ class OfflineSpool:
     Args:
         state: the agent's state folder; the spool is its subfolder `post`.
         medium: the folder through which bundles are exchanged, such as a USB drive.
-        poll_request: the BeginVisit request that every bundle repeats.
+        poll_request: the poll request that every bundle repeats.
     """
 
     def __init__(
         self,
         state: Path,
         medium: Path,
-        poll_request: BeginVisitRequest,
+        poll_request: PollRequest,
         hospital: Identity,
         files: CertificateFiles,
         ledger: Ledger,
@@ -171,9 +169,9 @@ class OfflineSpool:
         """Add a read-only query to all future bundles, and return its last reply, or None if there is none yet."""
         subject = self._subject(request)
         path = self._root / "asked" / f"{method}-{subject}"
-        if isinstance(request, BeginVisitRequest) and path.is_file():  # other commands may have fetched other versions
+        if isinstance(request, PollRequest) and path.is_file():  # other commands may have fetched other versions
             # `held` lists the downloaded releases, of which the reply names the revoked ones.
-            earlier_versions = BeginVisitRequest.FromString(path.read_bytes()).held
+            earlier_versions = PollRequest.FromString(path.read_bytes()).held
             request.held.extend(sorted({*earlier_versions} - {*request.held})[-MAX_CARRIED_VERSIONS:])
         _write(path, request)
         return self.reply(method, subject)
@@ -198,11 +196,11 @@ class OfflineSpool:
         return part.message
 
     def mark_handled(self, *fields: str) -> None:
-        """Clear these fields of the stored BeginVisit reply, so that the agent does not act on them twice."""
-        path = self._root / "replies" / f"BeginVisit-{self._subject(self._poll_request)}"
+        """Clear these fields of the stored poll reply, so that the agent does not act on them twice."""
+        path = self._root / "replies" / f"{POLL}-{self._subject(self._poll_request)}"
         if path.is_file():
             part = Part.FromString(path.read_bytes())
-            reply = BeginVisitReply.FromString(part.message)
+            reply = PollResponse.FromString(part.message)
             for field in fields:
                 reply.ClearField(field)
             part.message = reply.SerializeToString()
@@ -415,7 +413,7 @@ class OfflineSpool:
     def _query_parts(self) -> Iterator[Part]:
         """Yield the MAX_QUERIES most recent queries, after adding any missing standard one."""
         release = DescribeReleaseRequest(policy=self._poll_request.policy)
-        standard = {"Describe": DescribeRequest(), "BeginVisit": self._poll_request, "DescribeRelease": release}
+        standard = {"Describe": DescribeRequest(), POLL: self._poll_request, "DescribeRelease": release}
         for method, request in standard.items():
             if not (self._root / "asked" / f"{method}-{self._subject(request)}").is_file():
                 self.query(method, request)
@@ -480,8 +478,8 @@ def _method_of(call: Path) -> str:
 def _describe_reply(part: Part) -> str:
     if part.method == "Upload":
         return f"it has {UploadReply.FromString(part.message).vector}"
-    if part.method == "CompleteVisit":
-        return VisitReply.FromString(part.message).said  # a released name
+    if part.method == SUBMIT_EVALUATION:
+        return EvaluationReceipt.FromString(part.message).said  # a released name
     reply = WithdrawReply.FromString(part.message)
     vectors = format_list(reply.vectors) or ("the evaluation results" if reply.results else "nothing")
     versions = format_list(reply.revoked_versions) or "nothing"

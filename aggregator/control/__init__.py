@@ -12,7 +12,7 @@ Terms used throughout the package:
 - *store*: the folder that the aggregator's processes share, including the *receiver*, which hospitals call.
 - *parent model*: the weights that a version's vectors are added to, either the base model or an earlier version.
 - *backbone*: the merged layers before the head, named by a digest. Versions with the same one differ only in the head.
-- *visit*: a hospital evaluates a version locally, and uploads evaluation results and feature statistics.
+- *evaluation*: a hospital evaluates a version locally, and uploads evaluation results and feature statistics.
 - *guest*: a DP-only participant, which uploads noisy feature statistics but no vector.
 - *view*: the copy of all resources that the reconciler writes to the store for the receiver.
 """

@@ -184,8 +184,8 @@ class StoreFiles:
             load_chain_and_key(self.store.signing.certificate, self.store.signing.key)
         evaluations = self.store.load_evaluations(version.name)
         original = (self.store.report(version.name) or {}).get("evaluation")
-        # Feature statistics come from hospitals (`visits`) and from DP-only participants (`guests`).
-        head_contributors = (visit.hospital for visit in (*version.spec.visits, *version.spec.guests))
+        # Feature statistics come from hospitals and from DP-only participants (`guests`).
+        head_contributors = (upload.hospital for upload in (*version.spec.feature_statistics, *version.spec.guests))
         contributors = frozenset((*version.hospitals, *head_contributors))
         evaluation = update_evaluation(self.store.release(version.name), evaluations, contributors, original)
         return version.with_status(evaluation=parse_evaluation(evaluation))
@@ -196,7 +196,7 @@ class StoreFiles:
         logger.info("%s: its weights and release are erased%s", name, phase)
 
     def erase_statistics(self, backbone: str) -> None:
-        self.store.erase_visits(backbone)
+        self.store.erase_feature_statistics(backbone)
         logger.info("visits/%s: the feature statistics are erased, as no version uses that backbone any more", backbone)
 
     def erase_vector(self, vector: DataVector) -> None:

@@ -41,8 +41,8 @@ def collect_garbage(
         erasers[f"blob.{hospital}.{sha256}"] = partial(store.erase_blob, hospital, sha256)
     for name in store.versions() - version_names:
         erasers[f"version.{name}"] = partial(store.erase_version, name)
-    for backbone in store.visited_backbones() - backbones:
-        erasers[f"visits.{backbone}"] = partial(store.erase_visits, backbone)
+    for backbone in store.backbones_with_statistics() - backbones:
+        erasers[f"visits.{backbone}"] = partial(store.erase_feature_statistics, backbone)
 
     overdue = store.mark_orphans(erasers, now - grace)
     for mark in overdue:

@@ -84,7 +84,7 @@ def take_snapshot(
         restore=RestoreState.read(store),
         on_disk=store.versions(),
         blobs=blobs,
-        backbones_with_statistics=store.visited_backbones(),
+        backbones_with_statistics=store.backbones_with_statistics(),
         withdrawn=frozenset(withdrawn),
         withdrawn_results=_find_withdrawn_results(store, versions),
         running=running,
@@ -184,7 +184,7 @@ def _read_policy_state(
         agents=records.agents(),
         replay_grace_until=snapshot.replay_grace_until,
         reports=reports,
-        visits={backbone: store.visits(backbone) for backbone in backbones},
+        feature_statistics={backbone: store.feature_statistics(backbone) for backbone in backbones},
         guests={backbone: GuestStore(store.root).guests(backbone, snapshot.withdrawn) for backbone in backbones},
         # Skip versions in the old format datavector-release/2, which have no weights at this path: their evaluation
         # files describe other models.

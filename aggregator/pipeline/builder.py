@@ -164,7 +164,8 @@ class VersionBuilder:
         vector_paths = [self.vectors[entry.data_vector].path for entry in self.added_inputs()]
         stored_projection = store.load_projection(spec.backbone_id)
         statistics = {
-            visit.hospital: store.load_feature_statistics(spec.backbone_id, visit.hospital) for visit in spec.visits
+            upload.hospital: store.load_feature_statistics(spec.backbone_id, upload.hospital)
+            for upload in spec.feature_statistics
         }
         guest_store = GuestStore(store.root)
         guests = guest_store.read(

@@ -35,17 +35,18 @@ from datavector.errors import (
 )
 from datavector.pki.certificate import HOSPITAL, READER, CertificateReport, format_utc_minute, parse_certificate
 from datavector.wire.error_status import MAX_TRAILER_CHARS, error_trailers, status_code
-from datavector.wire.v1.exchange_pb2 import UploadRequest, VisitReport
+from datavector.wire.names import POLL, EvaluationReport
+from datavector.wire.v1.exchange_pb2 import UploadRequest
 
 logger = logging.getLogger(__name__)
 
-RAW_REQUESTS = (UploadRequest, VisitReport)  # their handlers get the bytes: to save a copy, and to hash them
+RAW_REQUESTS = (UploadRequest, EvaluationReport)  # their handlers get the bytes: to save a copy, and to hash them
 DENY_CHECK_INTERVAL_SECONDS = 1.0
 RATE_WINDOW_SECONDS = 60
 
-# The methods open to readers (read-only clients). BeginVisit, the agents' poll, tells a reader only which of its
+# The methods open to readers (read-only clients). A poll tells a reader only which of its
 # releases were revoked. Post delivers an offline bundle: a file with the recorded calls of an air-gapped hospital.
-READER_METHODS = frozenset({"Describe", "DescribeRelease", "Fetch", "BeginVisit", "Post"})
+READER_METHODS = frozenset({"Describe", "DescribeRelease", "Fetch", POLL, "Post"})
 WITHDRAWAL_METHODS = frozenset({"Withdraw", "PreviewWithdrawal", "RepeatWithdrawal"})
 
 # Key in the auth context of a call that is replayed from an offline bundle: see `Call.written_at`.

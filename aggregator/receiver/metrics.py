@@ -41,8 +41,8 @@ class Metrics:
         self.resumed_bytes = self._counter("resumed_bytes", "Bytes that resumed uploads did not have to send again.")
         self.fetched_bytes = self._counter("fetched_bytes", "Bytes of base models and releases sent to clients.")
         self.uploads = self._counter("uploads", "Upload streams, by outcome.", "outcome")
-        # A visit is a hospital's local evaluation of a version. The label `left` says what the hospital uploaded.
-        self.visits = self._counter("visits", "Evaluations of releases, by what the hospital submitted.", "left")
+        # The label `left` says what the hospital uploaded.
+        self.evaluations = self._counter("visits", "Evaluations of releases, by what the hospital submitted.", "left")
         self.refused_calls = self._counter("refused_calls", "Failed calls, by error class.", "reason")
         self.running_calls = Gauge(
             "datavector_receiver_running_calls", "Calls in progress.", ("method",), registry=self.registry

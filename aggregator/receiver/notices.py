@@ -17,7 +17,7 @@ def notices_for(hospital: str, state: PolicyState, store: Store) -> Iterator[Not
         if vector.spec.hospital == hospital:
             yield Notice(work=Notice.VECTOR, subject=vector.name, reason=vector.quarantine_reason)
     versions = state.admission.versions.values()
-    with_statistics = newest_ready(version for version in versions if version.spec.visits)
+    with_statistics = newest_ready(version for version in versions if version.spec.feature_statistics)
     if with_statistics and (reason := _why_statistics_are_excluded(hospital, with_statistics, store)):
         yield Notice(work=Notice.STATISTICS, subject=with_statistics.name, reason=reason)
     for name in sorted({version.name for version in (newest_ready(versions), newest_served(versions)) if version}):
@@ -29,7 +29,7 @@ def notices_for(hospital: str, state: PolicyState, store: Store) -> Iterator[Not
 def _why_statistics_are_excluded(hospital: str, version: ModelVersion, store: Store) -> str:
     head = version.status.head
     guests = (guest for guest in version.spec.guests if not guest.is_inherited)
-    senders = {sender.hospital for sender in (*version.spec.visits, *guests)}
+    senders = {sender.hospital for sender in (*version.spec.feature_statistics, *guests)}
     if head is None or hospital not in senders or hospital in (*head.hospitals, *head.guests):
         return ""
     report = store.report(version.name) or {}

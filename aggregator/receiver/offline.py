@@ -48,18 +48,11 @@ from datavector.release import SIGNATURE_FILE
 from datavector.release.signature import read_signature
 from datavector.utils.fs import translate_disk_full, write_json
 from datavector.wire.error_status import error_trailers, refusal_from_trailers
+from datavector.wire.names import POLL, SUBMIT_EVALUATION, PollRequest
 from datavector.wire.offline_bundles import referenced_files, request_digest
 from datavector.wire.upload_chunks import CHUNK_BYTES
 from datavector.wire.v1 import exchange_pb2
-from datavector.wire.v1.exchange_pb2 import (
-    BeginVisitRequest,
-    Chunk,
-    DescribeReleaseReply,
-    DescribeRequest,
-    FetchRequest,
-    Part,
-    Refusal,
-)
+from datavector.wire.v1.exchange_pb2 import Chunk, DescribeReleaseReply, DescribeRequest, FetchRequest, Part, Refusal
 
 logger = logging.getLogger(__name__)
 
@@ -70,14 +63,14 @@ MAX_BUNDLE_BYTES = (1 << 32) - 1  # the largest file on removable media with FAT
 MAX_QUERY_ATTEMPTS = 10
 QUERY_RETRY_SECONDS = 1.0
 
-QUERY_METHODS = ("Describe", "BeginVisit", "DescribeRelease")
+QUERY_METHODS = ("Describe", POLL, "DescribeRelease")
 # A successful call of these methods is not executed again when later bundles repeat it.
-EXECUTE_ONCE_METHODS = ("Withdraw", "Upload", "CompleteVisit")
-# Answered for a bundle without readable calls. BeginVisit, the agents' poll, is answered twice, because the hospital
+EXECUTE_ONCE_METHODS = ("Withdraw", "Upload", SUBMIT_EVALUATION)
+# Answered for a bundle without readable calls. A poll is answered twice, because the hospital
 # may be a regular participant or a guest (one that sends only differentially private statistics).
 DEFAULT_QUERIES: Mapping[str, Sequence[Message]] = {
     "Describe": [DescribeRequest()],
-    "BeginVisit": [BeginVisitRequest(), BeginVisitRequest(guest=True)],
+    POLL: [PollRequest(), PollRequest(guest=True)],
 }
 LOST_KEY_REFUSAL = Refusal(
     kind=TryAgain.__name__,

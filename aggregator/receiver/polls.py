@@ -16,7 +16,8 @@ from aggregator.receiver.training_requests import RetrainingCoordinator
 from aggregator.resources.version import ModelVersion, newest_served
 from aggregator.store.updates import AgentStatus, Stage
 from datavector.wire.causes import Cause, read_cause
-from datavector.wire.v1.exchange_pb2 import BeginVisitRequest, NextUpdate
+from datavector.wire.names import PollRequest
+from datavector.wire.v1.exchange_pb2 import NextUpdate
 
 
 class PollAnswer(NamedTuple):
@@ -27,7 +28,7 @@ class PollAnswer(NamedTuple):
 
 
 def answer_poll(
-    hospital: str, poll: BeginVisitRequest, state: PolicyState, coordinator: RetrainingCoordinator, now: datetime
+    hospital: str, poll: PollRequest, state: PolicyState, coordinator: RetrainingCoordinator, now: datetime
 ) -> PollAnswer:
     """Take note of a poll, and choose a training. The last member to answer can be asked for a top-up at once."""
     status = _status_after_poll(state.agents.get(hospital, AgentStatus()), poll, state)
@@ -47,8 +48,8 @@ def version_to_offer(state: PolicyState, is_due: Callable[[ModelVersion], bool])
     return next((version for version in candidates if version and is_due(version)), None)
 
 
-def status_after_visit(status: AgentStatus, version: str, refusal: str = "") -> AgentStatus:
-    changes = {"visited": version, "visit_refusal": read_cause(refusal), "evaluation_refusal": ""}
+def status_after_evaluation(status: AgentStatus, version: str, refusal: str = "") -> AgentStatus:
+    changes = {"last_evaluated": version, "version_refusal": read_cause(refusal), "evaluation_refusal": ""}
     return status.model_copy(update=changes)
 
 
@@ -97,7 +98,7 @@ def _must_retrain_first(hospital: str, state: PolicyState, now: datetime) -> boo
     return request is not None and request.generation > 0 and not plan.refusal(hospital, request.generation)
 
 
-def _status_after_poll(status: AgentStatus, poll: BeginVisitRequest, state: PolicyState) -> AgentStatus:
+def _status_after_poll(status: AgentStatus, poll: PollRequest, state: PolicyState) -> AgentStatus:
     limits = poll.limits
     changes: dict[str, object] = {
         "retraining_refusal": read_cause(limits.retraining_refusal) or ("its settings" if poll.only_looks else ""),

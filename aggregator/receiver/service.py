@@ -1,6 +1,6 @@
 """The gRPC service that agents call, over mutual TLS 1.3. It never imports torch.
 
-The receiver describes the policies, serves base models and releases, and accepts vectors, evaluation visits and
+The receiver describes the policies, serves base models and releases, and accepts vectors, evaluations and
 withdrawals. It only stores them and calls `wake`: the reconciler decides what follows.
 
 A reader's `call.hospital` is empty.
@@ -27,18 +27,18 @@ from aggregator.control.planning.trainings import TrainingRequest
 from aggregator.control.status.policy_status import build_deny_list_condition, hold_message
 from aggregator.receiver.access_log import LastSeen
 from aggregator.receiver.auth import RAW_REQUESTS, Call, CallGate, GatedHandler, Handler, read_only_error
-from aggregator.receiver.evaluation_visits import EvaluationVisits
+from aggregator.receiver.evaluations import Evaluations
+from aggregator.receiver.guest_queries import GuestQueries
 from aggregator.receiver.metrics import Metrics
 from aggregator.receiver.notices import notices_for
 from aggregator.receiver.offline import BundleProcessor
 from aggregator.receiver.polls import (
     answer_poll,
     next_update,
-    status_after_visit,
+    status_after_evaluation,
     status_after_withdrawal,
     version_to_offer,
 )
-from aggregator.receiver.private_visits import GuestVisits
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.receiver.tls_credentials import ReloadingCredentials
 from aggregator.receiver.training_requests import RetrainingCoordinator, to_message
@@ -69,13 +69,19 @@ from datavector.errors import (
 from datavector.pki.certificate import AGGREGATOR, CertificateReport
 from datavector.serving.certificate_expiry import CertificateExpiry
 from datavector.utils.digest_cache import cached_sha256
+from datavector.wire.names import (
+    POLL,
+    SUBMIT_EVALUATION,
+    EvaluationReceipt,
+    EvaluationReport,
+    PollRequest,
+    PollResponse,
+)
 from datavector.wire.poll_reply import version_of
 from datavector.wire.upload_chunks import CHUNK_BYTES, MAX_MESSAGE_BYTES, parse_upload_message
 from datavector.wire.v1 import exchange_pb2
 from datavector.wire.v1.exchange_pb2 import (
     BeginUploadReply,
-    BeginVisitReply,
-    BeginVisitRequest,
     Chunk,
     DescribeReleaseReply,
     DescribeReleaseRequest,
@@ -89,8 +95,6 @@ from datavector.wire.v1.exchange_pb2 import (
     UploadOpen,
     UploadReply,
     VectorInfo,
-    VisitReply,
-    VisitReport,
     Withdrawn,
     WithdrawReply,
     WithdrawRequest,
@@ -111,7 +115,7 @@ class Receiver:
     All state is touched in the event loop's thread only, so a step without `await` is atomic.
 
     Args:
-        wake: Wakes the reconciler. Called after every stored vector, withdrawal and visit.
+        wake: Wakes the reconciler. Called after every stored vector, withdrawal and evaluation.
 
     Attributes:
         resources: The policies, vectors and versions that the receiver knows.
@@ -138,8 +142,8 @@ class Receiver:
         self._expiry_dates = dict(CertificateExpiry.read(store.root).dates)
         self._bases: dict[str, BaseModel] = {}  # by digest
         self._uploads = Uploads(store, self.resources, self.metrics, wake, settings.limits)
-        self._evaluation_visits = EvaluationVisits(store, self.resources, self.metrics, wake)
-        self._guest_visits = GuestVisits(store, self.resources, self.metrics, wake)
+        self._evaluations = Evaluations(store, self.resources, self.metrics, wake)
+        self._guest_queries = GuestQueries(store, self.resources, self.metrics, wake)
         self._retraining = RetrainingCoordinator()
         self._policy_states: dict[str, PolicyState] = {}
         self._restore_hold = RestoreHold(store, wake)
@@ -242,8 +246,8 @@ class Receiver:
             "Withdraw": self._withdraw,
             "PreviewWithdrawal": self._preview_withdrawal,
             "RepeatWithdrawal": self._repeat_withdrawal,
-            "BeginVisit": self._begin_visit,
-            "CompleteVisit": self._complete_visit,
+            POLL: self._poll,
+            SUBMIT_EVALUATION: self._submit_evaluation,
             "DescribeRelease": self._describe_release,
             "ListTasks": self._list_tasks,
         }
@@ -279,7 +283,7 @@ class Receiver:
                     waiting_for=policy.status.waiting_for,
                     ready_version=ready.name if ready else "",
                     last_sequence=last_sequence(self.resources.vectors(), call.hospital, base.digest) if base else 0,
-                    looks=self._guest_visits.past_queries(call.hospital),
+                    looks=self._guest_queries.past_queries(call.hospital),
                     next_update=next_update(call.hospital, state, utc_now()) if state else None,
                     last_vector=_describe_last_vector(call.hospital, state) if state else None,
                 )
@@ -429,7 +433,7 @@ class Receiver:
                     "the withdrawal contains an invalid digest", remedy="use a matching version of the agent"
                 )
         vectors, versions = self._uploads.withdraw(call.hospital, request)
-        results = self._evaluation_visits.withdraw(call.hospital, request)
+        results = self._evaluations.withdraw(call.hospital, request)
         if not request.preview:
             await self._stop_waiting_for(call.hospital, request)
             self._restore_hold.confirm(call.hospital, call.written_at)
@@ -445,7 +449,7 @@ class Receiver:
                 base = await self._policy_base(policy)
                 if not (status and base and request.base_digest in ("", base.digest)):
                     continue
-                has_rejoined = request.only_sent and status.visited not in request.results
+                has_rejoined = request.only_sent and status.last_evaluated not in request.results
                 if not has_rejoined:
                     self._save_agent(policy.name, hospital, status_after_withdrawal(status))
 
@@ -457,9 +461,9 @@ class Receiver:
         request.only_sent = True
         return await self._withdraw(request, call)
 
-    # --- Visits
+    # --- Polls and evaluations
 
-    async def _begin_visit(self, request: BeginVisitRequest, call: Call) -> BeginVisitReply:
+    async def _poll(self, request: PollRequest, call: Call) -> PollResponse:
         """Answer an agent's poll: revocations, withdrawals, a retraining request, and a version to evaluate."""
         hospital = call.hospital
         # `held` names the caller's releases and local heads, and `only_looks` means that it will not retrain.
@@ -470,7 +474,7 @@ class Receiver:
         if is_agent:
             self._restore_hold.confirm(hospital, call.written_at)
 
-        reply = BeginVisitReply(
+        reply = PollResponse(
             poll_seconds=self._poll_seconds(),
             revoked=self.resources.revoked_among(request.held),
             withdrawn=Withdrawn(vectors=self.resources.withdrawn_vectors(hospital)) if hospital else None,
@@ -487,9 +491,7 @@ class Receiver:
             return reply
         return with_work
 
-    async def _offer_work(
-        self, reply: BeginVisitReply, hospital: str, request: BeginVisitRequest, *, is_agent: bool
-    ) -> None:
+    async def _offer_work(self, reply: PollResponse, hospital: str, request: PollRequest, *, is_agent: bool) -> None:
         """Add to `reply` what a hospital is asked to train and to evaluate."""
         if not hospital or RestoreState.read(self.store).on_hold:
             return
@@ -506,7 +508,7 @@ class Receiver:
             reply.alone = hospital in state.policy.status.alone  # its vector waits for a cohort
             reply.next_update.CopyFrom(next_update(hospital, state, utc_now()))
             if request.HasField("limits"):
-                self._evaluation_visits.note_settings(hospital, request.limits.digest)
+                self._evaluations.note_settings(hospital, request.limits.digest)
             if is_agent and hospital not in self.resources.departed_hospitals():  # those only stand by
                 answer = answer_poll(hospital, request, state, self._retraining, utc_now())
                 self._save_agent(policy_name, hospital, answer.status)
@@ -520,11 +522,11 @@ class Receiver:
                 self._wake()
 
     async def _offer_evaluation(
-        self, reply: BeginVisitReply, hospital: str, state: PolicyState, corrected: Collection[str]
+        self, reply: PollResponse, hospital: str, state: PolicyState, corrected: Collection[str]
     ) -> None:
         """Add to `reply` the version that the hospital has yet to evaluate, if there is one."""
-        visits = self._evaluation_visits
-        version = version_to_offer(state, lambda version: visits.is_due(hospital, version, corrected))
+        evaluations = self._evaluations
+        version = version_to_offer(state, lambda version: evaluations.is_due(hospital, version, corrected))
         if version is None or not await self._offer_weights(reply, version):
             return
         reply.provisional = not version.has_final_head
@@ -537,11 +539,13 @@ class Receiver:
             reply.block_detector.block = block
         else:
             reply.familiar = detector
-        projection = visits.requested_projection(hospital, version) if version is state.version_to_evaluate else None
+        projection = (
+            evaluations.requested_projection(hospital, version) if version is state.version_to_evaluate else None
+        )
         if projection is not None:
             reply.directions = projection.astype("<f4").tobytes()
 
-    async def _offer_dp_query(self, reply: BeginVisitReply, hospital: str, version: ModelVersion | None) -> None:
+    async def _offer_dp_query(self, reply: PollResponse, hospital: str, version: ModelVersion | None) -> None:
         """Add to `reply` a DP query on the version, if one is due for this guest."""
         if version is None:
             return
@@ -549,12 +553,12 @@ class Receiver:
         if policy is None:  # no further version would use the statistics
             return
         final_generation = last_generation(policy, await self._require_base(version.spec.base_model_ref))
-        if self._guest_visits.is_query_due(hospital, version, final_generation) and await self._offer_weights(
+        if self._guest_queries.is_query_due(hospital, version, final_generation) and await self._offer_weights(
             reply, version
         ):
-            self._guest_visits.add_query_parameters(version, reply)
+            self._guest_queries.add_query_parameters(version, reply)
 
-    async def _offer_weights(self, reply: BeginVisitReply, version: ModelVersion) -> bool:
+    async def _offer_weights(self, reply: PollResponse, version: ModelVersion) -> bool:
         """Add a version and its weights file to `reply`. Return False if it has no such file."""
         weights = await self._describe_weights(version)
         if weights is None:
@@ -595,7 +599,7 @@ class Receiver:
         return self._policy_states[policy_name]
 
     async def _offer_training(
-        self, reply: BeginVisitReply, hospital: str, request: TrainingRequest, state: PolicyState
+        self, reply: PollResponse, hospital: str, request: TrainingRequest, state: PolicyState
     ) -> None:
         """Add to `reply` a request to retrain from a merged model (`network`) or from the base model (`anew`)."""
         message = to_message(request, hospital, state)
@@ -608,26 +612,26 @@ class Receiver:
         logger.debug("asking %s to train generation %d from %s", hospital, request.generation, start)
         (reply.network if request.start_version else reply.anew).CopyFrom(message)
 
-    async def _complete_visit(self, content: bytes, call: Call) -> VisitReply:
+    async def _submit_evaluation(self, content: bytes, call: Call) -> EvaluationReceipt:
         try:
-            report = VisitReport.FromString(content)
+            report = EvaluationReport.FromString(content)
         except DecodeError as error:
             raise ProtocolError("the report cannot be parsed", remedy="use DataVector's agent") from error
         version = self._require_ready(report.version)
         base = await self._require_base(version.spec.base_model_ref)
         if report.HasField("guest"):  # another protobuf library may serialise the same report differently
             sha256 = hashlib.sha256(content).hexdigest()
-            receipt = self._guest_visits.complete(call.hospital, version, base, report, sha256)
+            receipt = self._guest_queries.complete(call.hospital, version, base, report, sha256)
         else:
-            receipt = self._evaluation_visits.complete(call.hospital, version, base, report)
+            receipt = self._evaluations.complete(call.hospital, version, base, report)
         policy_name = version.spec.policy_ref
         status = UpdateRecords(self.store, policy_name).agents().get(call.hospital)
         if status and version is newest_ready(self._offered_versions(policy_name)):
-            self._save_agent(policy_name, call.hospital, status_after_visit(status, version.name, report.refusal))
+            self._save_agent(policy_name, call.hospital, status_after_evaluation(status, version.name, report.refusal))
         call.add_log_fields(version=version.name, base=base.digest, refusal=report.refusal)
         # `said` is the reply text. The log field and the protobuf field are public, and cannot be renamed.
         call.add_log_fields(said=receipt)  # a released name
-        return VisitReply(said=receipt)  # a released name
+        return EvaluationReceipt(said=receipt)  # a released name
 
     async def _list_tasks(self, _: ListTasksRequest, __: Call) -> ListTasksReply:
         """Answer the poll of the oldest agents. There are never any tasks."""

@@ -70,12 +70,12 @@ class VersionInput(FrozenModel):
     )
 
 
-class VersionVisit(FrozenModel):
+class VersionStatistics(FrozenModel):
     hospital: Name = Field(description="Hospital that uploaded the feature statistics.")
     digest: Digest = Field(description="Digest of the feature statistics.")
 
 
-class VersionGuest(VersionVisit):
+class VersionGuest(VersionStatistics):
     is_inherited: bool = Field(
         alias="held",
         default=False,
@@ -102,8 +102,8 @@ class VersionSpec(FrozenModel):
         default="",
         description="Digest that identifies the merged backbone. Versions with the same body differ only in the head.",
     )
-    visits: tuple[VersionVisit, ...] = Field(
-        default=(), description="Feature statistics from which the head is fitted, sorted by hospital."
+    feature_statistics: tuple[VersionStatistics, ...] = Field(
+        alias="visits", default=(), description="Feature statistics from which the head is fitted, sorted by hospital."
     )
     guests: tuple[VersionGuest, ...] = Field(
         default=(), description="Differentially private feature statistics of guests (DP-only participants)."
@@ -368,8 +368,8 @@ def _upgrade_legacy_version(content: dict[str, Any]) -> dict[str, Any]:
 
 
 @dataclass(frozen=True)
-class Visit:
-    """The digest and upload time of the feature statistics from one hospital's evaluation visit."""
+class StatisticsUpload:
+    """The digest and upload time of the feature statistics from one hospital's evaluation."""
 
     digest: str
     at: datetime

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from aggregator.resources.version import Visit
+from aggregator.resources.version import StatisticsUpload
 from datavector.errors import DataVectorError
 from datavector.head.private_statistics import ClippingFrame, GuestStatistics, NoisyStatistics
 from datavector.utils.fs import atomic_write, fsync, write_json
@@ -49,19 +49,19 @@ class GuestStore:
     """Reads and writes guests' files in the store at `root`."""
 
     def __init__(self, root: Path) -> None:
-        self._visits_folder = root / "visits"
+        self._statistics_folder = root / "visits"
         self._queries_folder = root / "looks"
 
     def load_clipping(self, backbone: str) -> ClippingFrame | None:
         """Load a backbone's clipping centre and radius. Return None if the file is missing or damaged."""
         try:
-            radius, *centre = np.load(self._visits_folder / backbone / "frame.npy", allow_pickle=False)
+            radius, *centre = np.load(self._statistics_folder / backbone / "frame.npy", allow_pickle=False)
         except (FileNotFoundError, ValueError, EOFError):
             return None
         return ClippingFrame(np.array(centre), float(radius))
 
     def save_clipping(self, backbone: str, clipping: ClippingFrame) -> None:
-        with atomic_write(self._visits_folder / backbone / "frame.npy") as file:
+        with atomic_write(self._statistics_folder / backbone / "frame.npy") as file:
             np.save(file, np.insert(clipping.centre, 0, clipping.radius))
 
     def add(self, backbone: str, hospital: str, query: DpQuery, statistics: NoisyStatistics) -> None:
@@ -73,24 +73,26 @@ class GuestStore:
         if query not in past_queries:
             self._queries_folder.mkdir(mode=0o700, exist_ok=True)
             write_json(self._queries_folder / f"{hospital}.json", [*past_queries, query], mode=0o600)
-        folder = self._visits_folder / backbone / "guests"
+        folder = self._statistics_folder / backbone / "guests"
         folder.mkdir(exist_ok=True)
         content = {"counts": statistics.counts.tolist(), "sums": statistics.sums.tolist(), "noise": statistics.noise}
         write_json(folder / f"{hospital}.{query.sha256}.json", content, mode=0o600)
 
-    def guests(self, backbone: str, withdrawn: Container[str] = ()) -> dict[str, Visit]:
+    def guests(self, backbone: str, withdrawn: Container[str] = ()) -> dict[str, StatisticsUpload]:
         """Return the report digest and arrival time of each guest's statistics for a backbone.
 
         Args:
             withdrawn: Digests of reports to skip.
         """
-        visits = {}
-        for path in (self._visits_folder / backbone / "guests").glob("*.json"):
+        feature_statistics = {}
+        for path in (self._statistics_folder / backbone / "guests").glob("*.json"):
             hospital, _, sha256 = path.stem.rpartition(".")
             digest = f"sha256:{sha256}"
             if digest not in withdrawn:
-                visits[hospital] = Visit(digest, datetime.fromtimestamp(path.stat().st_mtime, UTC))
-        return visits
+                feature_statistics[hospital] = StatisticsUpload(
+                    digest, datetime.fromtimestamp(path.stat().st_mtime, UTC)
+                )
+        return feature_statistics
 
     def read(self, backbone: str, digests: dict[str, str]) -> GuestStatistics:
         """Load guests' statistics for a backbone, together with its clipping parameters.
@@ -103,7 +105,7 @@ class GuestStore:
         """
         statistics = {}
         for hospital, digest in digests.items():
-            path = self._visits_folder / backbone / "guests" / f"{hospital}.{digest.removeprefix('sha256:')}.json"
+            path = self._statistics_folder / backbone / "guests" / f"{hospital}.{digest.removeprefix('sha256:')}.json"
             content = _read_json_or_none(path)
             if not content:
                 path.unlink(missing_ok=True)
@@ -139,7 +141,7 @@ class GuestStore:
 
     def erase(self, hospital: str, digests: Container[str]) -> None:
         """Remove the statistics from a guest's reports with these digests. Its query log stays."""
-        for path in self._visits_folder.glob(f"*/guests/{hospital}.*.json"):
+        for path in self._statistics_folder.glob(f"*/guests/{hospital}.*.json"):
             sha256 = path.stem.rpartition(".")[2]
             if f"sha256:{sha256}" in digests:
                 path.unlink(missing_ok=True)

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from datetime import datetime
 from enum import StrEnum
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Annotated, Literal, TypeVar
 
 from pydantic import Field
 
@@ -59,7 +59,8 @@ class Update(FrozenModel):
         revoked: The versions that were Revoked when it began.
         reason, choices, outcome: None in a record of DataVector 0.17. `choices` are those at `merged_at`.
         follows: If it began without notice, as after a withdrawal or a remedy, the last update that did not.
-        interval_start: If it is a repair, the start of the last update that was none, from which the minimum interval counts.
+        interval_start: If it is a repair, the start of the last update that was none.
+            The minimum interval counts from then.
         members: The hospitals that had a first vector at `merged_at`, even a quarantined one.
         failed_version: The version whose failure has ended it, until that resource expires.
         lost: The served model's inputs that were already lost when it ended.
@@ -72,7 +73,7 @@ class Update(FrozenModel):
     started_at: datetime
     replaces_final_model: bool = False
     merged_at: datetime = UNIX_EPOCH
-    first_backbone: str = Field(default="", alias="firstBody")
+    first_backbone: Annotated[str, Field(alias="firstBody")] = ""
     inputs: frozenset[str] = frozenset()
     revoked: frozenset[str] = frozenset()
     reason: UpdateReason | None = None
@@ -103,8 +104,8 @@ class AgentStatus(FrozenModel):
         connected: The last update during which it polled.
         answered: The last update for which it had no further first vector to send.
         max_generation: None if it does not say.
-        visited: The last version on which it reported, even without results.
-        visit_refusal: Why it declined that version.
+        last_evaluated: The last version on which it reported, even without results.
+        version_refusal: Why it declined that version.
         failure: The cause of a failed task. The agent tries again, so updates still wait for it.
     """
 
@@ -113,8 +114,8 @@ class AgentStatus(FrozenModel):
     retraining_refusal: str = ""
     max_generation: int | None = None
     evaluation_refusal: str = ""
-    visited: str = ""
-    visit_refusal: str = ""
+    last_evaluated: str = Field(default="", alias="visited")
+    version_refusal: str = Field(default="", alias="visitRefusal")
     failure: str = ""
 
     def refusal_to_train(self, generation: int) -> str:
@@ -122,7 +123,7 @@ class AgentStatus(FrozenModel):
         return self.retraining_refusal or ("training.max_generation" if is_too_high else "")
 
     def refusal_to_evaluate(self, version: str) -> str:
-        return self.evaluation_refusal or (self.visit_refusal if version == self.visited else "")
+        return self.evaluation_refusal or (self.version_refusal if version == self.last_evaluated else "")
 
 
 class _Agents(FrozenModel):

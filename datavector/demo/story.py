@@ -201,14 +201,14 @@ class Consortium:
 
     def refit_head(self, model: ModelVersion, hospitals: Sequence[str]) -> ModelVersion:
         """Wait for the model whose head is refitted from feature statistics, and let the hospitals evaluate it."""
-        contributors = set(self.store.visits(model.spec.backbone_id))
+        contributors = set(self.store.feature_statistics(model.spec.backbone_id))
         if len(contributors) < 2:
             print_detail("Skipped: fewer than two hospitals have enough images to upload feature statistics")
             return model
 
         def has_all_statistics(version: ModelVersion) -> bool:
-            visitors = {visit.hospital for visit in version.spec.visits}
-            return version.spec.backbone_id == model.spec.backbone_id and visitors == contributors
+            evaluators = {upload.hospital for upload in version.spec.feature_statistics}
+            return version.spec.backbone_id == model.spec.backbone_id and evaluators == contributors
 
         with spinner(lambda: "the aggregator is refitting"):
             refitted = wait_for_model(self.registry, has_all_statistics)

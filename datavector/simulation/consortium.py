@@ -15,13 +15,14 @@ from agent.settings import AgentSettings
 from agent.training.image_watch import ImageWatch
 from agent.training.limits import describe_limits
 from aggregator.control.planning.trainings import TrainingRequest
-from aggregator.receiver.polls import answer_poll, next_update, status_after_visit, version_to_offer
+from aggregator.receiver.polls import answer_poll, next_update, status_after_evaluation, version_to_offer
 from aggregator.receiver.training_requests import ONLINE_PERIOD, RESPONSE_TIMEOUT, to_message
 from aggregator.resources.version import ModelVersion
 from datavector.simulation.memory_aggregator import MemoryAggregator
 from datavector.wire.causes import Cause
+from datavector.wire.names import PollRequest
 from datavector.wire.poll_reply import RetrainingRequest
-from datavector.wire.v1.exchange_pb2 import BeginVisitRequest, NextUpdate, VectorInfo
+from datavector.wire.v1.exchange_pb2 import NextUpdate, VectorInfo
 
 DAY = timedelta(days=1)
 POLL_INTERVAL = timedelta(minutes=1)
@@ -162,10 +163,10 @@ class VirtualConsortium(ABC):
         aggregator = self.aggregator
         state = aggregator.state
         now = aggregator.now
-        request = BeginVisitRequest(only_looks=not agent.settings.accepts_retraining)
+        request = PollRequest(only_looks=not agent.settings.accepts_retraining)
         if agent.knows_updates:
             limits = describe_limits(agent.settings, "", VectorInfo(), agent.refusal)
-            request.MergeFrom(BeginVisitRequest(limits=limits, images_read_for=agent.watch.read_for))
+            request.MergeFrom(PollRequest(limits=limits, images_read_for=agent.watch.read_for))
             agent.watch.observe(next_update(agent.name, state, now))
         answer = answer_poll(agent.name, request, state, aggregator.coordinator, now)
         aggregator.save_agent(agent.name, answer.status)
@@ -175,7 +176,7 @@ class VirtualConsortium(ABC):
             if agent.training:
                 return
         version = version_to_offer(state, lambda version: version.name not in agent.evaluated)
-        downloads = self._visit(agent, version) if version else set()
+        downloads = self._evaluate(agent, version) if version else set()
         if (training := answer.training) and self._may_train(agent, training):
             name = RetrainingRequest.from_message(to_message(training, agent.name, state)).name
             self._begin_training(agent, Training(now + agent.training_time, training, name))
@@ -185,7 +186,7 @@ class VirtualConsortium(ABC):
             agent.downloads += sorted(downloads)
             self._active_at = now
 
-    def _visit(self, agent: VirtualAgent, version: ModelVersion) -> set[str]:
+    def _evaluate(self, agent: VirtualAgent, version: ModelVersion) -> set[str]:
         """Evaluate a version if the agent's limits allow it, and return the versions that it has downloaded."""
         limits = agent.settings.evaluation
         is_trained_base = version.spec.base_model_ref == agent.trained[0]
@@ -196,10 +197,14 @@ class VirtualConsortium(ABC):
         agent.evaluated.add(version.name)
         if is_accepted := self.accepts(agent, version):
             agent.evaluated_at.append(self.aggregator.now)
-            is_awaited = agent.name in set(version.hospitals).difference(state.visits.get(version.spec.backbone_id, ()))
+            is_awaited = agent.name in set(version.hospitals).difference(
+                state.feature_statistics.get(version.spec.backbone_id, ())
+            )
             self.evaluate(agent, version, with_statistics=is_newest and is_awaited)
         if is_newest:
-            status = status_after_visit(state.agents[agent.name], version.name, "" if is_accepted else Cause.TOO_FAR)
+            status = status_after_evaluation(
+                state.agents[agent.name], version.name, "" if is_accepted else Cause.TOO_FAR
+            )
             self.aggregator.save_agent(agent.name, status)
         return {version.name}
 

@@ -7,7 +7,7 @@ from tempfile import TemporaryDirectory
 
 import numpy as np
 
-from agent.evaluation.evaluation_visit import compute_disclosable_statistics
+from agent.evaluation.evaluator import compute_disclosable_statistics
 from agent.training.finetune import without_suppressed_labels
 from aggregator.pipeline.head_refit import BIAS_RETENTION
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, is_batchnorm_statistic

@@ -220,7 +220,7 @@ class Experiment:
     def _steps(self, kinds: Collection[RowKind]) -> Iterator[Step]:
         """Yield the steps in an order in which the cheap and the most wanted results come first."""
         federation = self.federation
-        visit_cost = MERGE_COST + sum(len(hospital.train.images) for hospital in federation.hospitals.values())
+        evaluation_cost = MERGE_COST + sum(len(hospital.train.images) for hospital in federation.hospitals.values())
         if RowKind.BASE in kinds:
             yield replace(self._evaluation(RowKind.BASE, BASE, self._base_model), uploads=lambda: NO_UPLOADS)
         trains_alone_separately = federation.alone is not federation
@@ -240,7 +240,7 @@ class Experiment:
         for number in range(federation.last_generation + 1) if RowKind.MERGED in kinds else ():
             if number:
                 yield from (self._training(name, number) for name in federation.hospitals)
-            step = self._evaluation(RowKind.MERGED, merged_name(number), partial(self._merged, number), visit_cost)
+            step = self._evaluation(RowKind.MERGED, merged_name(number), partial(self._merged, number), evaluation_cost)
             yield replace(step, uploads=partial(self._uploads, number))
         has_own_patients = any(map(federation.evaluator.test_indices, federation.hospitals))
         if RowKind.MERGED in kinds and federation.base.head and has_own_patients:
@@ -250,10 +250,10 @@ class Experiment:
             yield replace(step, uploads=partial(self._uploads, 0))
         if RowKind.ZERO in kinds:
             make = partial(self._control, RowKind.ZERO, controls.zero_vectors)
-            yield self._evaluation(RowKind.ZERO, ZERO_VECTORS, make, visit_cost)
+            yield self._evaluation(RowKind.ZERO, ZERO_VECTORS, make, evaluation_cost)
         if RowKind.RANDOM in kinds:
             make = partial(self._control, RowKind.RANDOM, controls.random_vectors)
-            yield self._evaluation(RowKind.RANDOM, RANDOM_VECTORS, make, visit_cost)
+            yield self._evaluation(RowKind.RANDOM, RANDOM_VECTORS, make, evaluation_cost)
         if RowKind.FED3R in kinds:
             yield self._evaluation(RowKind.FED3R, FED3R, lambda: (controls.fed3r(federation), []))
         if RowKind.FEDAVG in kinds:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from agent.evaluation.evaluation_visit import VisitDeclined, require_near_base, statistics_to_upload
+from agent.evaluation.evaluator import EvaluationDeclined, require_near_base, statistics_to_upload
 from agent.settings import AgentSettings
 from agent.training.finetune import without_suppressed_labels
 from agent.training.retraining import retraining_seed
@@ -256,12 +256,12 @@ class Federation:
         provisional = aggregator.releases[-1]
         provisional_notes = [*notes, *_untrained_notes(aggregator.store, provisional)]
         state = aggregator.state
-        visitors = [*provisional.hospitals] if self.settings.evaluation.enabled else []
+        evaluators = [*provisional.hospitals] if self.settings.evaluation.enabled else []
         if not control:
-            visitors = [name for name in visitors if self.accepts(aggregator, name, provisional)]
+            evaluators = [name for name in evaluators if self.accepts(aggregator, name, provisional)]
         requests = state.training_plan.requests(aggregator.now)
-        retraining = [name for name in visitors if name in requests]
-        for name in visitors:
+        retraining = [name for name in evaluators if name in requests]
+        for name in evaluators:
             self.send_statistics(aggregator, name, provisional)
         aggregator.run_until_idle()
         final = aggregator.releases[-1]
@@ -269,7 +269,7 @@ class Federation:
         head = final.status.head
         if head is not None and head.kind != "hospitals" and self.base.head:
             notes.append("the head is not refitted from the hospitals' feature statistics")
-        if head is not None and head.note and final.spec.visits:
+        if head is not None and head.note and final.spec.feature_statistics:
             notes.append(head.note)
         return Generation(aggregator.store, provisional, final, state, retraining, notes, provisional_notes)
 
@@ -289,7 +289,7 @@ class Federation:
         weights = aggregator.store.weights(version.name)
         try:
             require_near_base(self.base, self.vector_path(name), weights, self.settings.privacy.max_update_norm_ratio)
-        except VisitDeclined as refusal:
+        except EvaluationDeclined as refusal:
             aggregator.notes.append(f"{name} refuses the merged model: {refusal.message}")
             return False
         return True

@@ -26,7 +26,7 @@ from aggregator.receiver.training_requests import RetrainingCoordinator
 from aggregator.resources.common import Resource
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import Consent, DataVector
-from aggregator.resources.version import Evaluation, ModelVersion, Visit
+from aggregator.resources.version import Evaluation, ModelVersion, StatisticsUpload
 from aggregator.store.updates import AgentStatus, Update
 from datavector.artifacts.base_model import BaseModel
 
@@ -108,7 +108,7 @@ class MemoryFiles:
     on_disk: set[str] = field(default_factory=set)
     with_thresholds: set[str] = field(default_factory=set)
     reports: dict[str, Mapping[str, Any]] = field(default_factory=dict)
-    visits: dict[str, Mapping[str, Visit]] = field(default_factory=dict)
+    feature_statistics: dict[str, Mapping[str, StatisticsUpload]] = field(default_factory=dict)
     evaluations: dict[str, Evaluation] = field(default_factory=dict)
     released: dict[str, Mapping[str, str]] = field(default_factory=dict)
     updates: dict[str, Update] = field(default_factory=dict)
@@ -139,7 +139,7 @@ class MemoryFiles:
         self.reports.pop(name, None)
 
     def erase_statistics(self, backbone: str) -> None:
-        del self.visits[backbone]
+        del self.feature_statistics[backbone]
 
     def erase_vector(self, vector: DataVector) -> None:
         self.blobs.discard(vector.name)
@@ -189,8 +189,8 @@ class MemoryAggregator(ABC):
         if not vector.status.erased_at:
             self.files.blobs.add(vector.name)
 
-    def add_statistics(self, hospital: str, backbone: str, visit: Visit) -> None:
-        self.files.visits[backbone] = {hospital: visit, **self.files.visits.get(backbone, {})}
+    def add_statistics(self, hospital: str, backbone: str, upload: StatisticsUpload) -> None:
+        self.files.feature_statistics[backbone] = {hospital: upload, **self.files.feature_statistics.get(backbone, {})}
 
     def reconcile(self) -> datetime | None:
         """Do what is due now, including the jobs, and return when more is due."""
@@ -249,7 +249,7 @@ class MemoryAggregator(ABC):
                 other_bases=self.other_bases,
                 agents=dict(files.agents),
                 reports=dict(files.reports),
-                visits=dict(files.visits),
+                feature_statistics=dict(files.feature_statistics),
                 evaluators={name: frozenset(results.hospitals) for name, results in files.evaluations.items()},
                 versions_with_thresholds=frozenset(files.with_thresholds),
                 running=self.jobs.running(),
@@ -268,7 +268,7 @@ class MemoryAggregator(ABC):
             on_disk=frozenset(files.on_disk),
             releases=frozenset(files.on_disk),
             blobs={vector.blob_key for vector in stored},
-            backbones_with_statistics=frozenset(files.visits),
+            backbones_with_statistics=frozenset(files.feature_statistics),
             running=self.jobs.running(),
             policy_states=states,
         )

@@ -44,7 +44,7 @@ class VirtualAggregator(MemoryAggregator):
             self.registry.add(version)
         self.files.on_disk.update(version.name for version in state.ready)
         self.files.released.update(state.released)
-        self.files.visits.update(state.visits)
+        self.files.feature_statistics.update(state.feature_statistics)
         if state.update:
             self.files.save_update(state.policy.name, state.update)
 
@@ -67,7 +67,7 @@ class VirtualAggregator(MemoryAggregator):
 
     def receive_statistics(self, hospital: str, backbone: str, statistics: FeatureStatistics) -> None:
         self.store.save_feature_statistics(backbone, hospital, statistics)
-        self.add_statistics(hospital, backbone, replace(self.store.visits(backbone)[hospital], at=self.now))
+        self.add_statistics(hospital, backbone, replace(self.store.feature_statistics(backbone)[hospital], at=self.now))
 
     def reconcile(self) -> datetime | None:
         due_at = super().reconcile()

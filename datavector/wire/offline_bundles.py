@@ -10,13 +10,8 @@ from collections.abc import Iterator
 
 from google.protobuf.message import Message
 
-from datavector.wire.v1.exchange_pb2 import (
-    BeginVisitReply,
-    DescribeReleaseReply,
-    DescribeReply,
-    FetchRequest,
-    FileInfo,
-)
+from datavector.wire.names import PollResponse
+from datavector.wire.v1.exchange_pb2 import DescribeReleaseReply, DescribeReply, FetchRequest, FileInfo
 
 # Request fields that may change between bundles without making it a different request:
 #   held        the releases (merged models) that the hospital has already downloaded
@@ -42,7 +37,7 @@ def referenced_files(reply: Message) -> Iterator[tuple[FetchRequest, FileInfo]]:
             for policy in reply.policies:
                 for file in policy.base_files:
                     yield FetchRequest(base_digest=policy.base_digest, file=file.name), file
-        case BeginVisitReply():
+        case PollResponse():
             # Up to two merged models: the one to evaluate, and the one to retrain from (`network`). A `version` is a
             # model's name, and `FetchRequest.visit` requests that model's weights.
             for version, weights in ((reply.version, reply.weights), (reply.network.version, reply.network.weights)):

@@ -1,10 +1,11 @@
-"""The aggregator's reply to an agent's poll (`BeginVisitReply`), with the protocol's names translated."""
+"""The aggregator's reply to an agent's poll (`PollResponse`), with the protocol's names translated."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from datavector.wire.v1.exchange_pb2 import BeginVisitReply, FileInfo, Frame, Network, NextUpdate, Notice
+from datavector.wire.names import PollResponse
+from datavector.wire.v1.exchange_pb2 import FileInfo, Frame, Network, NextUpdate, Notice
 
 
 def start_label(version: str, replaced_sequence: int) -> str:
@@ -103,7 +104,7 @@ class PollReply:
         return bool(self.version) and self.retraining is not None and self.retraining.version == self.version
 
     @classmethod
-    def from_message(cls, message: BeginVisitReply) -> PollReply:
+    def from_message(cls, message: PollResponse) -> PollReply:
         return cls(
             version=message.version,
             base_digest=message.base_digest,
@@ -125,14 +126,14 @@ class PollReply:
         )
 
 
-def _retraining_request(message: BeginVisitReply) -> RetrainingRequest | None:
+def _retraining_request(message: PollResponse) -> RetrainingRequest | None:
     """Return the request to retrain from a merged model (`network`), or else from the base model (`anew`)."""
     if message.HasField("network"):
         return RetrainingRequest.from_message(message.network)
     return RetrainingRequest.from_message(message.anew) if message.HasField("anew") else None
 
 
-def _withdrawn_vectors(message: BeginVisitReply) -> frozenset[tuple[str, str]] | None:
+def _withdrawn_vectors(message: PollResponse) -> frozenset[tuple[str, str]] | None:
     if not message.HasField("withdrawn"):
         return None
     return frozenset((vector.base_digest, vector.sha256) for vector in message.withdrawn.vectors)

@@ -20,7 +20,7 @@ from datavector.backbones.factory import build_model, export_tensors
 from datavector.data import DecodedImages, ImageRecord
 from datavector.training.inference import recompute_batchnorm_statistics
 from datavector.utils.log import FORMATTER
-from datavector.wire.v1.exchange_pb2 import BeginVisitReply
+from datavector.wire.names import PollResponse
 from tests.datavector.training.samples import CLASSES, colour_base, noisy_colours
 from tests.serving import Serving, announce
 
@@ -88,7 +88,7 @@ class AggregatorWithVector:
     base: BaseModel
     vector: Path
 
-    def release(self, *, weights: float = 1, statistics: float = 1, dimensions: int = 2) -> BeginVisitReply:
+    def release(self, *, weights: float = 1, statistics: float = 1, dimensions: int = 2) -> PollResponse:
         """Publish north's vector, scaled by `weights` and BatchNorm `statistics`, as a version, and poll."""
         store = self.receiver.store
         (stored,) = self.receiver.records.vectors()
@@ -108,7 +108,7 @@ class AggregatorWithVector:
         write_tensors(store.weights(VERSION), self.base.layout, tensors)
         basis = np.linalg.qr(np.random.default_rng(0).normal(size=(self.base.features, max(dimensions, 1))))[0].T
         store.save_projection(BACKBONE_ID, basis[:dimensions].astype(FLOAT))
-        return self.client.begin_visit()
+        return self.client.poll()
 
 
 @pytest.fixture

@@ -12,13 +12,14 @@ from agent.transport.disclosure_ledger import EntryKind
 from agent.transport.upload import upload
 from datavector.errors import UsageError
 from datavector.evaluation.roc import SCORE_BINS
-from datavector.wire.v1.exchange_pb2 import Counts, FeatureSums, VisitReport
+from datavector.wire.names import EvaluationReport
+from datavector.wire.v1.exchange_pb2 import Counts, FeatureSums
 from tests.serving import announce, write_random_vector
 
 
 @pytest.fixture
 def state(receiver, small_base, connect, tmp_path):
-    """A state folder after an upload, a visit and a withdrawal."""
+    """A state folder after an upload, an evaluation and a withdrawal."""
     folder = tmp_path / "state"
     cached_base = folder / "bases" / small_base.digest.removeprefix("sha256:")
     cached_base.parent.mkdir(parents=True)
@@ -31,9 +32,9 @@ def state(receiver, small_base, connect, tmp_path):
     scores[:, 0, 5], scores[:, 1, 80] = (2, 7), (7, 2)
     counts = Counts(labels=[0, 1], predictions=[0, 0], images=[7, 2], scores=scores.ravel().tolist(), refused=[0, 5])
     sums = FeatureSums(counts=[30, 0], sums=[1.5, 2.5], second=[4.25])
-    report = VisitReport(version="small-1", validation=counts, sums=sums, about={"labels": "two readers"})
+    report = EvaluationReport(version="small-1", validation=counts, sums=sums, about={"labels": "two readers"})
     report.groups.add(trait="sex", value="female", scores=counts.scores)
-    with client.ledger.sending(EntryKind.VISIT, to="site", base=small_base.digest, payload=MessageToDict(report)):
+    with client.ledger.sending(EntryKind.EVALUATION, to="site", base=small_base.digest, payload=MessageToDict(report)):
         pass
     client.withdraw(reason="a trial")
     return StateFolder(folder)
@@ -51,15 +52,15 @@ def test_listed_line_numbers_show_uploaded_content(state, small_base, capsys):
     assert "6  a" in show("sending announcement")
     vector = show("sending vector")
     assert all(spec.name in vector for spec in small_base.layout.tensors)
-    visit = show("sending evaluation")
-    assert "7  a -> a" in visit
-    assert "2  b -> a" in visit
-    assert "few  b" in visit
-    assert "5  b" in visit.partition("out of distribution")[2]
-    assert visit.count("0       7  a, 0.966 to 0.973") == 2
-    assert "Those of them whose sex is female, by their score for each class" in visit
-    assert "Dataset description (labels): two readers" in visit
-    assert "4.25" in visit
+    evaluation = show("sending evaluation")
+    assert "7  a -> a" in evaluation
+    assert "2  b -> a" in evaluation
+    assert "few  b" in evaluation
+    assert "5  b" in evaluation.partition("out of distribution")[2]
+    assert evaluation.count("0       7  a, 0.966 to 0.973") == 2
+    assert "Those of them whose sex is female, by their score for each class" in evaluation
+    assert "Dataset description (labels): two readers" in evaluation
+    assert "4.25" in evaluation
     assert '"reason": "a trial"' in show("sending withdrawal")
 
 
@@ -72,9 +73,9 @@ def test_listed_line_numbers_show_uploaded_content(state, small_base, capsys):
             "It announces vector ab, trained on 9 images:\n",
         ),
         (EntryKind.ANNOUNCEMENT, None, "did not record the content"),
-        (EntryKind.VISIT, {"version": "small-2", "ofANewerVersion": 7}, '"ofANewerVersion": 7'),
-        (EntryKind.VISIT, {"validation": {"labels": [5], "predictions": [5], "images": ["7"]}}, '"images": [\n'),
-        (EntryKind.VISIT, {"sums": {"counts": [30]}}, "Another version of DataVector wrote this line"),
+        (EntryKind.EVALUATION, {"version": "small-2", "ofANewerVersion": 7}, '"ofANewerVersion": 7'),
+        (EntryKind.EVALUATION, {"validation": {"labels": [5], "predictions": [5], "images": ["7"]}}, '"images": [\n'),
+        (EntryKind.EVALUATION, {"sums": {"counts": [30]}}, "Another version of DataVector wrote this line"),
     ],
 )
 def test_entries_written_by_other_versions_are_printed(state, small_base, capsys, kind, payload, expected):

@@ -43,8 +43,8 @@ def poll_args(aggregator, records, tmp_path):
     return Agent(settings, aggregator.client, Metrics()), inputs, VectorInfo(sha256="0" * 64, class_counts=(9, 9, 8))
 
 
-def visit_outcomes(agent: Agent) -> dict[str, float]:
-    """Return the non-zero visit counts by outcome."""
+def poll_outcomes(agent: Agent) -> dict[str, float]:
+    """Return the non-zero poll counts by outcome."""
     outcomes = ("none", "done", "failed")
     counts = {
         outcome: agent.metrics.registry.get_sample_value("datavector_agent_visits_total", {"outcome": outcome})
@@ -65,7 +65,7 @@ def test_polling_evaluates_each_release_once_until_stopped(aggregator, poll_args
     monkeypatch.setattr(north.stop, "wait", wait)
     with pytest.raises(Interrupted, match="while waiting for a newer release"):
         poll_releases(north, inputs, announcement, once=False)
-    assert visit_outcomes(north) == {"none": 2, "done": 1}
+    assert poll_outcomes(north) == {"none": 2, "done": 1}
     assert pauses == [15, 15, 15]  # the aggregator's poll interval
     assert "evaluation of colours-1: results for 2 images accepted" in capsys.readouterr().out
 
@@ -89,7 +89,7 @@ def test_single_poll_returns_without_a_release_and_fails_without_an_answer(poll_
     poll_releases(north, inputs, announcement, once=True)
     with pytest.raises(Unreachable):
         poll_releases(Agent(north.settings, connect("localhost:1"), north.metrics), inputs, announcement, once=True)
-    assert visit_outcomes(north) == {"none": 1, "failed": 1}
+    assert poll_outcomes(north) == {"none": 1, "failed": 1}
     assert "the newest release could not be evaluated: the aggregator at" in capsys.readouterr().out
 
 
@@ -211,20 +211,20 @@ def test_agent_warns_of_expiring_certificate_and_resumes_after_renewal(
         monkeypatch.setattr(north.stop, "wait", lambda _: next(waits)())
         with pytest.raises(Interrupted):
             poll_releases(north, *poll_args[1:], once=False)
-        assert visit_outcomes(north) == {"failed": 2, "none": 1}
+        assert poll_outcomes(north) == {"failed": 2, "none": 1}
         assert "waiting for another certificate" in capsys.readouterr().out
         poll_aggregator(north, "")
         assert "expire" not in capsys.readouterr().out
 
 
-def test_disabled_visits_are_logged_and_upload_no_evaluation(aggregator, poll_args, capsys):
+def test_disabled_evaluations_are_logged_and_upload_no_evaluation(aggregator, poll_args, capsys):
     north, inputs, announcement = poll_args
     aggregator.release()
     evaluation = north.settings.evaluation.model_copy(update={"enabled": False})
     settings = north.settings.model_copy(update={"evaluation": evaluation})
     poll_releases(Agent(settings, aggregator.client, north.metrics), inputs, announcement, once=True)
     assert "releases are not evaluated: evaluation.enabled is false" in capsys.readouterr().out
-    assert visit_outcomes(north) == {"none": 1}, "it still polls for revocations"
+    assert poll_outcomes(north) == {"none": 1}, "it still polls for revocations"
     assert aggregator.receiver.store.load_evaluations("colours-1") == {}
 
 

@@ -1,4 +1,4 @@
-"""Synthetic images of two classes that differ in colour, and simulated evaluation visits. Needs no torch."""
+"""Synthetic images of two classes that differ in colour, and simulated evaluations. Needs no torch."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def evaluate_locally(
     return evaluate_logits(labels, logits), compute_feature_statistics(features @ projection.T, labels, 2)
 
 
-def simulate_visits(
+def simulate_evaluations(
     store: Store, base: BaseModel, version: ModelVersion, *hospitals: str, liar: str = "", classes: int = 2
 ) -> None:
     """Store the evaluation results and feature statistics of hospitals, each with its own synthetic images.

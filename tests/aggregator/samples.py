@@ -20,7 +20,7 @@ from aggregator.resources.policy import (
     Trigger,
 )
 from aggregator.resources.vector import DataVector, VectorSpec, VectorStatus
-from aggregator.resources.version import Evaluation, HeadReport, ModelVersion, Phase, Visit
+from aggregator.resources.version import Evaluation, HeadReport, ModelVersion, Phase, StatisticsUpload
 from datavector.artifacts.base_model import BaseModel, Input, Origin
 from datavector.artifacts.safetensors_io import Layout, TensorSpec
 from datavector.artifacts.training_recipe import full_fine_tuning_recipe
@@ -117,9 +117,9 @@ def vector(
     )
 
 
-def visit(hospital: str, *, at: float = 0) -> Visit:
+def statistics_upload(hospital: str, *, at: float = 0) -> StatisticsUpload:
     """Return the record of feature statistics that a hospital uploaded at the given time."""
-    return Visit("sha256:" + hashlib.sha256(hospital.encode()).hexdigest(), START + timedelta(seconds=at))
+    return StatisticsUpload("sha256:" + hashlib.sha256(hospital.encode()).hexdigest(), START + timedelta(seconds=at))
 
 
 def version(
@@ -127,7 +127,7 @@ def version(
     *vectors: DataVector,
     phase: Phase = Phase.PENDING,
     at: float = 0,
-    visits: Mapping[str, Visit] | None = None,
+    feature_statistics: Mapping[str, StatisticsUpload] | None = None,
     **changes: Any,
 ) -> ModelVersion:
     """Return the version that a policy builds from the newest consented `vectors`, in `phase` since the time `at`.
@@ -135,14 +135,16 @@ def version(
     The cohort rule is ignored.
 
     Args:
-        visits: Feature statistics for the merged backbone, by hospital.
+        feature_statistics: Feature statistics for the merged backbone, by hospital.
     """
     trigger = merge_policy.spec.trigger.model_copy(update={"together": 1})
     merge_policy = merge_policy.model_copy(update={"spec": merge_policy.spec.model_copy(update={"trigger": trigger})})
     desired = PolicyState(merge_policy, BASE, vectors).desired_version
     time = START + timedelta(seconds=at)
-    if visits:
-        desired = PolicyState(merge_policy, BASE, vectors, visits={desired.spec.backbone_id: visits}).desired_version
+    if feature_statistics:
+        desired = PolicyState(
+            merge_policy, BASE, vectors, feature_statistics={desired.spec.backbone_id: feature_statistics}
+        ).desired_version
     if phase is Phase.READY:
         changes.setdefault("ready_at", time)
     return desired.with_phase(phase, now=time, **changes)

@@ -40,7 +40,7 @@ from datavector.release.inference.predict import Model
 from datavector.release.lineage import read_description
 from datavector.release.verify import verify_release
 from datavector.utils.fs import sha256_file
-from tests.aggregator.images import evaluate_locally, reference, simulate_visits, synthetic_images
+from tests.aggregator.images import evaluate_locally, reference, simulate_evaluations, synthetic_images
 from tests.aggregator.samples import policy
 from tests.datavector.release.samples import release_multilabel
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
@@ -79,8 +79,12 @@ def prepare(deliver) -> Prepare:
     ) -> ModelVersion:
         store.import_base(base.path)
         vectors = tuple(deliver(store, base, name, far=1e9 * (name == far)) for name in hospitals or HOSPITALS)
-        visits = {backbone: store.visits(backbone) for backbone in store.visited_backbones()}
-        state = PolicyState(policy(base=base.digest, method=method, together=1), base, vectors, visits=visits)
+        feature_statistics = {
+            backbone: store.feature_statistics(backbone) for backbone in store.backbones_with_statistics()
+        }
+        state = PolicyState(
+            policy(base=base.digest, method=method, together=1), base, vectors, feature_statistics=feature_statistics
+        )
         version = state.desired_version
         store.write_version(version.name, version.dump())
         return version
@@ -229,7 +233,7 @@ def test_feature_statistics_change_only_the_head_and_improve_accuracy(store, pre
     base = request.getfixturevalue(base)
     first = prepare(store, base)
     build_version(store, first.name)
-    simulate_visits(store, base, first, "north", "south")
+    simulate_evaluations(store, base, first, "north", "south")
     second = prepare(store, base)
     report = build_version(store, second.name)
     weights = report["head"].pop("hospitals")
@@ -251,7 +255,7 @@ def test_feature_statistics_change_only_the_head_and_improve_accuracy(store, pre
 def test_statistics_with_swapped_labels_are_excluded_with_note(store, prepare, reference_base):
     first = prepare(store, reference_base)
     build_version(store, first.name)
-    simulate_visits(store, reference_base, first, *HOSPITALS, liar="south")
+    simulate_evaluations(store, reference_base, first, *HOSPITALS, liar="south")
     report = build_version(store, prepare(store, reference_base).name)
     assert set(report["head"]["hospitals"]) == {"east", "north"}
     note = r"the feature statistics of south are excluded: its images of \w+ look like the reference images of \w+"
@@ -261,7 +265,7 @@ def test_statistics_with_swapped_labels_are_excluded_with_note(store, prepare, r
 def test_single_class_statistics_leave_head_unchanged(store, prepare, small_base):
     first = prepare(store, small_base)
     build_version(store, first.name)
-    simulate_visits(store, small_base, first, "north", "south", classes=1)
+    simulate_evaluations(store, small_base, first, "north", "south", classes=1)
     second = prepare(store, small_base)
     assert build_version(store, second.name)["head"]["note"] == "the hospitals' feature statistics cover only one class"
     assert store.weights(second.name).read_bytes() == store.weights(first.name).read_bytes()
@@ -282,7 +286,7 @@ def test_release_bytes_are_independent_of_input_order(tmp_path, prepare, referen
     for number, order in enumerate((HOSPITALS, HOSPITALS[::-1])):
         store = Store(tmp_path / str(number))
         build_version(store, (first := prepare(store, reference_base, *order)).name)
-        simulate_visits(store, reference_base, first, *HOSPITALS)
+        simulate_evaluations(store, reference_base, first, *HOSPITALS)
         for name in order:  # as if they had been uploaded in this order
             store.save_feature_statistics(
                 first.spec.backbone_id, name, store.load_feature_statistics(first.spec.backbone_id, name)

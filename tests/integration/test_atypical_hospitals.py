@@ -17,9 +17,10 @@ from agent.transport.connection import CertificateFiles
 from agent.transport.disclosure_ledger import Ledger
 from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel, save_base
 from datavector.errors import BaseModelError, ProtocolError
-from datavector.wire.v1.exchange_pb2 import VectorInfo, VisitReport
+from datavector.wire.names import EvaluationReport
+from datavector.wire.v1.exchange_pb2 import VectorInfo
 from tests.aggregator.images import reference
-from tests.aggregator.receiver.test_evaluation_visits import Hospital
+from tests.aggregator.receiver.test_evaluations import Hospital
 from tests.integration.conftest import CLASSES, HOSPITALS, POLICY
 from tests.integration.processes import Consortium
 from tests.serving import make_base
@@ -47,7 +48,7 @@ def test_merge_accepts_class_unique_to_one_hospital_and_hospital_with_12_images(
     outputs = {name: consortium.agent(name, aggregator.address, "--once").succeed() for name in HOSPITALS}
     assert all("its sums make the next version's head" in output for output in outputs.values())
     assert "results for 2 images accepted" in outputs["west"]
-    refitted = aggregator.wait_for("Ready", *HOSPITALS, visits=HOSPITALS)
+    refitted = aggregator.wait_for("Ready", *HOSPITALS, statistics=HOSPITALS)
     assert refitted.status.head
     head = refitted.status.head
     assert head.hospitals.keys() >= {"north", "south"}
@@ -101,23 +102,23 @@ def test_invalid_feature_statistics_are_rejected_and_mislabelled_ones_excluded(
         hospital.send()
     first = aggregator.wait_for("Ready", *HOSPITALS)
     north = hospitals["north"]
-    honest = north.report(north.client.begin_visit())
+    honest = north.report(north.client.poll())
     for message, change in INVALID_STATISTICS.items():
-        report = VisitReport()
+        report = EvaluationReport()
         report.CopyFrom(honest)
         change(report)
         with pytest.raises(ProtocolError, match=message):
             north.tell(report)
-    assert aggregator.store.visits(first.spec.backbone_id) == {}
+    assert aggregator.store.feature_statistics(first.spec.backbone_id) == {}
 
     swap_labels(honest)
     north.tell(honest)
     hospitals["south"].evaluate_release()
-    without_west = aggregator.wait_for("Ready", *HOSPITALS, visits=("north", "south"))
+    without_west = aggregator.wait_for("Ready", *HOSPITALS, statistics=("north", "south"))
     assert without_west.status.head
     assert without_west.status.head.kind == "site", "the head is not fitted on a single honest hospital"
     hospitals["west"].evaluate_release()
-    refitted = aggregator.wait_for("Ready", *HOSPITALS, visits=HOSPITALS)
+    refitted = aggregator.wait_for("Ready", *HOSPITALS, statistics=HOSPITALS)
     assert refitted.status.head
     assert tuple(refitted.status.head.hospitals) == ("south", "west"), refitted.status.head
     assert refitted.status.head.note.startswith("the feature statistics of north are excluded: its images of ")
@@ -160,19 +161,19 @@ def consortium_with_reference_set(authority: Path, tmp_path: Path) -> Iterator[C
         yield Consortium(tmp_path, authority, base.path, tmp_path, {}, running)
 
 
-def inflate_count(report: VisitReport) -> None:
+def inflate_count(report: EvaluationReport) -> None:
     report.sums.counts[0] += 1
 
 
-def insert_nan(report: VisitReport) -> None:
+def insert_nan(report: EvaluationReport) -> None:
     report.sums.sums[0] = math.nan
 
 
-def zero_second_moment(report: VisitReport) -> None:
+def zero_second_moment(report: EvaluationReport) -> None:
     report.sums.second[:] = [0.0] * len(report.sums.second)
 
 
-def add_dimension(report: VisitReport) -> None:
+def add_dimension(report: EvaluationReport) -> None:
     report.sums.sums.append(0)
 
 
@@ -184,7 +185,7 @@ INVALID_STATISTICS = {
 }
 
 
-def swap_labels(report: VisitReport) -> None:
+def swap_labels(report: EvaluationReport) -> None:
     """Swap the feature sums of the two classes."""
     sums = report.sums.sums
     half = len(sums) // 2

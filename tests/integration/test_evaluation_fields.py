@@ -24,8 +24,9 @@ from datavector.evaluation.patient_counts import PatientEvaluation, PatientFlow,
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.evaluation.roc import SCORE_BINS
 from datavector.labels import Classes, multilabel_classes
-from datavector.wire.evaluation_visits import parse_evaluation, write_evaluation
-from datavector.wire.v1.exchange_pb2 import PATIENT_IDS_SOME, VectorInfo, VisitReport
+from datavector.wire.evaluation_reports import parse_evaluation, write_evaluation
+from datavector.wire.names import EvaluationReport
+from datavector.wire.v1.exchange_pb2 import PATIENT_IDS_SOME, VectorInfo
 
 
 def populated_evaluation(*, is_multilabel: bool) -> tuple[PatientEvaluation, Classes]:
@@ -69,9 +70,9 @@ def test_round_trip_samples_populate_every_field():
 def test_evaluation_survives_wire_and_store(tmp_path, is_multilabel, patient_ids):
     sent, classes = populated_evaluation(is_multilabel=is_multilabel)
     sent = dataclasses.replace(sent, patient_ids=patient_ids)
-    report = VisitReport()
+    report = EvaluationReport()
     write_evaluation(report, sent)
-    received = parse_evaluation(VisitReport.FromString(report.SerializeToString()), classes)
+    received = parse_evaluation(EvaluationReport.FromString(report.SerializeToString()), classes)
     assert flatten(received) == flatten(sent)
     store = Store(tmp_path)
     store.save_evaluation("brain-1", "north", received)
@@ -80,7 +81,7 @@ def test_evaluation_survives_wire_and_store(tmp_path, is_multilabel, patient_ids
 
 def test_unrecognized_patient_id_code_parses_as_unknown():
     sent, classes = populated_evaluation(is_multilabel=False)
-    report = VisitReport()
+    report = EvaluationReport()
     write_evaluation(report, sent)
     report.patient_ids = 99
     assert parse_evaluation(report, classes).patient_ids is PatientIds.UNKNOWN
@@ -95,7 +96,7 @@ MESSAGES = {
         base_digest="sha256:ab", sha256="cd", size=9, sequence=2, sample_count=30, class_counts=[20, 10],
         start="small-1", generation=1, top_up_of=1,
     ),
-    EntryKind.VISIT: VisitReport(
+    EntryKind.EVALUATION: EvaluationReport(
         version="small-1",
         validation={
             "labels": [1], "predictions": [1], "images": [7], "scores": HISTOGRAMS, "refused": [1, 2], **RELIABILITY,

@@ -82,7 +82,7 @@ def test_guest_uploads_dp_statistics_under_1_kb_and_can_withdraw_them(consortium
         f"the revocation of {guest_version}",
     )
     assert not list(aggregator.store.root.glob("visits/*/guests/*.json"))
-    aggregator.wait_for("Ready", *HOSPITALS, visits=("north", "south"))
+    aggregator.wait_for("Ready", *HOSPITALS, statistics=("north", "south"))
     assert aggregator.process.terminate() == 0
     assert "Traceback" not in aggregator.process.output
 
@@ -97,7 +97,7 @@ def test_offline_guest_needs_one_bundle_per_dp_query(consortium_with_guest: Cons
     aggregator.wait_for("Ready", *HOSPITALS)
     for hospital in ("north", "south"):
         consortium.agent(hospital, aggregator.address, "--once").succeed()
-    aggregator.wait_for("Ready", *HOSPITALS, visits=("north", "south"))  # the last version before the relay
+    aggregator.wait_for("Ready", *HOSPITALS, statistics=("north", "south"))  # the last version before the relay
     consortium.run("north", "carry", media).succeed()
     output = consortium.agent("east", aggregator.address, "--once", data=images, visits=GUARANTEE, post=media).succeed()
     assert "the report is in the bundle; privacy budget: 3 of 4 DP queries left" in output

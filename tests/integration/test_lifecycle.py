@@ -37,7 +37,7 @@ def test_consortium_lifecycle_from_first_merge_through_head_refit_to_withdrawal(
     assert evaluation.all
     assert evaluation.all.images == sum(metrics.images for metrics in evaluation.hospitals.values())
     west = consortium.agent("west", aggregator.address)
-    refitted = aggregator.wait_for("Ready", *HOSPITALS, visits=HOSPITALS)
+    refitted = aggregator.wait_for("Ready", *HOSPITALS, statistics=HOSPITALS)
     assert refitted.status.head
     assert refitted.status.head.kind == "hospitals"
     assert tuple(refitted.status.head.hospitals) == HOSPITALS
@@ -69,7 +69,7 @@ def test_consortium_lifecycle_from_first_merge_through_head_refit_to_withdrawal(
     assert {aggregator.versions()[name].status.phase.value for name in earlier_versions} == {"Revoked"}
     assert not aggregator.store.blob("south", south_vector.spec.artifact.digest).exists()
     assert not aggregator.store.versions() & set(earlier_versions)
-    assert aggregator.store.visited_backbones() == {without_south.spec.backbone_id}
+    assert aggregator.store.backbones_with_statistics() == {without_south.spec.backbone_id}
     aggregator.wait_for_evaluation(without_south.name, "west")
     assert west.terminate() == 0
     assert "Traceback" not in west.output

@@ -51,7 +51,7 @@ def test_partially_annotated_hospitals_merge_into_one_multilabel_model(new_conso
     aggregator.wait_for("Ready", "north", "south")
     for hospital in ("north", "south"):
         assert "results for " in consortium.agent(hospital, aggregator.address, "--once").succeed()
-    model = aggregator.wait_for("Ready", "north", "south", visits=("north", "south"))
+    model = aggregator.wait_for("Ready", "north", "south", statistics=("north", "south"))
 
     release = aggregator.store.release(model.name)
     description = json.loads((release / "release.json").read_text())

@@ -46,7 +46,11 @@ def test_simulation_releases_same_weights_as_real_consortium(recipe, new_consort
         def ready_versions():
             versions = [version for version in aggregator.versions().values() if version.status.phase.value == "Ready"]
             wanted = (generation, refitted)
-            return [version for version in versions if (version.spec.generation, bool(version.spec.visits)) == wanted]
+            return [
+                version
+                for version in versions
+                if (version.spec.generation, bool(version.spec.feature_statistics)) == wanted
+            ]
 
         (version,) = until(lambda: ready_versions() or None, "the next version", process=aggregator.process)
         assert aggregator.process.terminate() == 0

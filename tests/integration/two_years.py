@@ -228,7 +228,7 @@ class TwoYears:
             return (
                 is_idle
                 and served.status.evaluation.hospitals.keys() >= self.agents.keys()
-                and len(served.spec.visits) == len(self.agents)
+                and len(served.spec.feature_statistics) == len(self.agents)
                 and self._release()["version"] == served.name
             )
 

@@ -86,7 +86,7 @@ class Deployment:
         write_toml(config, settings)
         return self.start(checkout, *command, "--config", config, log=f"{name}-{command[0]}")
 
-    def visit(self, checkout: Path, name: str, address: str) -> str:
+    def evaluate(self, checkout: Path, name: str, address: str) -> str:
         """Run a hospital's federated evaluation, and return the output."""
         return self._run_first_supported(checkout, name, address, ("agent", "--tasks-only"), ("agent", "--once"))
 

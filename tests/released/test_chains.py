@@ -34,7 +34,7 @@ def upgrade(state) -> Consortium:
         aggregator.versions[version.name] = version
         if version.status.phase is Phase.READY:
             aggregator.files.on_disk.add(version.name)
-            aggregator.files.visits[version.spec.backbone_id] = {}
+            aggregator.files.feature_statistics[version.spec.backbone_id] = {}
             aggregator.files.evaluations[version.name] = evaluation(**dict.fromkeys(state["members"], True))
     for agent in map(consortium.agents.get, consortium.members):
         agent.trained, agent.is_running = (aggregator.base.digest, agent.edition), True

@@ -24,7 +24,7 @@ from tests.released.recording import COLOURS
 
 READ_EVERY_FORMAT = PROMISED[8:]  # since 0.16.0
 WITHOUT_RETRAINING = ("agent", "--once", "--set", "training.retrain=false")
-NO_VISITS = {"609bb028900cd70a122b2335d069fd3393bc52fb": "uses tasks, which the current agent lacks"}
+NO_EVALUATIONS = {"609bb028900cd70a122b2335d069fd3393bc52fb": "uses tasks, which the current agent lacks"}
 
 
 def test_released_agent_uploads_evaluates_and_withdraws_at_current_aggregator(
@@ -40,7 +40,7 @@ def upload_evaluate_and_withdraw(checkout: Path, name: str, deployment: Deployme
     model = await_version_with(aggregator, name)
 
     def has_evaluated() -> bool:
-        if "no task waits" in deployment.visit(checkout, name, aggregator.address):  # the first release cannot
+        if "no task waits" in deployment.evaluate(checkout, name, aggregator.address):  # the first release cannot
             return True
         # If the served model is of generation 1, the joiner must retrain before one with its vector is evaluated.
         deployment.run_hospital(checkout, name, aggregator.address, "agent", "--once").succeed()
@@ -87,7 +87,7 @@ def test_current_agent_uploads_withdraws_and_rejoins_at_released_aggregator(comm
     aggregator = deployment.start_aggregator(release.checkout, suspend=True)  # this test needs no new version
     printed = deployment.run_hospital(ROOT, "centre", aggregator.address, *WITHOUT_RETRAINING).succeed()
     assert "delivered: centre-" in printed
-    assert ("evaluation of" in printed) == (commit not in NO_VISITS)
+    assert ("evaluation of" in printed) == (commit not in NO_EVALUATIONS)
     await_consents(deployment, aggregator, "Granted")
 
     prompt_output = decline_withdrawal(deployment.folder / "centre/agent.toml")

@@ -90,7 +90,7 @@ class Admission:
         taken = set(self.update.inputs if self.update else ())
         for version in self.versions.values():
             if version.status.phase is Phase.READY:
-                taken.update(version.vector_names, (visit.digest for visit in version.spec.visits))
+                taken.update(version.vector_names, (upload.digest for upload in version.spec.feature_statistics))
         return taken
 
     # --- Hospitals

@@ -53,13 +53,15 @@ def _debounced_time(state: PolicyState, now: datetime) -> datetime | None:
         wait = state.training_plan.waits(now).get(state.arrivals[0].spec.generation)
         return max(due_at, wait.until) if wait and len(wait.hospitals) < state.min_cohort_size else due_at
 
-    # No new vector: look for new feature statistics, of hospitals (`visits`) or of DP-only participants (`guests`).
+    # No new vector: look for new feature statistics, of hospitals or of DP-only participants (`guests`).
     used_digests = {
-        visit.digest for version in state.versions for visit in (*version.spec.visits, *version.spec.guests)
+        upload.digest
+        for version in state.versions
+        for upload in (*version.spec.feature_statistics, *version.spec.guests)
     }
     backbone = state.desired_version.spec.backbone_id
-    visits = (*state.usable_visits(backbone).values(), *state.usable_guests(backbone).values())
-    times = [discard_future(visit.at, now) for visit in visits if visit.digest not in used_digests]
+    feature_statistics = (*state.usable_statistics(backbone).values(), *state.usable_guests(backbone).values())
+    times = [discard_future(upload.at, now) for upload in feature_statistics if upload.digest not in used_digests]
     if not times:
         return None
     return min(max(times) + quiet_period, min(times) + max_wait)

@@ -39,8 +39,8 @@ from aggregator.resources.vector import QUARANTINED, DataVector
 from aggregator.resources.version import (
     ModelVersion,
     Phase,
+    StatisticsUpload,
     VersionSpec,
-    Visit,
     newest_ready,
     newest_served,
 )
@@ -71,7 +71,7 @@ class PolicyState:
         preceding_versions: Pending versions of other policies with the same base model that take precedence in the
             cohort check. Policies are ordered by name.
         reports: The reports of finished jobs, by version.
-        visits: Hospitals' feature statistics, by backbone_id and hospital.
+        feature_statistics: Hospitals' feature statistics, by backbone_id and hospital.
         guests: Guests' feature statistics that are not withdrawn, by backbone_id and guest.
         evaluators: The hospitals that have evaluated each Ready version.
         contradictions: By Ready version and hospital, the classes on which its results contradict the model.
@@ -99,8 +99,8 @@ class PolicyState:
     replay_grace_until: datetime = UNIX_EPOCH
     preceding_versions: tuple[ModelVersion, ...] = ()
     reports: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    visits: Mapping[str, Mapping[str, Visit]] = field(default_factory=dict)
-    guests: Mapping[str, Mapping[str, Visit]] = field(default_factory=dict)
+    feature_statistics: Mapping[str, Mapping[str, StatisticsUpload]] = field(default_factory=dict)
+    guests: Mapping[str, Mapping[str, StatisticsUpload]] = field(default_factory=dict)
     evaluators: Mapping[str, frozenset[str]] = field(default_factory=dict)
     contradictions: Mapping[str, Mapping[str, tuple[int, ...]]] = field(default_factory=dict)
     with_outdated_results: frozenset[str] = frozenset()
@@ -202,8 +202,8 @@ class PolicyState:
         """The hospitals with a deferred vector, or with deferred feature statistics for the newest backbone."""
         admission = self.admission
         newest = newest_ready(admission.versions.values())
-        visits = self.visits.get(newest.spec.backbone_id, {}) if newest else {}
-        late = {name for name, visit in visits.items() if not admission.admits_statistics(visit.digest)}
+        feature_statistics = self.feature_statistics.get(newest.spec.backbone_id, {}) if newest else {}
+        late = {name for name, upload in feature_statistics.items() if not admission.admits_statistics(upload.digest)}
         return admission.with_new_data | admission.with_late_vector | late
 
     @cached_property
@@ -379,15 +379,19 @@ class PolicyState:
         """The vectors that the next version adds, and those that the cohort rule withholds for now."""
         return (*self.vectors_to_add, *self.vectors_awaiting_cohort, *self.training_plan.withheld_vectors)
 
-    def usable_visits(self, backbone_id: str) -> Mapping[str, Visit]:
+    def usable_statistics(self, backbone_id: str) -> Mapping[str, StatisticsUpload]:
         """Return a backbone's feature statistics by hospital, or none if there are too few to fit a head."""
         admits = self.admission.admits_statistics
-        visits = {name: visit for name, visit in self.visits.get(backbone_id, {}).items() if admits(visit.digest)}
-        return visits if len(visits) >= MIN_HOSPITALS_FOR_HEAD else {}
+        feature_statistics = {
+            name: upload
+            for name, upload in self.feature_statistics.get(backbone_id, {}).items()
+            if admits(upload.digest)
+        }
+        return feature_statistics if len(feature_statistics) >= MIN_HOSPITALS_FOR_HEAD else {}
 
-    def usable_guests(self, backbone_id: str) -> Mapping[str, Visit]:
+    def usable_guests(self, backbone_id: str) -> Mapping[str, StatisticsUpload]:
         """Return a backbone's feature statistics by guest. They are usable only in addition to hospitals'."""
-        return self.guests.get(backbone_id, {}) if self.usable_visits(backbone_id) else {}
+        return self.guests.get(backbone_id, {}) if self.usable_statistics(backbone_id) else {}
 
     # --- Anonymity cohorts
 
@@ -538,12 +542,16 @@ class PolicyState:
 
     def _statistics_fields(self, backbone_id: str, inherited_guests: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
         """Return the spec fields that list a backbone's feature statistics, and the hash of backbone and statistics."""
-        visits = _visit_entries(self.usable_visits(backbone_id))
-        guests = _visit_entries(self.usable_guests(backbone_id))
-        hashed: list[Any] = [backbone_id, *visits]
+        feature_statistics = _statistics_entries(self.usable_statistics(backbone_id))
+        guests = _statistics_entries(self.usable_guests(backbone_id))
+        hashed: list[Any] = [backbone_id, *feature_statistics]
         if guests:  # omitted otherwise, so that versions without guests keep their names
             hashed.append({"guests": guests})
-        return {"visits": visits, "guests": [*guests, *inherited_guests], "inputs_hash": _hash_json(hashed)}
+        return {
+            "feature_statistics": feature_statistics,
+            "guests": [*guests, *inherited_guests],
+            "inputs_hash": _hash_json(hashed),
+        }
 
     def _class_counts(self, inputs: Sequence[Mapping[str, Any]]) -> dict[str, tuple[int, ...]]:
         """Return each hospital's training images per class, as reported with its newest vector among `inputs`."""
@@ -624,8 +632,8 @@ def _rare_classes(class_counts: Collection[Sequence[int]], classes: Classes) -> 
     return [int(index) for index in np.flatnonzero(~is_trained.any(axis=0))]
 
 
-def _visit_entries(visits: Mapping[str, Visit]) -> list[dict[str, str]]:
-    return [{"hospital": hospital, "digest": visit.digest} for hospital, visit in sorted(visits.items())]
+def _statistics_entries(feature_statistics: Mapping[str, StatisticsUpload]) -> list[dict[str, str]]:
+    return [{"hospital": hospital, "digest": upload.digest} for hospital, upload in sorted(feature_statistics.items())]
 
 
 def _hash_json(content: list[Any]) -> str:

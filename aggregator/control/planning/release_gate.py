@@ -72,7 +72,7 @@ def missing_thresholds_reason(
 def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, base: BaseModel) -> str:
     """Hold back a version with a provisional head if the served one has a final head, and this one can get one.
 
-    The final head is fitted on the feature statistics that hospitals upload (`spec.visits`). Until then, a version
+    The final head is fitted on the feature statistics that hospitals upload. Until then, a version
     has a provisional head, which can miss rare classes far more often. Within one base model, legacy modes are exempt.
     """
     if served is None or version.has_final_head or not served.has_final_head:

@@ -19,7 +19,7 @@ class UpdateStart(NamedTuple):
     """The conditions of the next update.
 
     Attributes:
-        reason: None while nothing calls for one. The minimum interval is then that which new data would have to wait for.
+        reason: None while nothing calls for one. The interval is then that which new data would have to wait for.
         interrupts: Whether it replaces the running update, instead of following it.
         min_interval: The time that must have passed since the `last_start`.
     """

@@ -109,7 +109,7 @@ def _wait_for_retraining(state: PolicyState, start: ModelVersion, row: TableRow,
 
 def _wait_for_statistics(state: PolicyState, siblings: Collection[ModelVersion], now: datetime) -> Iterator[Step]:
     desired = state.desired_version
-    contributors = set(state.visits.get(desired.spec.backbone_id, ()))
+    contributors = set(state.feature_statistics.get(desired.spec.backbone_id, ()))
     senders = _yet_to_evaluate(state, siblings).intersection(desired.hospitals) - contributors
     lacks_head = len(contributors) < MIN_HOSPITALS_FOR_HEAD
     is_head_possible = len(contributors | senders) >= MIN_HOSPITALS_FOR_HEAD
@@ -177,7 +177,7 @@ def _yet_to_evaluate(state: PolicyState, versions: Collection[ModelVersion]) -> 
         hospital
         for hospital, agent in state.agents.items()
         if not agent.evaluation_refusal
-        and (agent.visited or not agent.retraining_refusal)
-        and agent.visited not in names
+        and (agent.last_evaluated or not agent.retraining_refusal)
+        and agent.last_evaluated not in names
     }
     return willing.difference(*(state.evaluators.get(name, ()) for name in names))

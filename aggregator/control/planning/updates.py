@@ -133,7 +133,11 @@ def _end(update: Update, state: PolicyState, now: datetime) -> Update | None:
     if is_unfinished:
         return None
     inputs = {vector.name for vector in state.admission.admitted if vector.status.stored_at}
-    inputs |= {visit.digest for visits in state.visits.values() for visit in visits.values()}
+    inputs |= {
+        upload.digest
+        for feature_statistics in state.feature_statistics.values()
+        for upload in feature_statistics.values()
+    }
     outcome = Outcome.SERVED if result else _outcome(update, state, now)
     failed_version = state.desired_version.name if outcome is Outcome.FAILED else ""
     changes = {"outcome": outcome, "ended_at": now, "failed_version": failed_version, "lost": state.lost_inputs}
@@ -168,4 +172,4 @@ def _outcome(update: Update, state: PolicyState, now: datetime) -> Outcome:
 
 
 def _input_names(version: ModelVersion) -> set[str]:
-    return {*version.vector_names, *(visit.digest for visit in version.spec.visits)}
+    return {*version.vector_names, *(upload.digest for upload in version.spec.feature_statistics)}

@@ -7,9 +7,10 @@ from aggregator.resources.vector import last_sequence
 from aggregator.resources.version import ModelVersion
 from datavector.artifacts.safetensors_io import FLOAT, write_tensors
 from datavector.head.private_statistics import ClippingFrame
+from datavector.wire.guest_statistics import to_frame_message
+from datavector.wire.names import EvaluationReceipt, EvaluationReport
 from datavector.wire.poll_reply import version_of
-from datavector.wire.private_visits import to_frame_message
-from datavector.wire.v1.exchange_pb2 import NextUpdate, VisitReply, VisitReport
+from datavector.wire.v1.exchange_pb2 import NextUpdate
 
 
 class ScriptedReceiver(Receiver):
@@ -81,9 +82,9 @@ class ScriptedReceiver(Receiver):
             self.to_train_from = None
         return reply
 
-    async def _complete_visit(self, content, _call):
-        report = VisitReport.FromString(content)
+    async def _submit_evaluation(self, content, _call):
+        report = EvaluationReport.FromString(content)
         self.reports.append(report)
         if report.version == self.to_evaluate:
             self.to_evaluate = None
-        return VisitReply()
+        return EvaluationReceipt()

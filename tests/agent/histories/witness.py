@@ -5,13 +5,14 @@ from contextlib import contextmanager
 
 import datavector.training.train
 from agent.consent import guard
-from agent.evaluation import evaluation_visit, private_visit
+from agent.evaluation import evaluator, guest_evaluator
 from agent.training import finetune
 from agent.transport import offline_spool
 from agent.transport.client import Client
 from agent.transport.connection import Connection
 from datavector.data import ImageDataset
-from datavector.wire.v1.exchange_pb2 import Part, VectorInfo, VisitReport
+from datavector.wire.names import EvaluationReport
+from datavector.wire.v1.exchange_pb2 import Part, VectorInfo
 from tests.agent.histories.archive import numbers_in
 
 
@@ -38,9 +39,9 @@ class Witness:
             (ImageDataset, "decode", self._decode),
             (datavector.training.train, "train", self._train),
             (finetune, "_write_vector", self._write_vector),
-            (evaluation_visit.Visitor, "visit", self._visit),
-            (private_visit.GuestVisitor, "visit", self._visit),
-            (Client, "complete_visit", self._complete_visit),
+            (evaluator.Evaluator, "evaluate", self._evaluate),
+            (guest_evaluator.GuestEvaluator, "evaluate", self._evaluate),
+            (Client, "submit_evaluation", self._submit_evaluation),
             (guard, "erase_caches_and_reports", self._erase),
             (Connection, "unary", self._unary),
             (offline_spool, "write_bundle", self._write_bundle),
@@ -67,11 +68,11 @@ class Witness:
         self.images_by_work.setdefault(sha256, self._read)
         return sha256
 
-    def _visit(self, visit, *arguments):
+    def _evaluate(self, evaluate, *arguments):
         self._read = frozenset()
-        return visit(*arguments)
+        return evaluate(*arguments)
 
-    def _complete_visit(self, complete, client, report, base):
+    def _submit_evaluation(self, complete, client, report, base):
         if self._read:  # otherwise it is a refusal, or a guest's earlier answer
             self.images_by_work[sha256_of(report)] = self._read
         self._meanwhile()
@@ -94,7 +95,7 @@ class Witness:
             part = Part.FromString(content)
             if part.method == "Upload":
                 self._leaves(VectorInfo(sha256=part.call))
-            elif kind := {"BeginUpload": VectorInfo, "CompleteVisit": VisitReport}.get(part.method):
+            elif kind := {"BeginUpload": VectorInfo, "CompleteVisit": EvaluationReport}.get(part.method):
                 self._leaves(kind.FromString(part.message))
             add(content)
 
@@ -104,7 +105,7 @@ class Witness:
     def _leaves(self, message):
         if isinstance(message, VectorInfo):
             self._assert_consent(self.images_by_work[message.sha256])
-        elif isinstance(message, VisitReport) and not message.refusal:
+        elif isinstance(message, EvaluationReport) and not message.refusal:
             images = self.images_by_work[sha256_of(message)]
             self._assert_consent(images)
             backbone = self._backbones[message.version]

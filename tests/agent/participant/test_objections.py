@@ -142,7 +142,7 @@ def test_agent_that_cannot_tell_sends_and_discards_nothing(north, trouble, caplo
         north.run_once()
     manifest.write_text(intact)
     north.run_once()
-    assert (north.first_vectors, bool(north.status.visited)) == (1, True)
+    assert (north.first_vectors, bool(north.status.last_evaluated)) == (1, True)
 
 
 def test_large_loss_is_an_objection_with_allow_fewer_images(north, trainings):

@@ -157,10 +157,10 @@ def test_refused_reports_do_not_use_up_the_daily_limit(hospital, release, receiv
     north.run(1)
     release(north)
     with monkeypatch.context() as patch:
-        patch.setattr(receiver.receiver._evaluation_visits, "complete", Mock(side_effect=DiskFull(receiver.store.root)))
+        patch.setattr(receiver.receiver._evaluations, "complete", Mock(side_effect=DiskFull(receiver.store.root)))
         north.run(2)
     north.run(2)
-    assert north.status.visited
+    assert north.status.last_evaluated
 
 
 def test_agent_polls_while_training_waits_for_its_hours(hospital, release, monkeypatch):
@@ -251,7 +251,7 @@ def test_single_run_fails_after_a_failed_retraining_and_tells_the_aggregator(hos
     monkeypatch.setattr("torch.save", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
     with pytest.raises(DiskFull):
         north.run_once()
-    assert (north.status.failure, bool(north.status.visited)) == (Cause.DISK, True)
+    assert (north.status.failure, bool(north.status.last_evaluated)) == (Cause.DISK, True)
 
 
 def test_single_run_succeeds_if_its_retraining_is_only_postponed(hospital, release, monkeypatch, caplog):

@@ -143,7 +143,7 @@ def test_release_is_downloaded_once_for_evaluation_and_retraining(receiver, cont
     poll_releases(*north, once=True)
     assert generations(receiver)["north"] == [0, 1]
     assert [call.args[0].visit for call in fetch.call_args_list] == [first.name]
-    assert not any(north[0].state.visit.glob("*.safetensors"))
+    assert not any(north[0].state.evaluation_folder.glob("*.safetensors"))
 
 
 def test_top_up_from_the_same_start_model_is_another_vector_and_replaces_the_first(receiver, contribute):

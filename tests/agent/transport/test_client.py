@@ -20,7 +20,7 @@ from agent.transport.connection import CertificateFiles
 from agent.transport.disclosure_ledger import read_ledger
 from datavector.errors import AlreadyWithdrawn, CertificateError, Denied, Unreachable
 from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital
-from datavector.wire.v1.exchange_pb2 import VisitReport
+from datavector.wire.names import EvaluationReport
 
 IDENTITY = "spiffe://datavector.local/aggregator"
 
@@ -143,7 +143,7 @@ def test_retry_deadline_counts_from_last_response(connect, monkeypatch):
     assert calls == [50, 100, 150, 200]
 
 
-def test_visit_report_is_not_retried_after_withdrawal(receiver, connect, make_link, small_base):
+def test_evaluation_report_is_not_retried_after_withdrawal(receiver, connect, make_link, small_base):
     link = make_link(receiver.address)
 
     def withdraw_and_restore_link(_message):
@@ -154,7 +154,7 @@ def test_visit_report_is_not_retried_after_withdrawal(receiver, connect, make_li
     client.server_identity()
     link.set("refuse")
     with pytest.raises(AlreadyWithdrawn):
-        client.complete_visit(VisitReport(version="small-1", refusal="no"), small_base)
+        client.submit_evaluation(EvaluationReport(version="small-1", refusal="no"), small_base)
     last = read_ledger(client.ledger.path)[-1]
     assert (last.what, last.state) == ("visit", "unconfirmed")
 

@@ -36,7 +36,7 @@ from datavector.errors import (
 from datavector.pki.authority import issue_hospital
 from datavector.release.checksums import hash_files
 from datavector.release.signature import read_signature
-from datavector.wire.v1.exchange_pb2 import BeginVisitRequest
+from datavector.wire.names import PollRequest
 from tests.agent.transport.test_withdrawal import OldAggregator
 from tests.serving import Serving, announce, make_base, write_random_vector
 
@@ -57,7 +57,7 @@ class OfflineHospital:
     def open_client(self, **request_fields: object) -> Iterator[OfflineClient]:
         """Open the client as a command does: read the reply on entry, and write the bundle on exit."""
         files = (self.certificates / name for name in ("south.crt", "south.key", "ca.crt"))
-        request = BeginVisitRequest(policy="small", **request_fields)  # type: ignore[arg-type]
+        request = PollRequest(policy="small", **request_fields)  # type: ignore[arg-type]
         with OfflineClient(
             self.medium, self.state, request, CertificateFiles(*files), ledger=self.ledger, may_write_work=lambda: True
         ) as client:
@@ -149,12 +149,12 @@ def test_retraining_is_offered_only_once_per_merged_model(south: OfflineHospital
     receiver.release()
     south.relay()
     with south.open_client() as client:
-        network = client.begin_visit().network
-        client.fetch(network.weights, tmp_path / "start", visit=network.version)
+        network = client.poll().network
+        client.fetch(network.weights, tmp_path / "start", weights_of=network.version)
         info = announce(path := write_random_vector(tmp_path / "next", base, seed=3), base, sequence=2)
         info.start, info.generation = network.version, network.generation
         assert upload(client, path, info).vector == ""
-        assert not client.begin_visit().HasField("network")
+        assert not client.poll().HasField("network")
     south.relay()
     assert {vector.spec.start for vector in receiver.records.vectors()} == {None, network.version}
 
@@ -381,14 +381,14 @@ def test_replies_are_separate_per_policy_and_for_guests(south: OfflineHospital):
     south.round_trip()
     south.round_trip()
     with south.open_client() as client:
-        assert client.begin_visit("small").poll_seconds
-        for call in (lambda: client.begin_visit("large"), lambda: client.begin_visit("small", as_guest=True)):
+        assert client.poll("small").poll_seconds
+        for call in (lambda: client.poll("large"), lambda: client.poll("small", as_guest=True)):
             with pytest.raises(NotReady, match="has not answered that yet"):
                 call()
     south.round_trip()
     with south.open_client() as client:
-        assert client.begin_visit("large").poll_seconds
-        assert client.begin_visit("small", as_guest=True).poll_seconds
+        assert client.poll("large").poll_seconds
+        assert client.poll("small", as_guest=True).poll_seconds
 
 
 def test_revocations_are_queried_for_all_held_releases_and_filtered_per_call(
@@ -401,12 +401,10 @@ def test_revocations_are_queried_for_all_held_releases_and_filtered_per_call(
     south.round_trip()
     for held in (["small-1", "small-2"], ["small-1"]):
         with south.open_client() as client, suppress(NotReady):
-            client.begin_visit("small", held)
+            client.poll("small", held)
     south.round_trip()
     with south.open_client() as client:
-        assert client.begin_visit("small", ["small-2"]).revoked == ["small-2"], (
-            "the aggregator has no record of small-2"
-        )
+        assert client.poll("small", ["small-2"]).revoked == ["small-2"], "the aggregator has no record of small-2"
 
 
 def test_busy_aggregator_leaves_previous_replies_usable(south: OfflineHospital, receiver: Serving, capsys):
@@ -546,7 +544,7 @@ def test_read_only_client_cannot_write_bundles(south: OfflineHospital):
         OfflineClient(
             south.medium,
             south.state,
-            BeginVisitRequest(),
+            PollRequest(),
             CertificateFiles(*files),
             ledger=south.ledger,
             may_write_work=bool,

@@ -14,7 +14,8 @@ from agent.transport.upload import upload
 from datavector.artifacts.base_model import BaseModel
 from datavector.errors import NotFound, OtherVersion, UsageError
 from datavector.wire.error_status import error_trailers, status_code
-from datavector.wire.v1.exchange_pb2 import BeginVisitReply, BeginVisitRequest, WithdrawReply, WithdrawRequest
+from datavector.wire.names import PollRequest, PollResponse
+from datavector.wire.v1.exchange_pb2 import WithdrawReply, WithdrawRequest
 from datavector.wire.v1.exchange_pb2_grpc import ExchangeServicer, add_ExchangeServicer_to_server
 from tests.serving import Serving, announce, write_random_vector
 
@@ -39,12 +40,12 @@ class OldAggregator(ExchangeServicer):
         self.address = f"localhost:{self.server.add_secure_port('127.0.0.1:0', credentials)}"
         self.server.start()
 
-    def BeginVisit(self, request: BeginVisitRequest, context: grpc.ServicerContext) -> BeginVisitReply:  # noqa: N802
+    def BeginVisit(self, request: PollRequest, context: grpc.ServicerContext) -> PollResponse:  # noqa: N802
         if not self.reads_fields:
             error = NotFound(f"the task {request.policy!r} does not wait for 'north'", remedy="ask for tasks again")
             context.set_trailing_metadata(error_trailers(error))
             context.abort(status_code(error), str(error))
-        return BeginVisitReply(poll_seconds=60)
+        return PollResponse(poll_seconds=60)
 
     def Withdraw(self, request: WithdrawRequest, context: grpc.ServicerContext) -> WithdrawReply:  # noqa: N802
         self.withdrawals.append(request)

@@ -128,10 +128,10 @@ def test_restore_recovers_served_model_and_keeps_all_withdrawals(
 
     aggregator = start(empty_space, "restored")
     south = connect(aggregator.address, "south")
-    assert south.begin_visit("small", held=[ready]).revoked == []  # unknown, but not revoked
+    assert south.poll("small", held=[ready]).revoked == []  # unknown, but not revoked
     aggregator.run_documented_steps("restore", tmp_path)
     south = connect(aggregator.address, "south")
-    assert south.begin_visit("small", held=[ready]).revoked == []
+    assert south.poll("small", held=[ready]).revoked == []
     empty_space.until(
         lambda: any(policy.ready_version for policy in south.describe().policies), why=aggregator.operator.tail
     )

@@ -9,7 +9,7 @@ from aggregator.cluster.registry import decode
 from aggregator.resources.version import ModelVersion
 from datavector.release.verify import verify_release
 from devcluster.ports import free_port
-from tests.aggregator.images import simulate_visits
+from tests.aggregator.images import simulate_evaluations
 from tests.aggregator.samples import policy
 from tests.charts.rendering import CHARTS, run_helm
 from tests.cluster.aggregation import CLAIM, condition, in_phase, manifest, page, phases, record, waiting_for
@@ -51,7 +51,7 @@ def test_uploads_become_ready_version_and_withdrawal_falls_back_to_earlier_versi
     space.until_condition(f"datavectors/{east['metadata']['name']}", "Erased", why=operator.tail)
 
 
-def test_evaluation_visits_are_recorded_and_trigger_a_version_with_refitted_head(
+def test_evaluation_evaluations_are_recorded_and_trigger_a_version_with_refitted_head(
     space, store, start_operator, start_kubelet, arrive, small_base, authority
 ):
     start_kubelet(volumes={CLAIM: store.root})
@@ -59,7 +59,7 @@ def test_evaluation_visits_are_recorded_and_trigger_a_version_with_refitted_head
     space.apply(manifest(policy(base="small", quiet=0)))
     arrive(small_base, "north", "south")
     (first,) = space.until(lambda: in_phase(space, "Ready"), why=operator.tail)
-    simulate_visits(store, small_base, decode(ModelVersion, space.get(f"modelversions/{first}")), "north", "south")
+    simulate_evaluations(store, small_base, decode(ModelVersion, space.get(f"modelversions/{first}")), "north", "south")
     second = space.until(lambda: [name for name in in_phase(space, "Ready") if name != first], why=operator.tail)[0]
     second_version = space.get(f"modelversions/{second}")
     assert [entry["hospital"] for entry in second_version["spec"]["visits"]] == ["north", "south"]

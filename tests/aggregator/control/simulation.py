@@ -1,4 +1,4 @@
-"""An in-memory aggregator for property tests. It replays uploads, withdrawals, jobs, visits and crashes."""
+"""An in-memory aggregator for property tests. It replays uploads, withdrawals, jobs, evaluations and crashes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from aggregator.resources.version import ModelVersion, Phase, newest_ready, newe
 from aggregator.store.updates import Update
 from datavector.release.pooled_results import evaluate_reference_set
 from datavector.simulation.memory_aggregator import MemoryAggregator
-from tests.aggregator.samples import BASE, PROVISIONAL_HEAD, START, evaluation, policy, vector, visit
+from tests.aggregator.samples import BASE, PROVISIONAL_HEAD, START, evaluation, policy, statistics_upload, vector
 
 POLICIES = (
     policy("prompt", min_hospitals=1, quiet=0, max_wait=0, history=2),
@@ -66,8 +66,8 @@ class Aggregator(MemoryAggregator):
                 for uploaded in self.registry.vectors():
                     if uploaded.spec.hospital == hospital:
                         self.registry.withdraw(uploaded)
-            case ("visit", str(hospital)):
-                self._visit(hospital)
+            case ("evaluate", str(hospital)):
+                self._evaluate(hospital)
             case ("retrain", str(hospital)):
                 self._retrain(hospital)
             case ("finish", int(index)):
@@ -103,7 +103,7 @@ class Aggregator(MemoryAggregator):
     def poll(self, hospital: str, merge_policy: MergePolicy) -> TrainingRequest | None:
         return self.coordinator.request_for(hospital, self.policy_state(merge_policy), self.now)
 
-    def _visit(self, hospital: str) -> None:
+    def _evaluate(self, hospital: str) -> None:
         """Evaluate each policy's newest version, and upload feature statistics if the hospital is part of it."""
         for merge_policy in self.policies:
             version = newest_ready(self.policy_state(merge_policy).versions)
@@ -115,7 +115,9 @@ class Aggregator(MemoryAggregator):
         self.files.evaluations[version.name] = evaluation(**dict.fromkeys((*evaluators, hospital), True))
         if with_statistics:
             backbone = version.spec.backbone_id
-            self.add_statistics(hospital, backbone, visit(f"{hospital} {backbone}", at=self._elapsed_seconds))
+            self.add_statistics(
+                hospital, backbone, statistics_upload(f"{hospital} {backbone}", at=self._elapsed_seconds)
+            )
 
     def delete(self, resource: DataVector | ModelVersion) -> None:
         self.registry.remove(resource)
@@ -145,10 +147,10 @@ class Aggregator(MemoryAggregator):
         if self.fails(version):
             self.jobs.failed[version.name] = JobFailure("no luck", False, self.now, MAX_ATTEMPTS)
             return
-        files.visits.setdefault(version.spec.backbone_id, {})  # the job stores the projection there
+        files.feature_statistics.setdefault(version.spec.backbone_id, {})  # the job stores the projection there
         files.reports[version.name] = {
             "weights_sha256": fingerprint(version),
-            "head": {"kind": "hospitals"} if version.spec.visits else PROVISIONAL_HEAD.model_dump(),
+            "head": {"kind": "hospitals"} if version.spec.feature_statistics else PROVISIONAL_HEAD.model_dump(),
             "evaluation": evaluate_reference_set(None),
             "outliers": {name: "too long" for name in version.added_vectors if self.is_outlier(self.vectors[name])},
         }
@@ -192,7 +194,9 @@ class Aggregator(MemoryAggregator):
                 spec = self.versions[name].spec
                 assert name not in self.jobs.started
                 assert self.versions[name].added_vectors.keys() <= self.files.blobs
-                assert {entry.hospital for entry in spec.visits} <= self.files.visits.get(spec.backbone_id, {}).keys()
+                assert {entry.hospital for entry in spec.feature_statistics} <= self.files.feature_statistics.get(
+                    spec.backbone_id, {}
+                ).keys()
             case EraseVersion(name):
                 assert name not in self.jobs.started
             case EraseBlob(erased):
@@ -224,7 +228,9 @@ class Aggregator(MemoryAggregator):
         assert len(set(fingerprints)) == len(fingerprints), "two versions have the same inputs"
         assert self.jobs.started <= pending
         assert ready <= self.files.on_disk <= pending | ready
-        assert self.files.visits.keys() <= {self.versions[name].spec.backbone_id for name in pending | ready}
+        assert self.files.feature_statistics.keys() <= {
+            self.versions[name].spec.backbone_id for name in pending | ready
+        }
         assert not withdrawn & self.files.blobs, "a withdrawn blob is still there"
         for merge_policy in self.policies:
             previously_served = self.served.get(merge_policy.name, "")
@@ -242,5 +248,7 @@ class Aggregator(MemoryAggregator):
 def fingerprint(version: ModelVersion) -> str:
     """Describe a version's inputs. The result stands in for the hash of its weights."""
     spec = version.spec
-    visitors = sorted(entry.hospital for entry in spec.visits)
-    return f"{spec.method.name} {spec.start} {sorted(version.added_vectors)} {sorted(version.vector_names)} {visitors}"
+    evaluators = sorted(entry.hospital for entry in spec.feature_statistics)
+    return (
+        f"{spec.method.name} {spec.start} {sorted(version.added_vectors)} {sorted(version.vector_names)} {evaluators}"
+    )

@@ -12,7 +12,7 @@ from aggregator.control.planning.versions import plan_versions
 from aggregator.resources.vector import DataVector, VectorStatus
 from aggregator.resources.version import ModelVersion, Phase
 from datavector.release.pooled_results import evaluate_reference_set
-from tests.aggregator.samples import BASE, PROVISIONAL_HEAD, at, policy, vector, version, visit
+from tests.aggregator.samples import BASE, PROVISIONAL_HEAD, at, policy, statistics_upload, vector, version
 
 NORTH = vector("north", at=0)
 SOUTH = vector("south", at=10)
@@ -52,20 +52,24 @@ def erasure_actions(*states: PolicyState, now: datetime, on_disk: frozenset[str]
         [VectorIndex(vectors.values())],
         running={name for state in states for name in state.running},
         on_disk=on_disk,
-        backbones_with_statistics={backbone for state in states for backbone in state.visits},
+        backbones_with_statistics={backbone for state in states for backbone in state.feature_statistics},
         policies=[state.policy.name for state in states],
         now=now,
     )
     return list(actions.values())
 
 
-def state_after_visits(*hospitals: str, apart: float = 100) -> PolicyState:
-    """Return a state with a Ready version of north, south and east, which `hospitals` visited `apart` seconds apart."""
+def state_with_statistics(*hospitals: str, apart: float = 100) -> PolicyState:
+    """Return a state with a Ready version of north, south and east, which `hospitals` evaluated `apart` seconds apart."""
     merge_policy = policy(quiet=60, max_wait=250)
     vectors = (NORTH, SOUTH, EAST)
     first = version(merge_policy, *vectors, phase=Phase.READY, at=600)
-    visits = {hospital: visit(hospital, at=1000 + apart * index) for index, hospital in enumerate(hospitals)}
-    return PolicyState(merge_policy, BASE, vectors, (first,), visits={first.spec.backbone_id: visits})
+    feature_statistics = {
+        hospital: statistics_upload(hospital, at=1000 + apart * index) for index, hospital in enumerate(hospitals)
+    }
+    return PolicyState(
+        merge_policy, BASE, vectors, (first,), feature_statistics={first.spec.backbone_id: feature_statistics}
+    )
 
 
 def without_file(vector: DataVector) -> DataVector:

@@ -146,7 +146,7 @@ async def test_version_beyond_history_limit_is_erased_after_next_merge(store, re
         (second,) = running.in_phase(Phase.READY)
         assert second.hospitals == ("east", "north", "south")
         assert first.name not in store.versions()
-        assert store.visited_backbones() == {second.spec.backbone_id}
+        assert store.backbones_with_statistics() == {second.spec.backbone_id}
 
 
 async def test_merge_starts_by_itself_after_quiet_period(store, registry, arrive, small_base):
@@ -390,7 +390,7 @@ async def test_model_after_withdrawal_equals_model_built_without_the_hospital(
         (second,) = running.in_phase(Phase.READY)
         assert second.hospitals == ("east", "south"), "west came last, and stays out so that north is not revealed"
         assert first.name not in store.versions()
-        assert store.visited_backbones() == {second.spec.backbone_id}
+        assert store.backbones_with_statistics() == {second.spec.backbone_id}
     assert sorted(path.parent.name for path in (store.root / "blobs").glob("*/*")) == ["east", "south", "west"]
 
     other = Store(tmp_path / "other")

@@ -138,8 +138,8 @@ def test_restore_pauses_serving_then_names_unconfirmed_hospitals(
         south = connect(serving.address, "south")
         with pytest.raises(NotReady):
             south.describe_release("small")
-        assert not south.begin_visit("small").version
-        connect(serving.address, "north").begin_visit("small", [version], trains=False)  # `release fetch` is no agent
+        assert not south.poll("small").version
+        connect(serving.address, "north").poll("small", [version], trains=False)  # `release fetch` is no agent
         assert serving.registry.policies()[0].condition("ModelAvailable").reason == "Restored"
         (store.root / "restored").unlink()  # three minutes later
         serving.reconcile()
@@ -165,7 +165,7 @@ def test_hold_lasts_until_the_administrator_decides_on_a_denied_hospital(
     start(store, small_base)
     with serve(store, make_settings(authority)) as serving:
         north = connect(serving.address, "north")
-        north.begin_visit("small")
+        north.poll("small")
         (store.root / "restored").unlink()  # three minutes later
         serving.reconcile()
         (policy,) = serving.registry.policies()
@@ -190,7 +190,7 @@ def test_agent_that_never_retrains_confirms_consent_after_restore(store, small_b
     lose_and_restore(store)
     (version,) = start(store, small_base)
     with serve(store, make_settings(authority)) as serving:
-        connect(serving.address, "north").begin_visit("small", [version], trains=False, repeats_withdrawals=True)
+        connect(serving.address, "north").poll("small", [version], trains=False, repeats_withdrawals=True)
     assert [marker.name for marker in (store.root / "unconfirmed").iterdir()] == ["south"]
 
 

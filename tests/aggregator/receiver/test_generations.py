@@ -46,12 +46,12 @@ class Federation:
 
     def start_model(self, hospital: str) -> Network | None:
         """Return the merged model that the hospital is asked to retrain from, if any."""
-        offer = self.clients[hospital].begin_visit()
+        offer = self.clients[hospital].poll()
         return offer.network if offer.HasField("network") else None
 
     def poll_and_train(self, hospital: str) -> str:
         """Train as requested, from a merged model or from the base model. Return what the policy then waits for."""
-        offer = self.clients[hospital].begin_visit()
+        offer = self.clients[hospital].poll()
         request = offer.network if offer.HasField("network") else offer.anew
         if request.last_sequence:
             upload(self.clients[hospital], *self.vector(hospital, request))
@@ -229,7 +229,7 @@ def test_poll_succeeds_after_policy_is_removed(start):
     federation.receiver.release()
     federation.receiver.registry.set_policies([])
     federation.receiver.publish()
-    assert not federation.clients["north"].begin_visit("small").HasField("network")
+    assert not federation.clients["north"].poll("small").HasField("network")
 
 
 def test_vector_with_wrong_generation_number_is_rejected(start):
@@ -359,18 +359,18 @@ def test_cohort_training_request_moves_on_from_unresponsive_hospital(start, monk
     federation.send("west")
     federation.receiver.reconcile()
     north, south, west = (federation.clients[name] for name in ("north", "south", "west"))
-    assert (west.begin_visit().alone, north.begin_visit(trains=False).alone) == (True, False)
+    assert (west.poll().alone, north.poll(trains=False).alone) == (True, False)
     if idle == "comes once a day":
         for days in (1, 2):
             monkeypatch.setattr("aggregator.receiver.service.utc_now", lambda days=days: utc_now() + timedelta(days))
-            assert north.begin_visit().HasField("anew")  # an agent of 0.3.0 ignores this request
+            assert north.poll().HasField("anew")  # an agent of 0.3.0 ignores this request
     elif idle == "never trains again":
-        assert not north.begin_visit(trains=False).HasField("anew")
+        assert not north.poll(trains=False).HasField("anew")
     else:
-        assert north.begin_visit().HasField("anew")
-        assert not south.begin_visit().HasField("anew"), "one is enough"
-        assert north.begin_visit().HasField("anew")
-    assert south.begin_visit().HasField("anew")
+        assert north.poll().HasField("anew")
+        assert not south.poll().HasField("anew"), "one is enough"
+        assert north.poll().HasField("anew")
+    assert south.poll().HasField("anew")
 
 
 def test_withdrawal_from_cohort_of_three_blocks_release_until_others_send_new_vectors(start):

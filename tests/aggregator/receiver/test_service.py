@@ -532,13 +532,13 @@ def test_read_only_client_can_only_fetch_releases(receiver, connect, small_base,
     info = next(file for file in reader.describe_release("small").files if file.name == "1/model.onnx")
     assert reader.fetch(info, tmp_path / "model", release="small-1").read_bytes() == b"onnx"
     assert "reader=serving method=Fetch file=1/model.onnx version=small-1" in caplog.text
-    assert not reader.begin_visit("small").version, "a read-only client learns only of revoked releases"
+    assert not reader.poll("small").version, "a read-only client learns only of revoked releases"
 
     vector_path = write_random_vector(tmp_path / "tau", small_base)
     weights = FileInfo(name="weights.safetensors", size=1, sha256="0" * 64)
     for forbidden in (
         lambda: upload(reader, vector_path, announce(vector_path, small_base)),
-        lambda: reader.fetch(weights, tmp_path / "weights", visit="small-1"),
+        lambda: reader.fetch(weights, tmp_path / "weights", weights_of="small-1"),
         lambda: reader.fetch(weights, tmp_path / "base", base_digest=small_base.digest),
         reader.withdraw,
     ):

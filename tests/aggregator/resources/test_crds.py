@@ -21,7 +21,16 @@ from aggregator.resources.version import Phase
 from devcluster.client import Cluster, KubectlFailed
 from tests import check_crds
 from tests.aggregator.resources.test_legacy_resources import OLDER_POLICY
-from tests.aggregator.samples import BASE, PROVISIONAL_HEAD, START, evaluation, policy, vector, version, visit
+from tests.aggregator.samples import (
+    BASE,
+    PROVISIONAL_HEAD,
+    START,
+    evaluation,
+    policy,
+    statistics_upload,
+    vector,
+    version,
+)
 from tests.cluster.aggregation import Namespace
 from tests.cluster.kstatus import kstatus
 
@@ -36,7 +45,9 @@ NORTH = vector("north")
 SOUTH = vector("south")
 POLICY = policy()
 OBSERVED_POLICY = POLICY.model_copy(update={"status": PolicyStatus(observed_generation=1)})
-VERSION = version(POLICY, NORTH, SOUTH, visits={"north": visit("north"), "south": visit("south")})
+VERSION = version(
+    POLICY, NORTH, SOUTH, feature_statistics={"north": statistics_upload("north"), "south": statistics_upload("south")}
+)
 READY = VERSION.with_phase(
     Phase.READY, now=START, ready_at=START, head=PROVISIONAL_HEAD, evaluation=evaluation(north=False, west=True)
 )

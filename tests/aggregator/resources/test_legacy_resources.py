@@ -70,7 +70,9 @@ def test_legacy_ready_version_stays_ready_while_its_replacement_is_built():
     legacy = ModelVersion.parse(old_version())
     assert (legacy.status.phase, legacy.hospitals) == (Phase.READY, ("north", "south"))
     assert ModelVersion.parse(legacy.dump()) == legacy
-    state = PolicyState(policy(), BASE, (NORTH, SOUTH), versions=(legacy,), visits={legacy.spec.backbone_id: {}})
+    state = PolicyState(
+        policy(), BASE, (NORTH, SOUTH), versions=(legacy,), feature_statistics={legacy.spec.backbone_id: {}}
+    )
     (created,) = plan_versions(state, at(1e6))
     assert created.version.vector_names == legacy.vector_names
 
@@ -83,7 +85,9 @@ def test_withdrawal_revokes_legacy_version():
 @pytest.mark.parametrize("phase", ["Pending", "Measuring", "Calibrating", "Restoring", "Evaluating", "Releasing"])
 def test_unfinished_legacy_version_is_superseded(phase):
     legacy = ModelVersion.parse(old_version(phase))
-    state = PolicyState(policy(), BASE, (NORTH, SOUTH), versions=(legacy,), visits={legacy.spec.backbone_id: {}})
+    state = PolicyState(
+        policy(), BASE, (NORTH, SOUTH), versions=(legacy,), feature_statistics={legacy.spec.backbone_id: {}}
+    )
     superseded, _ = plan_versions(state, at(1e6))
     assert (superseded.resource.name, superseded.resource.status.phase) == (legacy.name, Phase.SUPERSEDED)
 

@@ -13,7 +13,7 @@ from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase
 from datavector.errors import ConfigError
-from tests.aggregator.samples import PROVISIONAL_HEAD, START, at, policy, vector, version, visit
+from tests.aggregator.samples import PROVISIONAL_HEAD, START, at, policy, statistics_upload, vector, version
 
 HEADER = "apiVersion: datavector.dev/v1alpha1\nkind: MergePolicy\nmetadata: {name: brain}\n"
 MINIMAL = HEADER + "spec: {baseModelRef: lite0}\n"
@@ -131,7 +131,7 @@ def test_missing_policy_file_is_named_in_error(tmp_path):
             vector("south"),
             phase=Phase.READY,
             head=PROVISIONAL_HEAD,
-            visits={"north": visit("north"), "south": visit("south")},
+            feature_statistics={"north": statistics_upload("north"), "south": statistics_upload("south")},
         ),
     ],
     ids=lambda resource: resource.kind_name,

@@ -135,7 +135,7 @@ def test_unsafe_name_in_store_path_raises_not_found(store, method, name):
     with pytest.raises(NotFound):
         getattr(store, method)(name)
     with pytest.raises(NotFound):
-        store.visits(name)
+        store.feature_statistics(name)
     for hospital, digest in ((name, "0" * 64), ("north", name)):
         with pytest.raises(NotFound):
             store.blob(hospital, digest)
@@ -172,8 +172,8 @@ def test_feature_statistics_round_trip_exactly_and_have_distinct_digests(store):
     loaded = store.load_feature_statistics("b0dy", "st.mary")
     assert all(np.array_equal(value, getattr(loaded, name)) for name, value in vars(saved).items())
     store.save_feature_statistics("b0dy", "north", replace(saved, second=2 * saved.second))
-    assert set(store.visits("b0dy")) == {"st.mary", "north"}
-    assert len({visit.digest for visit in store.visits("b0dy").values()}) == 2
+    assert set(store.feature_statistics("b0dy")) == {"st.mary", "north"}
+    assert len({upload.digest for upload in store.feature_statistics("b0dy").values()}) == 2
 
 
 def test_projection_is_kept_until_backbone_statistics_are_erased(store):
@@ -182,8 +182,12 @@ def test_projection_is_kept_until_backbone_statistics_are_erased(store):
     store.save_feature_statistics("b0dy", "north", sample_statistics())
     store.save_feature_statistics("0ther", "north", sample_statistics())
     assert np.array_equal(store.load_projection("b0dy"), projection)
-    store.erase_visits("b0dy")
-    assert (store.load_projection("b0dy"), store.visits("b0dy"), store.visited_backbones()) == (None, {}, {"0ther"})
+    store.erase_feature_statistics("b0dy")
+    assert (store.load_projection("b0dy"), store.feature_statistics("b0dy"), store.backbones_with_statistics()) == (
+        None,
+        {},
+        {"0ther"},
+    )
 
 
 def test_evaluation_round_trips_by_hospital(store):
@@ -234,7 +238,7 @@ def test_corrupt_evaluation_and_statistics_files_are_treated_as_missing(store):
             if file.parent.name == "b0dy" and file.suffix == ".json":
                 with pytest.raises(FileNotFoundError, match="they will be requested again"):
                     store.load_feature_statistics("b0dy", "north")
-                assert store.visits("b0dy") == {}, damage
+                assert store.feature_statistics("b0dy") == {}, damage
             if file.suffix == ".npy" and "half zeros" not in damage:
                 assert store.load_projection("b0dy") is None, damage
 

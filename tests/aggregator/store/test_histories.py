@@ -1,4 +1,4 @@
-"""Random histories of uploads, visits, merges, withdrawals, backups, crashes and restores.
+"""Random histories of uploads, evaluations, merges, withdrawals, backups, crashes and restores.
 
 The reconciler, the store and the backup code are real; only the merge job's arithmetic is left out. For a longer run:
 `HISTORIES=1000 pytest tests/aggregator/store/test_histories.py`.
@@ -159,7 +159,7 @@ class Aggregator:
         self.store.blob(hospital, sha256).write_bytes(content)
         view.add(parse_announcement(hospital, self.base, info, start).with_status(stored_at=utc_now()))
 
-    def visit(self, hospital: str) -> None:
+    def evaluate(self, hospital: str) -> None:
         version = self._offered_version(ResourceView(self.root))
         if version is None or hospital in self.expected.denied:
             return
@@ -261,7 +261,7 @@ class Aggregator:
             case "upload":
                 self.upload("south", retrained=True)
             case "evaluation":
-                self.visit("west")
+                self.evaluate("west")
                 self.crash(after_actions=1)
             case "withdrawal":
                 self.withdraw("west")
@@ -377,8 +377,8 @@ class Histories(RuleBasedStateMachine):
             self.aggregator.reconcile()
 
     @rule(hospital=hospitals)
-    def visit(self, hospital: str) -> None:
-        self.aggregator.visit(hospital)
+    def evaluate(self, hospital: str) -> None:
+        self.aggregator.evaluate(hospital)
         self.aggregator.reconcile()
 
     @rule(steps=st.integers(1, 5))
@@ -450,7 +450,7 @@ def initial_states(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Aggr
             if stage == "retrained":
                 aggregator.upload(hospital, retrained=True)
             else:
-                aggregator.visit(hospital)
+                aggregator.evaluate(hospital)
         aggregator.reconcile()
         aggregator.back_up()
         states.append(aggregator)

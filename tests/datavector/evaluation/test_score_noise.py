@@ -8,8 +8,8 @@ from datavector.evaluation.patient_counts import PatientEvaluation, evaluate_log
 from datavector.evaluation.roc import BIN_EDGES, at_threshold, mean_auroc
 from datavector.evaluation.score_noise import ScoreNoise
 from datavector.labels import Classes
-from datavector.wire.evaluation_visits import parse_evaluation, write_evaluation
-from datavector.wire.v1.exchange_pb2 import VisitReport
+from datavector.wire.evaluation_reports import parse_evaluation, write_evaluation
+from datavector.wire.names import EvaluationReport
 
 NOISE = ScoreNoise(seed=1)
 
@@ -84,7 +84,7 @@ def test_nonempty_reliability_bins_have_at_least_20_patients():
 
 def test_noisy_results_with_rare_classes_are_valid_on_the_wire():
     results = evaluate_logits(*sample_patients([20, 20, 3, 4]), min_patients=5, noise=NOISE)
-    report = VisitReport()
+    report = EvaluationReport()
     write_evaluation(report, PatientEvaluation(results))
     received = parse_evaluation(report, Classes("abcd")).counts
     assert received.rare_classes.correct_and_total[1] == 7

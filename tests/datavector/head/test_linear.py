@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from agent.evaluation.evaluation_visit import compute_disclosable_statistics
+from agent.evaluation.evaluator import compute_disclosable_statistics
 from datavector.case_pooling import pool_logits
 from datavector.data import DecodedImages, ImageRecord
 from datavector.evaluation.patient_counts import softmax
@@ -23,7 +23,7 @@ from datavector.head.linear import (
 from datavector.head.ridge import compute_row_statistics
 from datavector.labels import Classes, count_labels, multilabel_classes
 from datavector.training.inference import ModelOutputs
-from datavector.wire.evaluation_visits import from_statistics_message, to_statistics_message
+from datavector.wire.evaluation_reports import from_statistics_message, to_statistics_message
 
 SINGLE_LABEL = Classes("abc", max_images=8)
 MULTILABEL = multilabel_classes("ab", max_images=8)

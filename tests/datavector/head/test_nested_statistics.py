@@ -11,7 +11,7 @@ from datavector.head.nested_statistics import (
     without_padding,
 )
 from datavector.head.ridge import FeatureStatistics, class_means, compute_feature_statistics
-from datavector.wire.evaluation_visits import from_statistics_message, to_statistics_message
+from datavector.wire.evaluation_reports import from_statistics_message, to_statistics_message
 
 CLASSES, DIMENSIONS = 3, 6
 

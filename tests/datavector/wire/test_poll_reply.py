@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from datavector.wire.names import PollResponse
 from datavector.wire.poll_reply import PollReply, RetrainingRequest
 from datavector.wire.v1.exchange_pb2 import (
-    BeginVisitReply,
     BlockDetector,
     FileInfo,
     Frame,
@@ -17,7 +17,7 @@ from datavector.wire.v1.exchange_pb2 import (
 
 
 def test_every_field_is_translated():
-    message = BeginVisitReply(
+    message = PollResponse(
         version="skin-2",
         base_digest="sha256:base",
         weights=FileInfo(name="release"),
@@ -35,7 +35,7 @@ def test_every_field_is_translated():
         evaluated=["skin-1"],
         next_update=NextUpdate(number=2),
     )
-    assert {field.name for field, _ in message.ListFields()} == set(BeginVisitReply.DESCRIPTOR.fields_by_name)
+    assert {field.name for field, _ in message.ListFields()} == set(PollResponse.DESCRIPTOR.fields_by_name)
     assert PollReply.from_message(message) == PollReply(
         version="skin-2",
         base_digest="sha256:base",
@@ -56,14 +56,14 @@ def test_every_field_is_translated():
 
 
 def test_absent_messages_become_none():
-    poll = PollReply.from_message(BeginVisitReply())
+    poll = PollReply.from_message(PollResponse())
     assert poll.retraining is None
     assert poll.withdrawn_vectors is None
     assert poll.clipping_frame is None
 
 
 def test_empty_messages_do_not_become_none():
-    poll = PollReply.from_message(BeginVisitReply(anew=Network(), withdrawn=Withdrawn(), frame=Frame()))
+    poll = PollReply.from_message(PollResponse(anew=Network(), withdrawn=Withdrawn(), frame=Frame()))
     assert poll.retraining == RetrainingRequest("", FileInfo(), generation=0, last_sequence=0)
     assert poll.withdrawn_vectors == frozenset()
     assert poll.clipping_frame == Frame()

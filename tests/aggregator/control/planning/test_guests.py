@@ -12,15 +12,15 @@ from aggregator.control.planning.revocation import revoke_affected
 from aggregator.control.planning.versions import plan_versions
 from aggregator.resources.version import ModelVersion, Phase
 from tests.aggregator.control.simulation import RETRAINABLE_BASE
-from tests.aggregator.control.states import finished, state_after_visits
-from tests.aggregator.samples import at, vector, visit
+from tests.aggregator.control.states import finished, state_with_statistics
+from tests.aggregator.samples import at, statistics_upload, vector
 
 
 def state_with_guest(*hospitals: str) -> PolicyState:
     """Return the state after these hospitals, and west as a guest, uploaded feature statistics."""
-    state = state_after_visits(*hospitals)
+    state = state_with_statistics(*hospitals)
     (first,) = state.versions
-    return replace(state, guests={first.spec.backbone_id: {"west": visit("west", at=1500)}})
+    return replace(state, guests={first.spec.backbone_id: {"west": statistics_upload("west", at=1500)}})
 
 
 @pytest.mark.parametrize("hospitals", [(), ("north",)])
@@ -51,7 +51,7 @@ def test_guest_withdrawal_revokes_its_version_and_later_generations(state_and_ve
     later = replace(state, base=RETRAINABLE_BASE, versions=versions, vectors=vectors)
     generation = later.desired_version
     assert [(guest.hospital, guest.is_inherited) for guest in generation.spec.guests] == [("west", True)]
-    revoked = revoke_affected({visit("west").digest}, (*versions, finished(generation, at(3000))), at(4000))
+    revoked = revoke_affected({statistics_upload("west").digest}, (*versions, finished(generation, at(3000))), at(4000))
     assert [model_version.name for model_version in revoked] == [version.name, generation.name]
     assert {model_version.status.phase for model_version in revoked} == {Phase.REVOKED}
     assert revoked[0].status.message == "the contribution of guest west was withdrawn"

@@ -14,10 +14,10 @@ from aggregator.control.planning.retention import plan_erasure
 from aggregator.control.planning.vector_index import VectorIndex
 from aggregator.control.planning.versions import plan_versions
 from aggregator.resources.common import Metadata
-from aggregator.resources.version import Phase, Visit
+from aggregator.resources.version import Phase, StatisticsUpload
 from datavector.labels import multilabel_classes
 from tests.aggregator.control.states import EAST, NORTH, SOUTH, created_vector_sets, erased, without_file
-from tests.aggregator.samples import BASE, at, policy, vector, version, visit
+from tests.aggregator.samples import BASE, at, policy, statistics_upload, vector, version
 
 
 def test_two_vectors_of_one_hospital_count_once_towards_min_hospitals():
@@ -125,12 +125,12 @@ def test_version_name_fits_63_characters_with_longest_policy_name():
 
 
 def test_version_name_depends_on_statistics_but_not_their_order_or_time():
-    north = visit("north")
-    south = visit("south")
-    east = visit("east", at=7)
+    north = statistics_upload("north")
+    south = statistics_upload("south")
+    east = statistics_upload("east", at=7)
 
-    def name(**visits: Visit) -> str:
-        return version(policy(), NORTH, SOUTH, EAST, visits=visits).name
+    def name(**feature_statistics: StatisticsUpload) -> str:
+        return version(policy(), NORTH, SOUTH, EAST, feature_statistics=feature_statistics).name
 
     assert name(north=north, south=south) == name(south=replace(south, at=at(9)), north=north)
     names = {name(), name(north=north, south=south), name(north=north, south=east), name(north=north, east=south)}

@@ -19,7 +19,7 @@ from datavector.artifacts.training_recipe import CNN_RECIPE, full_fine_tuning_re
 from datavector.evaluation.patient_counts import EvaluationResults, evaluate_logits
 from datavector.labels import Classes
 from tests.aggregator.control.states import EAST, JOB_REPORT, NORTH, SOUTH
-from tests.aggregator.samples import BASE, at, evaluation, policy, version, visit
+from tests.aggregator.samples import BASE, at, evaluation, policy, statistics_upload, version
 
 CLASSES = Classes(("nevus", "melanoma"))
 BASE_WITH_CLASSES = replace(BASE, classes=CLASSES)
@@ -217,27 +217,27 @@ def state_with_heads(base: BaseModel, served_head: str = "hospitals", head: str 
     merge_policy = policy()
     old = version(merge_policy, NORTH, SOUTH, phase=Phase.READY, at=100, head=HeadReport(kind=served_head))
     new = version(merge_policy, NORTH, SOUTH, EAST, at=600, **newer)
-    visits = {new.spec.backbone_id: newer.get("visits", {})}
+    feature_statistics = {new.spec.backbone_id: newer.get("feature_statistics", {})}
     return PolicyState(
         merge_policy,
         base,
         (NORTH, SOUTH, EAST),
         (old, new),
         reports={new.name: JOB_REPORT | {"head": {"kind": head}}},
-        visits=visits,
+        feature_statistics=feature_statistics,
     )
 
 
-TWO_VISITS = {name: visit(name) for name in ("north", "east")}
+TWO_UPLOADS = {name: statistics_upload(name) for name in ("north", "east")}
 
 
 @pytest.mark.parametrize(
-    "visits",
-    [{}, TWO_VISITS, TWO_VISITS | {"south": visit("south")}],
+    "feature_statistics",
+    [{}, TWO_UPLOADS, TWO_UPLOADS | {"south": statistics_upload("south")}],
     ids=["no statistics", "statistics that were left out", "all hospitals' statistics were left out"],
 )
-def test_provisional_head_is_held_while_head_from_statistics_is_served(visits):
-    state, new = settle(state_with_heads(FULLY_TUNED, visits=visits))
+def test_provisional_head_is_held_while_head_from_statistics_is_served(feature_statistics):
+    state, new = settle(state_with_heads(FULLY_TUNED, feature_statistics=feature_statistics))
     assert new.status.phase is Phase.READY
     assert newest_served(state.versions) is state.versions[0]
     revoked = state.versions[0].with_phase(Phase.REVOKED, now=at(2000))
@@ -250,7 +250,7 @@ def test_provisional_head_is_held_while_head_from_statistics_is_served(visits):
     [
         state_with_heads(replace(BASE_WITH_CLASSES, recipe=CNN_RECIPE)),
         state_with_heads(FULLY_TUNED, served_head="site"),
-        state_with_heads(FULLY_TUNED, head="hospitals", visits=TWO_VISITS),
+        state_with_heads(FULLY_TUNED, head="hospitals", feature_statistics=TWO_UPLOADS),
     ],
     ids=["older base model", "the served head is provisional too", "a final head"],
 )

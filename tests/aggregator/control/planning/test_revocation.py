@@ -21,7 +21,7 @@ from tests.aggregator.control.states import (
     created_vector_sets,
     erasure_actions,
     saved_phases,
-    state_after_visits,
+    state_with_statistics,
 )
 from tests.aggregator.samples import BASE, at, policy, vector, version, withdraw
 
@@ -110,8 +110,8 @@ def test_revocation_stops_job_then_erases_version_then_blob():
 
 
 def test_withdrawal_triggers_merge_and_erases_statistics_of_revoked_backbone():
-    state = state_after_visits("north", "south")
-    (backbone,) = state.visits
+    state = state_with_statistics("north", "south")
+    (backbone,) = state.feature_statistics
     assert erasure_actions(state, now=at(1100)) == []
     assert erasure_actions(replace(state, versions=()), now=at(1100)) == [], (
         "its version may have been deleted by mistake"

@@ -1,4 +1,4 @@
-"""Property tests on random histories of uploads, withdrawals, jobs, visits, clock changes and crashes."""
+"""Property tests on random histories of uploads, withdrawals, jobs, evaluations, clock changes and crashes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ EVENTS = st.lists(
     st.one_of(
         st.tuples(st.just("arrive"), HOSPITAL),
         st.tuples(st.just("withdraw"), HOSPITAL),
-        st.tuples(st.just("visit"), HOSPITAL),
+        st.tuples(st.just("evaluate"), HOSPITAL),
         st.tuples(st.just("retrain"), HOSPITAL),
         st.tuples(st.just("finish"), st.integers(0, 3)),
         st.tuples(st.just("fail"), st.integers(0, 3)),
@@ -100,7 +100,7 @@ def test_withdrawal_yields_same_version_as_never_joining(events, withdrawn_hospi
 def test_version_with_thresholds_stays_served_until_next_is_evaluated():
     aggregator = Aggregator()
     served = []
-    for event in (("arrive", "north"), ("arrive", "south"), ("visit", "north")) * 2:
+    for event in (("arrive", "north"), ("arrive", "south"), ("evaluate", "north")) * 2:
         aggregator.handle(event)
         finish_all_jobs(aggregator)
         served.append(dict(aggregator.served))

@@ -186,7 +186,7 @@ def test_model_under_review_outlasts_the_next_updates_interim_versions():
     consortium = founded(gate={}, historyLimit=1)
     aggregator = consortium.aggregator
     candidate = aggregator.state.version_to_evaluate
-    aggregator.fails = lambda version: version.spec.visits
+    aggregator.fails = lambda version: version.spec.feature_statistics
     consortium.send_new_data(*"abc")
     consortium.run(DAY)
     assert aggregator.state.update.outcome is Outcome.FAILED

@@ -22,9 +22,9 @@ from tests.aggregator.control.states import (
     created_vector_sets,
     finished,
     saved_phases,
-    state_after_visits,
+    state_with_statistics,
 )
-from tests.aggregator.samples import BASE, PROVISIONAL_HEAD, at, evaluation, policy, vector, version, visit
+from tests.aggregator.samples import BASE, PROVISIONAL_HEAD, at, evaluation, policy, statistics_upload, vector, version
 
 REASON = "its norm is 100 times the median"
 
@@ -174,33 +174,35 @@ def test_pending_version_of_deleted_policy_is_superseded():
 
 
 def test_head_refit_needs_statistics_of_two_hospitals_and_quiet_period():
-    assert plan_versions(state_after_visits("north"), at(1e6)) == []
-    state = state_after_visits("north", "south")
+    assert plan_versions(state_with_statistics("north"), at(1e6)) == []
+    state = state_with_statistics("north", "south")
     assert plan_versions(state, at(1159)) == [WakeAt(at(1160))]
     (create,) = plan_versions(state, at(1160))
     (first,), second = state.versions, create.version
     assert (second.spec.inputs, second.spec.backbone_id) == (first.spec.inputs, first.spec.backbone_id)
-    assert [entry.hospital for entry in second.spec.visits] == ["north", "south"]
+    assert [entry.hospital for entry in second.spec.feature_statistics] == ["north", "south"]
     assert plan_versions(replace(state, versions=(first, finished(second, at(1160)))), at(1161)) == []
 
 
 def test_late_statistics_wait_for_their_own_quiet_period():
-    state = state_after_visits("north", "south")
+    state = state_with_statistics("north", "south")
     (create,) = plan_versions(state, at(1160))
     (first,) = state.versions
-    statistics = {**state.visits[first.spec.backbone_id], "east": visit("east", at=9000)}
+    statistics = {**state.feature_statistics[first.spec.backbone_id], "east": statistics_upload("east", at=9000)}
     later = replace(
-        state, versions=(first, finished(create.version, at(1160))), visits={first.spec.backbone_id: statistics}
+        state,
+        versions=(first, finished(create.version, at(1160))),
+        feature_statistics={first.spec.backbone_id: statistics},
     )
     assert plan_versions(later, at(9001)) == [WakeAt(at(9060))]
 
 
 def test_stream_of_statistics_delays_version_at_most_max_wait():
-    assert plan_versions(state_after_visits("north", "south", "east", apart=120), at(1249)) == [WakeAt(at(1250))]
+    assert plan_versions(state_with_statistics("north", "south", "east", apart=120), at(1249)) == [WakeAt(at(1250))]
 
 
 def test_new_evaluation_of_ready_version_is_recorded_once():
-    state = state_after_visits()
+    state = state_with_statistics()
     (first,) = state.versions
     evaluated = replace(state, evaluators={first.name: frozenset({"west"})})
     assert plan_versions(evaluated, at(1000)) == [RecordEvaluations(first.name)]

@@ -167,8 +167,8 @@ def test_next_steps_name_who_has_yet_to_evaluate_and_retrain():
 
 
 def test_reference_set_scores_are_not_plotted():
-    unvisited = version(policy(), *THREE, phase=Phase.READY, evaluation=evaluation())
-    overview = build_overview(View(policies=(policy(),), versions=(FIRST, unvisited)), {}, at(10))
+    unevaluated = version(policy(), *THREE, phase=Phase.READY, evaluation=evaluation())
+    overview = build_overview(View(policies=(policy(),), versions=(FIRST, unevaluated)), {}, at(10))
     assert overview.figures == {FIRST.name: (0.85, 0.1)}
     assert overview.test_sets == {FIRST.name: {"north": 50, "west": 50}}
 

@@ -105,7 +105,7 @@ def test_warns_when_most_manifest_patients_have_no_files(tmp_path: Path, write_s
     assert any("3 of 5" in note and "mounted" in note for note in notes)
 
 
-def write_two_visits(write_series: WriteSeries, study: str, labels: str = "xx") -> list[tuple[object, ...]]:
+def write_two_evaluations(write_series: WriteSeries, study: str, labels: str = "xx") -> list[tuple[object, ...]]:
     """Write two MR studies for each of three patients, and return manifest rows. `study` formats the study cell."""
     return [
         (path, labels[visit], f"P{patient}", study.format(patient=patient, visit=visit))
@@ -127,20 +127,20 @@ def test_study_column_with_exam_type_does_not_merge_dicom_studies(
     tmp_path: Path, write_series: WriteSeries, column: str, study: str, labels: str
 ) -> None:
     cases, notes = write_and_read(
-        tmp_path, f"file,label,patient,{column}", write_two_visits(write_series, study, labels), CASES
+        tmp_path, f"file,label,patient,{column}", write_two_evaluations(write_series, study, labels), CASES
     )
     assert [len(case.image_refs) for case in cases] == [3] * 6
     assert "StudyInstanceUID" in notes
 
 
 def test_strict_manifest_does_not_merge_dicom_studies_by_exam_type(tmp_path: Path, write_series: WriteSeries) -> None:
-    write_and_read(tmp_path, "file,label,patient,study", write_two_visits(write_series, "MR Head"))
+    write_and_read(tmp_path, "file,label,patient,study", write_two_evaluations(write_series, "MR Head"))
     assert len(read_strict_manifest(tmp_path / "table.csv", CASES, lambda _: None)) == 6
 
 
 def test_study_column_with_identifier_merges_dicom_studies_with_note(tmp_path: Path, write_series: WriteSeries) -> None:
     cases, notes = write_and_read(
-        tmp_path, "file,label,patient,study", write_two_visits(write_series, "episode {patient}"), CASES
+        tmp_path, "file,label,patient,study", write_two_evaluations(write_series, "episode {patient}"), CASES
     )
     assert len(cases) == 3
     assert "several DICOM studies" in notes

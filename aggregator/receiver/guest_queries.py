@@ -19,15 +19,15 @@ from aggregator.store.private_statistics import DpQuery, GuestStore
 from datavector.artifacts.base_model import BaseModel
 from datavector.errors import AlreadyWithdrawn, NotReady
 from datavector.head.linear import one_vs_rest_classes
-from datavector.wire import private_visits as wire
+from datavector.wire import guest_statistics as wire
+from datavector.wire.names import EvaluationReport, PollResponse
 from datavector.wire.v1 import exchange_pb2
-from datavector.wire.v1.exchange_pb2 import BeginVisitReply, VisitReport
 
 # A merged backbone of this age is treated as final, since hospitals may never retrain from it.
 FINAL_BACKBONE_AGE = timedelta(days=1)
 
 
-class GuestVisits:
+class GuestQueries:
     """Guests' DP queries. Each spends privacy budget, so the aggregator requests only one per merged backbone.
 
     Args:
@@ -59,7 +59,7 @@ class GuestVisits:
         first_ready_at = min(ready_times, default=utc_now())
         return version.spec.generation >= last_generation or utc_now() - first_ready_at > FINAL_BACKBONE_AGE
 
-    def add_query_parameters(self, version: ModelVersion, reply: BeginVisitReply) -> None:
+    def add_query_parameters(self, version: ModelVersion, reply: PollResponse) -> None:
         """Add to `reply` how a guest projects its features (`directions`) and clips them (`frame`: centre, radius)."""
         clipping = self._guest_store.load_clipping(version.spec.backbone_id)
         projection = self._store.load_projection(version.spec.backbone_id)
@@ -71,7 +71,9 @@ class GuestVisits:
         """Return all DP queries that a guest has ever answered for this aggregator."""
         return [exchange_pb2.Look(**query._asdict()) for query in self._guest_store.queries(hospital)]
 
-    def complete(self, hospital: str, version: ModelVersion, base: BaseModel, report: VisitReport, sha256: str) -> str:
+    def complete(
+        self, hospital: str, version: ModelVersion, base: BaseModel, report: EvaluationReport, sha256: str
+    ) -> str:
         """Store a guest's noisy feature statistics. Sending the same report again changes nothing.
 
         Args:
@@ -91,6 +93,6 @@ class GuestVisits:
         self._guest_store.add(
             version.spec.backbone_id, hospital, DpQuery(base.digest, sha256, statistics.noise), statistics
         )
-        self._metrics.visits.labels("guest").inc()
+        self._metrics.evaluations.labels("guest").inc()
         self._wake()
         return "its feature statistics go into the next version's head, once two hospitals send theirs without noise"

@@ -1,4 +1,4 @@
-"""Evaluation visits: a hospital runs a release on its data, and submits evaluation results and feature statistics.
+"""Evaluations: a hospital runs a release on its data, and submits evaluation results and feature statistics.
 
 The aggregator refits the head from the feature statistics: per-class counts and sums, and a second moment, of features
 that are reduced by a *projection* matrix.
@@ -20,15 +20,16 @@ from datavector.evaluation.patient_counts import PatientEvaluation
 from datavector.head.linear import one_vs_rest_counts
 from datavector.head.nested_statistics import allowed_dimensions, pad
 from datavector.utils.console import format_count
-from datavector.wire.evaluation_visits import from_statistics_message, parse_evaluation
-from datavector.wire.v1.exchange_pb2 import VisitReport, WithdrawRequest
+from datavector.wire.evaluation_reports import from_statistics_message, parse_evaluation
+from datavector.wire.names import EvaluationReport
+from datavector.wire.v1.exchange_pb2 import WithdrawRequest
 
 
-class EvaluationVisits:
-    """Accepts hospitals' evaluation visits. They are asynchronous, and may arrive in any order.
+class Evaluations:
+    """Accepts hospitals' evaluations. They are asynchronous, and may arrive in any order.
 
     Args:
-        wake: Wakes the reconciler. Called after each visit, unless the hospital declined to evaluate.
+        wake: Wakes the reconciler. Called after each evaluation, unless the hospital declined to evaluate.
     """
 
     def __init__(self, store: Store, resources: ResourceView, metrics: Metrics, wake: Callable[[], None]) -> None:
@@ -36,18 +37,18 @@ class EvaluationVisits:
         self._resources = resources
         self._metrics = metrics
         self._wake = wake
-        self._visits_without_results: set[tuple[str, str]] = set()  # (version, hospital)
+        self._without_results: set[tuple[str, str]] = set()  # (version, hospital)
         self._settings_digests: dict[str, str] = {}  # by hospital
 
     def note_settings(self, hospital: str, digest: str) -> None:
         """Offer declined versions again if the agent's settings, base model or vector have changed."""
         if self._settings_digests.get(hospital) != digest:
             self._settings_digests[hospital] = digest
-            self._visits_without_results = {visit for visit in self._visits_without_results if visit[1] != hospital}
+            self._without_results = {key for key in self._without_results if key[1] != hospital}
 
     def is_due(self, hospital: str, version: ModelVersion, corrected: Collection[str] = ()) -> bool:
-        """Whether the hospital has not visited the version yet, or has `corrected` results that are left out."""
-        if (version.name, hospital) in self._visits_without_results:
+        """Whether the hospital has not evaluated the version yet, or has `corrected` results that are left out."""
+        if (version.name, hospital) in self._without_results:
             return False
         if version.name in corrected and hospital in self._store.contradictions(version.name):
             return True
@@ -86,12 +87,12 @@ class EvaluationVisits:
 
         They are needed only from hospitals with a vector in the version, and once per merged backbone.
         """
-        if hospital not in version.hospitals or hospital in self._store.visits(version.spec.backbone_id):
+        if hospital not in version.hospitals or hospital in self._store.feature_statistics(version.spec.backbone_id):
             return None
         projection = self._store.load_projection(version.spec.backbone_id)
         return projection if projection is not None and len(projection) else None
 
-    def complete(self, hospital: str, version: ModelVersion, base: BaseModel, report: VisitReport) -> str:
+    def complete(self, hospital: str, version: ModelVersion, base: BaseModel, report: EvaluationReport) -> str:
         """Store a hospital's evaluation results and feature statistics.
 
         An agent can safely retry after a lost reply: only results that are left out are replaced, by ones that are not.
@@ -103,8 +104,8 @@ class EvaluationVisits:
             A receipt for the agent's log, which says how the data is used.
         """
         if report.refusal:  # the hospital declined to evaluate
-            self._metrics.visits.labels("refusal").inc()
-            self._visits_without_results.add((version.name, hospital))
+            self._metrics.evaluations.labels("refusal").inc()
+            self._without_results.add((version.name, hospital))
             return "noted"
         uses: list[str] = []
         # In the protocol, `validation` holds the evaluation results and `sums` the feature statistics.
@@ -115,14 +116,14 @@ class EvaluationVisits:
             statistics = from_statistics_message(report.sums, len(projection), max_counts)
             # Stored with the padding, so that an older aggregator can read them after a rollback.
             self._store.save_feature_statistics(version.spec.backbone_id, hospital, pad(statistics, len(projection)))
-            self._metrics.visits.labels("sums").inc()
+            self._metrics.evaluations.labels("sums").inc()
             # Do not reword "its sums make the next version's": the released versions' quickstart tests match it.
             uses.append("feature statistics accepted: its sums make the next version's head, with another hospital's")
         if evaluation is None:
-            self._visits_without_results.add((version.name, hospital))
+            self._without_results.add((version.name, hospital))
         elif self._accepts(hospital, version, evaluation):
             self._store.save_evaluation(version.name, hospital, evaluation)
-            self._metrics.visits.labels("counts").inc()
+            self._metrics.evaluations.labels("counts").inc()
             noun = evaluation.patient_ids.noun(base.classes.unit)
             uses.append(f"results for {format_count(evaluation.counts.patients, noun)} accepted")
         self._wake()

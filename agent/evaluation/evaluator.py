@@ -68,16 +68,16 @@ from datavector.release.inference.prevalence import Prevalence
 from datavector.training.activation_cache import compute_shared_activations
 from datavector.training.inference import ModelOutputs, build_on_device, run_inference
 from datavector.wire.causes import Cause
-from datavector.wire.evaluation_visits import to_statistics_message, write_evaluation
+from datavector.wire.evaluation_reports import to_statistics_message, write_evaluation
+from datavector.wire.names import EvaluationReport
 from datavector.wire.poll_reply import PollReply
-from datavector.wire.v1.exchange_pb2 import VisitReport
 
 logger = logging.getLogger(__name__)
 
 ANSWERED_BEFORE = "this was answered before images were excluded or replaced, and a second answer could reveal them"
 
 
-class VisitDeclined(UsageError):
+class EvaluationDeclined(UsageError):
     """The hospital declines to evaluate a release; the aggregator learns only the `cause`."""
 
     def __init__(self, message: str, *, remedy: str, cause: Cause = Cause.INVALID_REQUEST) -> None:
@@ -86,11 +86,11 @@ class VisitDeclined(UsageError):
 
 
 @dataclass(frozen=True)
-class Visitor:
-    """Evaluates releases and uploads the results. Hospitals that require differential privacy use `GuestVisitor`.
+class Evaluator:
+    """Evaluates releases and uploads the results. Hospitals that require differential privacy use `GuestEvaluator`.
 
     Attributes:
-        max_per_day: the maximum number of visits in 24 hours.
+        max_per_day: the maximum number of evaluations in 24 hours.
         ledger: the log of everything that the hospital has sent.
         vector: the file of the hospital's vector; None for an evaluation-only hospital.
         announced: the number of training images per class, as uploaded with the vector; 0 for a suppressed class.
@@ -125,20 +125,20 @@ class Visitor:
     local_heads: LocalHeads | None = None
 
     def skip_reason(self, poll: PollReply) -> str:
-        """Explain why the visit must wait for the daily limit, or return "". Declined visits do not count."""
+        """Explain why the evaluation must wait for the daily limit, or return "". Declined ones do not count."""
         # Each report has exactly one ledger entry in the state "sending", and only that entry holds the payload.
-        entries = [*self.ledger.recent(EntryKind.VISIT)]
+        entries = [*self.ledger.recent(EntryKind.EVALUATION)]
         sent = {
             entry.sha256 for entry in entries if entry.state == "sending" and "refusal" not in (entry.payload or {})
         }
         # Failed attempts with the same bytes, as while the aggregator's disk is full, disclose nothing more.
         delivered = Counter(entry.sha256 for entry in entries if entry.state == self.client.SUCCESS_STATE)
-        visits_today = sum(max(1, delivered[sha256]) for sha256 in sent)
-        if visits_today < self.max_per_day:
+        evaluations_today = sum(max(1, delivered[sha256]) for sha256 in sent)
+        if evaluations_today < self.max_per_day:
             return ""
         return f"{poll.version} is evaluated later: evaluation.max_per_day allows {self.max_per_day} in 24 hours"
 
-    def visit(self, poll: PollReply, folder: Path) -> str:
+    def evaluate(self, poll: PollReply, folder: Path) -> str:
         """Evaluate a release and upload the report, or the reason for declining.
 
         Args:
@@ -149,9 +149,9 @@ class Visitor:
         """
         try:
             report = self._build_report(poll, folder / "weights.safetensors")
-        except VisitDeclined as refusal:
+        except EvaluationDeclined as refusal:
             logger.warning("declined to evaluate %s: %s", poll.version, refusal)
-            reply = send_report(self.client, VisitReport(version=poll.version, refusal=refusal.cause), self.base)
+            reply = send_report(self.client, EvaluationReport(version=poll.version, refusal=refusal.cause), self.base)
             return f"not evaluated: {refusal}; told the aggregator so ({reply})"
         reply = send_report(self.client, report, self.base)
         if report.HasField("validation"):  # the held-out results, whether from the test or the validation split
@@ -163,11 +163,13 @@ class Visitor:
             shortage = f"no class has {minimum} held-out patients"
         return f"{reply}; no evaluation results are sent, as {shortage}"
 
-    def _build_report(self, poll: PollReply, weights_file: Path) -> VisitReport:
+    def _build_report(self, poll: PollReply, weights_file: Path) -> EvaluationReport:
         """Download the release to `weights_file`, run it, write the local HTML page, and build the report."""
         answers = Answers(StateFolder(self.page.parent))
         if answers.is_version_closed(poll.version):
-            raise VisitDeclined(ANSWERED_BEFORE, remedy="the next release is evaluated as usual", cause=Cause.IMAGES)
+            raise EvaluationDeclined(
+                ANSWERED_BEFORE, remedy="the next release is evaluated as usual", cause=Cause.IMAGES
+            )
         projection = read_projection(poll, self.base)
         sends_statistics = bool(len(projection) and self.vector)
         ood_detector = read_ood_detector(poll, self.base)
@@ -193,7 +195,7 @@ class Visitor:
         local_head = None
         if self.local_heads:
             local_head = self.local_heads.fit(poll.version, network, load_training(), training_outputs)
-        report = VisitReport(version=poll.version)
+        report = EvaluationReport(version=poll.version)
         if sends_statistics and answers.are_statistics_closed(poll.version):
             logger.warning("declined to send feature statistics for %s: %s", poll.version, ANSWERED_BEFORE)
             sends_statistics = False
@@ -267,9 +269,9 @@ class Visitor:
         comparison.write(self.page)
         write_tables(comparison, self.page)
         if warning := comparison.contradiction_warning:
-            logger.warning("%s: %s See %s", version, warning, self.page)
+            logger.warning("%s: %s See %s", poll.version, warning, self.page)
         if comparison.verdict().style == "bad":
-            logger.warning("%s is worse than this hospital's own model: see %s", version, self.page)
+            logger.warning("%s is worse than this hospital's own model: see %s", poll.version, self.page)
 
     def _detect_ood(self, outputs: ModelOutputs, images: DecodedImages, detector: OodDetector) -> NDArray[np.bool_]:
         """Flag each image, or case, that is out of distribution, so that the release abstains."""
@@ -343,7 +345,7 @@ class Visitor:
     ) -> FeatureStatistics | None:
         """Compute the feature statistics to upload, after checking the aggregator's projection."""
         if not np.allclose(projection @ projection.T, np.eye(len(projection)), atol=1e-3):
-            raise VisitDeclined("its projection is not orthonormal", remedy="ask the aggregator's team")
+            raise EvaluationDeclined("its projection is not orthonormal", remedy="ask the aggregator's team")
         is_announced = np.array(self.announced) > 0
         return statistics_to_upload(outputs, images, projection, self.base.classes, is_announced, self.settings)
 
@@ -367,22 +369,22 @@ def _round_up(number: int, step: int) -> int:
     return (number + step - 1) // step * step
 
 
-def send_report(client: Client, report: VisitReport, base: BaseModel) -> str:
+def send_report(client: Client, report: EvaluationReport, base: BaseModel) -> str:
     """Upload a report, and return the text of the aggregator's reply."""
-    return client.complete_visit(report, base).said  # a released name
+    return client.submit_evaluation(report, base).said  # a released name
 
 
 def read_projection(poll: PollReply, base: BaseModel) -> FloatArray:
     """Decode the feature projection that the aggregator requests, shape (dimensions, features).
 
     Raises:
-        VisitDeclined: the release or the projection does not match the base model.
+        EvaluationDeclined: the release or the projection does not match the base model.
     """
     if poll.base_digest != base.digest:
-        raise VisitDeclined("it is of another base model", remedy="start the agent again", cause=Cause.OTHER_BASE)
+        raise EvaluationDeclined("it is of another base model", remedy="start the agent again", cause=Cause.OTHER_BASE)
     row_bytes = FLOAT.itemsize * base.features
     if poll.projection and (not row_bytes or len(poll.projection) % row_bytes):
-        raise VisitDeclined(
+        raise EvaluationDeclined(
             "its projection does not match this base model's features", remedy="ask the aggregator's team"
         )
     return np.frombuffer(poll.projection, dtype=FLOAT).reshape(-1, base.features or 1)
@@ -392,12 +394,12 @@ def read_ood_detector(poll: PollReply, base: BaseModel) -> OodDetector | None:
     """Decode the release's out-of-distribution detector; None if it has none.
 
     Raises:
-        VisitDeclined: the detector does not match the base model's features.
+        EvaluationDeclined: the detector does not match the base model's features.
     """
     try:
         return OodDetector.unpack(poll.ood_detector, base, poll.ood_block) if poll.ood_detector else None
     except ReleaseError as error:
-        raise VisitDeclined(error.message, remedy=error.remedy) from error
+        raise EvaluationDeclined(error.message, remedy=error.remedy) from error
 
 
 def fetch_weights(client: Client, poll: PollReply, target: Path) -> None:
@@ -405,7 +407,7 @@ def fetch_weights(client: Client, poll: PollReply, target: Path) -> None:
     for partial_file in target.parent.glob(".*.part"):
         if poll.weights.sha256[:16] not in partial_file.name:
             partial_file.unlink()
-    client.fetch(poll.weights, target, visit=poll.version)
+    client.fetch(poll.weights, target, weights_of=poll.version)
 
 
 def statistics_to_upload(
@@ -478,7 +480,7 @@ def require_near_base(base: BaseModel, vector: Path, weights: Path, max_ratio: f
         weights: file to check.
         max_ratio: the highest allowed ratio of the two distances.
     Raises:
-        VisitDeclined: the weights are too far away.
+        EvaluationDeclined: the weights are too far away.
     """
     local_squared_norms = dict.fromkeys(("weights", "BatchNorm statistics"), 0.0)
     release_squared_norms = dict(local_squared_norms)
@@ -493,7 +495,7 @@ def require_near_base(base: BaseModel, vector: Path, weights: Path, max_ratio: f
     for group, local_squared_norm in local_squared_norms.items():
         if not release_squared_norms[group] <= max_ratio**2 * local_squared_norm:  # `not <=` is also true for NaN
             ratio = np.sqrt(release_squared_norms[group] / local_squared_norm) if local_squared_norm else np.inf
-            raise VisitDeclined(
+            raise EvaluationDeclined(
                 f"its {group} are {ratio:.3g} times as far from the base model as this hospital's own, and "
                 f"privacy.max_update_norm_ratio allows {max_ratio:g}",
                 remedy="ask the aggregator's team what it released",

@@ -16,13 +16,13 @@ from datavector.evaluation.patient_counts import (
 )
 from datavector.head.ridge import compute_feature_statistics
 from datavector.labels import Classes
-from datavector.wire.evaluation_visits import (
+from datavector.wire.evaluation_reports import (
     from_statistics_message,
     parse_evaluation,
     to_statistics_message,
     write_evaluation,
 )
-from datavector.wire.v1.exchange_pb2 import VisitReport
+from datavector.wire.names import EvaluationReport
 
 NUM_CLASSES = 3
 CLASSES = Classes(map(str, range(NUM_CLASSES)))
@@ -38,7 +38,7 @@ def random_evaluation(patients=40, seed=0):
 
 
 def to_report(evaluation):
-    report = VisitReport()
+    report = EvaluationReport()
     write_evaluation(report, evaluation)
     return report
 
@@ -58,7 +58,7 @@ ANNOUNCED_COUNTS = (4, 0, 9)
 @given(st.integers(1, 200), st.integers(0, 2**32 - 1))
 def test_evaluation_round_trips_through_protobuf(patients, seed):
     sent = random_evaluation(patients, seed)
-    received = parse_evaluation(VisitReport.FromString(to_report(sent).SerializeToString()), CLASSES)
+    received = parse_evaluation(EvaluationReport.FromString(to_report(sent).SerializeToString()), CLASSES)
     for field in ("confusion", "bins", "scores"):
         np.testing.assert_array_equal(getattr(received.counts, field), getattr(sent.counts, field))
     assert received.subgroups.keys() == sent.subgroups.keys()

@@ -4,7 +4,7 @@ In a DP query, the aggregator sends the newest release, a projection matrix that
 and L2 radius for clipping them. The guest replies with noisy per-class patient counts and feature sums, which help to
 refit the head.
 
-The privacy guarantee holds for any weights and projection, so unlike in `evaluation_visit` the weights may be at any
+The privacy guarantee holds for any weights and projection, so unlike in `evaluator` the weights may be at any
 distance from the base model.
 """
 
@@ -21,9 +21,9 @@ import torch
 from google.protobuf.json_format import ParseDict
 
 from agent.consent.answers import Answers
-from agent.evaluation.evaluation_visit import (
+from agent.evaluation.evaluator import (
     ANSWERED_BEFORE,
-    VisitDeclined,
+    EvaluationDeclined,
     fetch_weights,
     read_projection,
     send_report,
@@ -41,9 +41,9 @@ from datavector.head.private_statistics import ClippingFrame, NoisyStatistics, c
 from datavector.labels import known_labels
 from datavector.training.inference import build_on_device, run_inference
 from datavector.utils.console import format_count, progress
+from datavector.wire.guest_statistics import from_frame_message, to_guest_message
+from datavector.wire.names import EvaluationReport
 from datavector.wire.poll_reply import PollReply
-from datavector.wire.private_visits import from_frame_message, to_guest_message
-from datavector.wire.v1.exchange_pb2 import VisitReport
 
 logger = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ PROGRESS_INTERVAL = 32  # images or cases between progress updates, which also c
 
 
 @dataclass(frozen=True)
-class GuestVisitor:
+class GuestEvaluator:
     """Answers DP queries for a guest, a hospital that sends only differentially private statistics.
 
     Attributes:
@@ -82,7 +82,7 @@ class GuestVisitor:
         try:
             self._read_query(poll)
             self._require_open(poll.version)
-        except (VisitDeclined, ProtocolError) as error:
+        except (EvaluationDeclined, ProtocolError) as error:
             return f"{poll.version} is not evaluated, and nothing leaves: {error}"
         if self._earlier_report(poll) is not None:
             return ""
@@ -93,11 +93,11 @@ class GuestVisitor:
                 f"(privacy.dp_max_auroc = {self.budget.auroc:g}, for {queries})"
             )
         # Whether any DP query was answered within the last 24 hours.
-        if noise_scales([*self.ledger.recent(EntryKind.VISIT), *self.ledger.recent(EntryKind.RECOVERED_QUERY)]):
+        if noise_scales([*self.ledger.recent(EntryKind.EVALUATION), *self.ledger.recent(EntryKind.RECOVERED_QUERY)]):
             return f"{poll.version} is evaluated later: a guest answers one DP query a day"
         return ""
 
-    def visit(self, poll: PollReply, folder: Path) -> str:
+    def evaluate(self, poll: PollReply, folder: Path) -> str:
         """Answer the DP query on a release.
 
         A report that may have been lost is resent unchanged, since fresh noise would spend more of the budget.
@@ -109,10 +109,10 @@ class GuestVisitor:
         """
         report = self._earlier_report(poll)
         if report is None:
-            report = VisitReport(version=poll.version)
+            report = EvaluationReport(version=poll.version)
             try:
                 statistics = self._compute_statistics(poll, folder / "weights.safetensors")
-            except VisitDeclined as refusal:
+            except EvaluationDeclined as refusal:
                 return f"nothing leaves: {refusal}"
             report.guest.CopyFrom(to_guest_message(statistics))
         else:
@@ -123,15 +123,15 @@ class GuestVisitor:
     def _require_open(self, version: str) -> None:
         """After an exclusion, the earlier report may not be resent, and a new one would spend a second query."""
         if self.answers.are_statistics_closed(version):
-            raise VisitDeclined(ANSWERED_BEFORE, remedy="a query on the next backbone is answered as usual")
+            raise EvaluationDeclined(ANSWERED_BEFORE, remedy="a query on the next backbone is answered as usual")
 
-    def _earlier_report(self, poll: PollReply) -> VisitReport | None:
+    def _earlier_report(self, poll: PollReply) -> EvaluationReport | None:
         """Find a report on this release in the ledger, unless it was withdrawn."""
         withdrawn = self.ledger.vectors(withdrawn=True)
         for entry in self.ledger.entries():
-            is_match = entry.what == EntryKind.VISIT and entry.version == poll.version and noise_scales([entry])
+            is_match = entry.what == EntryKind.EVALUATION and entry.version == poll.version and noise_scales([entry])
             if is_match and (entry.base, entry.sha256) not in withdrawn:
-                return ParseDict(dict(entry.payload or {}), VisitReport())
+                return ParseDict(dict(entry.payload or {}), EvaluationReport())
         return None
 
     def _read_query(self, poll: PollReply) -> tuple[FloatArray, ClippingFrame]:

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-from agent.evaluation.evaluation_visit import Visitor
+from agent.evaluation.evaluator import Evaluator
 from agent.settings import PrivacySettings
 from agent.transport.disclosure_ledger import Entry, read_ledger
 from datavector.artifacts.safetensors_io import FLOAT
@@ -23,8 +23,8 @@ from datavector.head.ridge import compute_feature_statistics
 from datavector.release.graph.ood import OodDetector
 from datavector.training.inference import run_inference
 from datavector.wire.causes import Cause
+from datavector.wire.names import PollResponse
 from datavector.wire.poll_reply import PollReply
-from datavector.wire.v1.exchange_pb2 import BeginVisitReply
 from tests.agent.conftest import BACKBONE_ID, VERSION, AggregatorWithVector
 from tests.datavector.training.samples import noisy_colours
 
@@ -35,10 +35,10 @@ VALIDATION = noisy_colours(9, 2)
 
 @pytest.fixture
 def evaluate(aggregator: AggregatorWithVector, train_set: DecodedImages, tmp_path: Path) -> Callable[..., str]:
-    """A function that runs north's visit and returns its log message, `evaluate(offer, max_per_day=1)`."""
+    """A function that runs north's evaluation and returns its log message, `evaluate(offer, max_per_day=1)`."""
 
-    def visit(
-        offer: BeginVisitReply,
+    def run(
+        offer: PollResponse,
         *,
         validation: DecodedImages = VALIDATION,
         training: DecodedImages = train_set,
@@ -48,7 +48,7 @@ def evaluate(aggregator: AggregatorWithVector, train_set: DecodedImages, tmp_pat
     ) -> str:
         images = {"train": training, "val": validation}
         records = [replace(record, split=split) for split, part in images.items() for record in part.records]
-        visitor = Visitor(
+        evaluator = Evaluator(
             settings=PrivacySettings(**{"min_class_size": 3, **settings}),
             max_per_day=max_per_day,
             client=aggregator.client,
@@ -63,20 +63,20 @@ def evaluate(aggregator: AggregatorWithVector, train_set: DecodedImages, tmp_pat
             records=records,
         )
         poll = PollReply.from_message(offer)
-        if visitor.skip_reason(poll):
+        if evaluator.skip_reason(poll):
             return "enough"
-        message = visitor.visit(poll, tmp_path / "visit")
+        message = evaluator.evaluate(poll, tmp_path / "visit")
         assert list((tmp_path / "visit").glob("*")) == [], "the weights are removed"
         return message
 
-    return visit
+    return run
 
 
-def visit_entries(aggregator: AggregatorWithVector) -> list[Entry]:
+def evaluation_entries(aggregator: AggregatorWithVector) -> list[Entry]:
     return [entry for entry in read_ledger(aggregator.client.ledger.path) if entry.what == "visit"]
 
 
-def test_visit_uploads_held_out_confusion_and_projected_training_statistics(aggregator, evaluate, train_set):
+def test_evaluation_uploads_held_out_confusion_and_projected_training_statistics(aggregator, evaluate, train_set):
     message = evaluate(aggregator.release())
     assert message.startswith("feature statistics accepted: its sums make the next version's head")
     store = aggregator.receiver.store
@@ -95,11 +95,11 @@ def test_visit_uploads_held_out_confusion_and_projected_training_statistics(aggr
     assert np.abs(statistics.sums).max() > 0.01
 
 
-def test_uploaded_histograms_have_noise_that_a_repeated_visit_does_not_redraw(aggregator, evaluate):
+def test_uploaded_histograms_have_noise_that_a_repeated_evaluation_does_not_redraw(aggregator, evaluate):
     offer = aggregator.release()
     evaluate(offer)
     evaluate(offer)
-    first, second = (entry.payload["validation"]["scores"] for entry in visit_entries(aggregator) if entry.payload)
+    first, second = (entry.payload["validation"]["scores"] for entry in evaluation_entries(aggregator) if entry.payload)
     network = build_model(aggregator.base)
     load_weights(network, aggregator.base, aggregator.receiver.store.weights(VERSION))
     exact = evaluate_logits(VALIDATION.labels, run_inference(network, aggregator.base, VALIDATION.images).logits)
@@ -108,7 +108,7 @@ def test_uploaded_histograms_have_noise_that_a_repeated_visit_does_not_redraw(ag
 
 def test_ledger_records_every_uploaded_value(aggregator, evaluate):
     evaluate(aggregator.release())
-    sending, sent = visit_entries(aggregator)
+    sending, sent = evaluation_entries(aggregator)
     assert (sending.state, sending.version, sending.base) == ("sending", VERSION, aggregator.base.digest)
     assert (sent.state, sent.sha256, sent.payload) == ("sent", sending.sha256, None)
     assert set(sending.payload) == {"version", "validation", "sums", "touched", "patients", "patientIds"}
@@ -198,7 +198,7 @@ def test_small_class_is_excluded_from_feature_statistics(aggregator, evaluate):
 def test_no_evaluation_results_are_sent_if_all_held_out_classes_are_small(aggregator, evaluate):
     message = evaluate(aggregator.release(dimensions=0), min_class_size=4)
     assert message == "nothing new; no evaluation results are sent, as no class has 4 held-out patients"
-    assert set(visit_entries(aggregator)[0].payload) == {"version"}
+    assert set(evaluation_entries(aggregator)[0].payload) == {"version"}
 
 
 @pytest.mark.parametrize(("kept", "counted"), [([0, 3, 6, 9, 1, 4, 7, 2, 5], 9), ([0, 3, 6, 9, 1, 4], 4)])
@@ -236,7 +236,7 @@ def test_aggregator_requests_only_dimensions_that_hospital_may_send(aggregator):
 def test_dimensions_beyond_limit_are_padding_even_if_requested(aggregator, evaluate, settings, allowed):
     offer = aggregator.release(dimensions=6)
     evaluate(with_projection(offer, aggregator.receiver.store.load_projection(BACKBONE_ID)), **settings)
-    sent = visit_entries(aggregator)[0].payload["sums"]
+    sent = evaluation_entries(aggregator)[0].payload["sums"]
     sums = np.reshape(sent["sums"], (3, 6))  # the shape that older aggregators require
     second = np.reshape(sent["second"], (6, 6))
     assert sums[:, :allowed].all()
@@ -246,7 +246,13 @@ def test_dimensions_beyond_limit_are_padding_even_if_requested(aggregator, evalu
 
 def test_no_feature_statistics_if_too_few_images_for_one_dimension(aggregator, evaluate):
     assert evaluate(aggregator.release(), min_images_per_dimension=27) == "results for 9 images accepted"
-    assert set(visit_entries(aggregator)[0].payload) == {"version", "validation", "touched", "patients", "patientIds"}
+    assert set(evaluation_entries(aggregator)[0].payload) == {
+        "version",
+        "validation",
+        "touched",
+        "patients",
+        "patientIds",
+    }
 
 
 def test_only_feature_statistics_are_sent_without_held_out_images(aggregator, evaluate, train_set):
@@ -256,7 +262,7 @@ def test_only_feature_statistics_are_sent_without_held_out_images(aggregator, ev
         "feature statistics accepted: its sums make the next version's head, with another hospital's; "
         "no evaluation results are sent"
     )
-    assert set(visit_entries(aggregator)[0].payload) == {"version", "sums"}
+    assert set(evaluation_entries(aggregator)[0].payload) == {"version", "sums"}
 
 
 def test_weights_download_resumes_and_stale_partial_file_is_removed(aggregator, evaluate, tmp_path):
@@ -274,7 +280,7 @@ def test_weights_download_resumes_and_stale_partial_file_is_removed(aggregator, 
 
 def refusal_reason(aggregator: AggregatorWithVector, message: str) -> str:
     """Check that only a refusal was uploaded, and return its reason."""
-    payload = visit_entries(aggregator)[-2].payload
+    payload = evaluation_entries(aggregator)[-2].payload
     assert set(payload) == {"version", "refusal"}
     assert payload["refusal"] in tuple(Cause)
     return re.fullmatch(r"not evaluated: (.*); told the aggregator so \(noted\)", message)[1]
@@ -292,11 +298,11 @@ def refusal_reason(aggregator: AggregatorWithVector, message: str) -> str:
     ],
 )
 def test_release_far_from_base_model_is_refused_without_inference(aggregator, evaluate, scales, reason, monkeypatch):
-    monkeypatch.setattr("agent.evaluation.evaluation_visit.run_inference", pytest.fail)
+    monkeypatch.setattr("agent.evaluation.evaluator.run_inference", pytest.fail)
     assert re.match(reason, refusal_reason(aggregator, evaluate(aggregator.release(**scales))))
 
 
-def with_projection(offer: BeginVisitReply, projection: np.ndarray) -> BeginVisitReply:
+def with_projection(offer: PollResponse, projection: np.ndarray) -> PollResponse:
     offer.directions = projection.astype(FLOAT).tobytes()
     return offer
 
@@ -322,10 +328,10 @@ def test_release_of_another_base_model_is_refused(aggregator, evaluate):
     assert refusal_reason(aggregator, evaluate(offer)).startswith("it is of another base model")
 
 
-def test_daily_visit_limit_is_enforced_and_excludes_refusals(aggregator, evaluate):
+def test_daily_evaluation_limit_is_enforced_and_excludes_refusals(aggregator, evaluate):
     offer = aggregator.release()
     evaluate(offer, max_per_day=1)
     assert evaluate(offer, max_per_day=1) == "enough"
     offer.base_digest = f"sha256:{'0' * 64}"
     refusal_reason(aggregator, evaluate(offer, max_per_day=2))
-    assert evaluate(offer, max_per_day=2) != "enough", "refusals do not count as visits"
+    assert evaluate(offer, max_per_day=2) != "enough", "refusals do not count"

@@ -1,4 +1,4 @@
-"""Protobuf conversion of a hospital's evaluation report (`VisitReport`).
+"""Protobuf conversion of a hospital's evaluation report (`EvaluationReport`).
 
 A report holds evaluation results on held-out patients, and feature statistics of the training images: per-class sums
 and the second moment of the backbone's features, projected to fewer dimensions. Incoming messages are untrusted: they
@@ -42,8 +42,8 @@ from datavector.evaluation.patient_ids import PatientIds
 from datavector.evaluation.roc import ScoreHistograms
 from datavector.head.ridge import FeatureStatistics
 from datavector.labels import Classes
+from datavector.wire.names import EvaluationReport
 from datavector.wire.v1 import exchange_pb2
-from datavector.wire.v1.exchange_pb2 import VisitReport
 
 MAX_IMAGES = 10**9  # per hospital
 MAX_SUBGROUP_NAME_CHARS = 80  # each for the attribute and its value
@@ -56,7 +56,7 @@ _PATIENT_ID_CODES = {
 }
 
 
-def write_evaluation(report: VisitReport, evaluation: PatientEvaluation) -> None:
+def write_evaluation(report: EvaluationReport, evaluation: PatientEvaluation) -> None:
     """Write a hospital's evaluation results into a report."""
     results = remove_rare_classes(evaluation.counts)
     labels, predictions = np.nonzero(results.confusion)
@@ -87,12 +87,12 @@ def write_evaluation(report: VisitReport, evaluation: PatientEvaluation) -> None
     report.patient_ids = _PATIENT_ID_CODES[evaluation.patient_ids]
 
 
-def parse_patient_ids(report: VisitReport) -> PatientIds:
+def parse_patient_ids(report: EvaluationReport) -> PatientIds:
     """Return which images have a patient ID; unknown for a value that a newer agent has introduced."""
     return next((kind for kind, code in _PATIENT_ID_CODES.items() if code == report.patient_ids), PatientIds.UNKNOWN)
 
 
-def parse_evaluation(report: VisitReport, classes: Classes) -> PatientEvaluation:
+def parse_evaluation(report: EvaluationReport, classes: Classes) -> PatientEvaluation:
     """Parse and validate the evaluation results in a report, for a base model with these classes.
 
     Raises:

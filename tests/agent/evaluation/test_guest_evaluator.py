@@ -15,7 +15,7 @@ import torch
 from google.protobuf.json_format import ParseDict
 
 from agent.consent.answers import Answers
-from agent.evaluation.private_visit import GuestVisitor
+from agent.evaluation.guest_evaluator import GuestEvaluator
 from agent.ledger_report import describe_guarantee
 from agent.participant.preparation import preview_images
 from agent.runtime import Agent
@@ -25,8 +25,8 @@ from agent.training import preflight
 from agent.transport.client import Client
 from agent.transport.disclosure_ledger import EntryKind, Ledger
 from agent.transport.privacy_budget import PrivacyBudget, spent_mu
+from aggregator.receiver.guest_queries import FINAL_BACKBONE_AGE, GuestQueries
 from aggregator.receiver.metrics import Metrics
-from aggregator.receiver.private_visits import FINAL_BACKBONE_AGE, GuestVisits
 from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion
 from aggregator.store.private_statistics import GuestStore
@@ -34,8 +34,9 @@ from datavector.data import DecodedImages
 from datavector.differential_privacy import auroc_from_mu
 from datavector.errors import AlreadyWithdrawn, DataError, DataVectorError, Unreachable, UsageError
 from datavector.head.private_statistics import ClippingFrame
+from datavector.wire.names import EvaluationReport
 from datavector.wire.poll_reply import PollReply
-from datavector.wire.v1.exchange_pb2 import PolicyInfo, VisitReport
+from datavector.wire.v1.exchange_pb2 import PolicyInfo
 from tests.agent.conftest import BACKBONE_ID, VERSION, AggregatorWithVector, make_agent_settings
 
 pytestmark = pytest.mark.slow
@@ -52,9 +53,9 @@ def client(aggregator: AggregatorWithVector, connect: Callable[..., Client]) -> 
 
 
 @pytest.fixture
-def guest(client: Client, aggregator: AggregatorWithVector, train_set: DecodedImages) -> GuestVisitor:
+def guest(client: Client, aggregator: AggregatorWithVector, train_set: DecodedImages) -> GuestEvaluator:
     patients = tuple(replace(record, group=f"patient {index}") for index, record in enumerate(train_set.records))
-    return GuestVisitor(
+    return GuestEvaluator(
         answers=Answers(StateFolder(client.ledger.path.parent)),
         budget=BUDGET,
         client=client,
@@ -66,10 +67,10 @@ def guest(client: Client, aggregator: AggregatorWithVector, train_set: DecodedIm
     )
 
 
-def poll_releases(guest: GuestVisitor, folder: Path) -> str:
+def poll_releases(guest: GuestEvaluator, folder: Path) -> str:
     """Poll once, and return the agent's log message, or "nothing new" if the aggregator requests nothing."""
-    offer = PollReply.from_message(guest.client.begin_visit(as_guest=True))
-    return (guest.skip_reason(offer) or guest.visit(offer, folder)) if offer.version else "nothing new"
+    offer = PollReply.from_message(guest.client.poll(as_guest=True))
+    return (guest.skip_reason(offer) or guest.evaluate(offer, folder)) if offer.version else "nothing new"
 
 
 def publish_new_backbone(aggregator: AggregatorWithVector, number: int) -> None:
@@ -96,8 +97,11 @@ def no_daily_limit(monkeypatch):
 def test_guest_report_is_named_by_the_bytes_that_arrived(guest, aggregator, tmp_path):
     poll_releases(guest, tmp_path)
     publish_new_backbone(aggregator, 1)
-    report = ParseDict(guest.ledger.entries()[0].payload, VisitReport())
-    reordered = VisitReport(guest=report.guest).SerializeToString() + VisitReport(version="newer-1").SerializeToString()
+    report = ParseDict(guest.ledger.entries()[0].payload, EvaluationReport())
+    reordered = (
+        EvaluationReport(guest=report.guest).SerializeToString()
+        + EvaluationReport(version="newer-1").SerializeToString()
+    )
     guest.client._get_channel().unary_unary("/datavector.v1.Exchange/CompleteVisit")(reordered)
     queries = GuestStore(aggregator.receiver.store.root).queries("south")
     assert queries[-1].sha256 == hashlib.sha256(reordered).hexdigest()
@@ -109,7 +113,7 @@ def test_guest_uploads_only_noisy_feature_statistics(guest, aggregator, tmp_path
     assert (sending.state, sending.payload.keys(), sending.bytes < 200) == ("sending", {"version", "guest"}, True)
     assert (sent.state, sent.sha256) == ("sent", sending.sha256)
     guest_store = GuestStore(aggregator.receiver.store.root)
-    report = ParseDict(sending.payload, VisitReport())
+    report = ParseDict(sending.payload, EvaluationReport())
     (stored,) = guest_store.read(BACKBONE_ID, {"south": f"sha256:{sending.sha256}"}).by_hospital.values()
     assert stored.counts.tolist() == list(report.guest.counts)
     assert stored.sums.ravel().tolist() == list(report.guest.sums)
@@ -119,7 +123,7 @@ def test_guest_uploads_only_noisy_feature_statistics(guest, aggregator, tmp_path
 
 def test_statistics_of_all_patients_equal_sum_of_single_patient_statistics(guest, tmp_path, monkeypatch):
     monkeypatch.setattr("datavector.differential_privacy.sample_discrete_gaussian", lambda _: 0)
-    offer = PollReply.from_message(guest.client.begin_visit(as_guest=True))
+    offer = PollReply.from_message(guest.client.poll(as_guest=True))
     images = guest.load_images()
 
     def summed(first: int, last: int) -> np.ndarray:
@@ -150,7 +154,7 @@ def test_guest_answers_one_query_per_day(guest, aggregator, tmp_path):
 
 def test_report_is_resent_unchanged_after_lost_reply(guest, aggregator, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(guest.client, "complete_visit", lossy_send := _send_and_lose_reply(guest.client))
+        patch.setattr(guest.client, "submit_evaluation", lossy_send := _send_and_lose_reply(guest.client))
         with pytest.raises(Unreachable):
             poll_releases(guest, tmp_path)
     assert lossy_send.reached
@@ -187,11 +191,11 @@ def test_corrupt_query_log_blocks_guest_but_not_its_withdrawal(guest, aggregator
 
 def test_withdrawn_statistics_are_erased_and_cannot_be_resent(guest, aggregator, tmp_path):
     poll_releases(guest, tmp_path)
-    report = ParseDict(guest.ledger.entries()[0].payload, VisitReport())
+    report = ParseDict(guest.ledger.entries()[0].payload, EvaluationReport())
     assert len(guest.client.withdraw().vectors) == 1
     assert not list(aggregator.receiver.store.root.glob("visits/*/guests/*"))
     with pytest.raises(AlreadyWithdrawn):
-        guest.client.complete_visit(report, aggregator.base)
+        guest.client.submit_evaluation(report, aggregator.base)
 
 
 def test_guest_status_ends_only_with_explicit_rejoin(guest, aggregator, tmp_path):
@@ -215,11 +219,11 @@ def test_guest_status_ends_only_with_explicit_rejoin(guest, aggregator, tmp_path
     )
 
 
-def test_guarantee_excludes_visit_logged_without_payload_by_older_agent(guest, tmp_path):
+def test_guarantee_excludes_evaluation_logged_without_payload_by_older_agent(guest, tmp_path):
     ledger = guest.ledger
-    with ledger.sending(EntryKind.VISIT, to="site"):  # older agents did not record the payload
+    with ledger.sending(EntryKind.EVALUATION, to="site"):  # older agents did not record the payload
         pass
-    with ledger.sending(EntryKind.VISIT, to="site", payload={"version": "a", "refusal": "no images"}):
+    with ledger.sending(EntryKind.EVALUATION, to="site", payload={"version": "a", "refusal": "no images"}):
         pass
     with ledger.sending(EntryKind.WITHDRAWAL_PREVIEW, to="site"):
         pass
@@ -237,26 +241,26 @@ def test_guarantee_stricter_than_spent_budget_is_rejected(guest, aggregator, tmp
 
 def test_guest_query_is_due_at_final_generation_or_after_backbone_ages(client, aggregator):
     records, (version,) = aggregator.receiver.records, aggregator.receiver.records.versions()
-    visits = GuestVisits(aggregator.receiver.store, records, Metrics(), lambda: None)
-    assert visits.is_query_due("south", version, 0)
-    assert not visits.is_query_due("south", version, 1)
+    queries = GuestQueries(aggregator.receiver.store, records, Metrics(), lambda: None)
+    assert queries.is_query_due("south", version, 0)
+    assert not queries.is_query_due("south", version, 1)
     older = version.status.model_copy(update={"ready_at": utc_now() - FINAL_BACKBONE_AGE - timedelta(minutes=1)})
     records.versions = lambda: [version.model_copy(update={"status": older})]
-    assert visits.is_query_due("south", version, 1)
-    assert not visits.is_query_due("north", version, 1), "north has uploaded a vector"
+    assert queries.is_query_due("south", version, 1)
+    assert not queries.is_query_due("north", version, 1), "north has uploaded a vector"
 
 
 def test_no_guest_query_for_deleted_policy(client, aggregator):
     registry = aggregator.receiver.registry
     (policy,) = registry.policies()
-    assert client.begin_visit(policy.name, as_guest=True).version
+    assert client.poll(policy.name, as_guest=True).version
     registry.remove(policy)
     aggregator.receiver.publish()
-    assert not client.begin_visit(policy.name, as_guest=True).version
+    assert not client.poll(policy.name, as_guest=True).version
 
 
 def test_guest_uploads_nothing_to_aggregator_without_guest_support(guest, aggregator):
-    offer = guest.client.begin_visit()  # an older aggregator sends guests the ordinary offer
+    offer = guest.client.poll()  # an older aggregator sends guests the ordinary offer
     assert offer.version
     assert "nothing leaves" in guest.skip_reason(PollReply.from_message(offer))
 
@@ -281,8 +285,8 @@ class _ContainsEverything:
 
 
 def _send_and_lose_reply(client: Client) -> Any:
-    """Return a `complete_visit` that sends the report and then loses the reply."""
-    send = client.complete_visit
+    """Return a `submit_evaluation` that sends the report and then loses the reply."""
+    send = client.submit_evaluation
 
     def send_and_fail(*args: object) -> None:
         send(*args)

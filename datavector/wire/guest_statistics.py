@@ -11,7 +11,7 @@ import numpy as np
 from datavector.differential_privacy import FIXED_POINT_SCALE
 from datavector.errors import ProtocolError
 from datavector.head.private_statistics import ClippingFrame, NoisyStatistics
-from datavector.wire.evaluation_visits import MAX_IMAGES
+from datavector.wire.evaluation_reports import MAX_IMAGES
 from datavector.wire.v1 import exchange_pb2
 
 # In fixed-point units; bounds every value and the noise's standard deviation.

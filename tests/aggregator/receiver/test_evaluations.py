@@ -28,8 +28,9 @@ from datavector.evaluation.patient_counts import PatientEvaluation
 from datavector.release import PROBES_FILE
 from datavector.release.checksums import write_checksums
 from datavector.release.verify import verify_release
-from datavector.wire.evaluation_visits import to_statistics_message, write_evaluation
-from datavector.wire.v1.exchange_pb2 import BeginVisitReply, FileInfo, VisitReport
+from datavector.wire.evaluation_reports import to_statistics_message, write_evaluation
+from datavector.wire.names import EvaluationReport, PollResponse
+from datavector.wire.v1.exchange_pb2 import FileInfo
 from tests.aggregator.images import evaluate_locally, synthetic_images
 from tests.aggregator.samples import policy
 from tests.serving import Serving, announce, policy_for_base, write_random_vector
@@ -50,12 +51,12 @@ class Hospital:
         path = write_random_vector(self.folder / f"tau-{self.seed}", self.base, seed=self.seed + 10 * sequence)
         upload(self.client, path, announce(path, self.base, sequence=sequence, class_counts=(images, images)))
 
-    def report(self, offer: BeginVisitReply, *, images: int = IMAGES) -> VisitReport:
+    def report(self, offer: PollResponse, *, images: int = IMAGES) -> EvaluationReport:
         """Download and evaluate the offered weights, and return the report."""
         projection = np.frombuffer(offer.directions, dtype=FLOAT).reshape(-1, self.base.features)
-        weights = self.client.fetch(offer.weights, self.folder / f"weights-{self.seed}", visit=offer.version)
+        weights = self.client.fetch(offer.weights, self.folder / f"weights-{self.seed}", weights_of=offer.version)
         results, statistics = evaluate_locally(self.base, weights, projection, *synthetic_images(images, self.seed))
-        report = VisitReport(version=offer.version)
+        report = EvaluationReport(version=offer.version)
         write_evaluation(report, PatientEvaluation(results))
         if len(projection):
             report.sums.CopyFrom(to_statistics_message(statistics))
@@ -63,10 +64,10 @@ class Hospital:
 
     def evaluate_release(self) -> str:
         """Evaluate the offered version, submit the report, and return the aggregator's message."""
-        return self.tell(self.report(self.client.begin_visit()))
+        return self.tell(self.report(self.client.poll()))
 
-    def tell(self, report: VisitReport) -> str:
-        return self.client.complete_visit(report, self.base).said  # a released name
+    def tell(self, report: EvaluationReport) -> str:
+        return self.client.submit_evaluation(report, self.base).said  # a released name
 
 
 @pytest.fixture
@@ -145,46 +146,46 @@ def test_unsigned_release_is_signed_once_signing_key_is_configured(receiver, hos
 def test_version_is_offered_until_evaluated_and_statistics_are_requested_once(receiver, hospital, first_version):
     north = hospital("north")
     south = hospital("south")
-    offer = north.client.begin_visit()
+    offer = north.client.poll()
     assert (offer.version, offer.base_digest) == (first_version.name, north.base.digest)
     projection = np.frombuffer(offer.directions, dtype=FLOAT).reshape(-1, north.base.features)
     assert 1 <= len(projection) <= 2 * IMAGES / 8
     np.testing.assert_allclose(projection @ projection.T, np.eye(len(projection)), atol=1e-5)
     assert offer.provisional
-    assert north.client.begin_visit() == offer
+    assert north.client.poll() == offer
     north.evaluate_release()
-    next_offer = north.client.begin_visit()
+    next_offer = north.client.poll()
     assert (next_offer.version, next_offer.poll_seconds >= 1) == ("", True)
     south.evaluate_release()
     second_version = receiver.release()
-    offer = north.client.begin_visit()
+    offer = north.client.poll()
     assert not offer.provisional
     assert (offer.version, offer.directions) == (second_version.name, b"")
 
 
 def test_repeated_evaluation_report_changes_nothing(receiver, hospital, first_version):
     north = hospital("north")
-    offer = north.client.begin_visit()
+    offer = north.client.poll()
     north.tell(north.report(offer))
     stored = (
-        receiver.store.visits(first_version.spec.backbone_id),
+        receiver.store.feature_statistics(first_version.spec.backbone_id),
         receiver.store.load_evaluations(first_version.name)["north"].counts.patients,
     )
     assert north.tell(north.report(offer, images=20)) == "nothing new"
     assert stored == (
-        receiver.store.visits(first_version.spec.backbone_id),
+        receiver.store.feature_statistics(first_version.spec.backbone_id),
         receiver.store.load_evaluations(first_version.name)["north"].counts.patients,
     )
 
 
 def test_non_contributing_hospital_adds_external_evaluation_but_no_statistics(receiver, hospital, first_version):
     west = hospital("west")
-    offer = west.client.begin_visit()
+    offer = west.client.poll()
     assert (offer.version, offer.directions) == (first_version.name, b"")
     report = west.report(offer)
-    report.sums.CopyFrom(hospital("north").report(hospital("north").client.begin_visit()).sums)
+    report.sums.CopyFrom(hospital("north").report(hospital("north").client.poll()).sums)
     assert west.tell(report) == "results for 100 samples accepted"
-    assert receiver.store.visits(first_version.spec.backbone_id) == {}
+    assert receiver.store.feature_statistics(first_version.spec.backbone_id) == {}
     receiver.release()
     assert evaluators(receiver, first_version) == {"west": True}
 
@@ -192,10 +193,12 @@ def test_non_contributing_hospital_adds_external_evaluation_but_no_statistics(re
 def test_declined_evaluation_is_logged_and_not_offered_again(receiver, hospital, first_version, caplog):
     north = hospital("north")
     with caplog.at_level("INFO", logger="aggregator"):
-        assert north.tell(VisitReport(version=first_version.name, refusal="too far from the base model")) == "noted"
+        assert (
+            north.tell(EvaluationReport(version=first_version.name, refusal="too far from the base model")) == "noted"
+        )
     assert f"version={first_version.name}" in caplog.text
     assert 'refusal="too far from the base model"' in caplog.text
-    assert north.client.begin_visit().version == ""
+    assert north.client.poll().version == ""
     assert receiver.metric("visits_total", left="refusal") == 1
     assert receiver.store.evaluators(first_version.name) == frozenset()
 
@@ -203,36 +206,36 @@ def test_declined_evaluation_is_logged_and_not_offered_again(receiver, hospital,
 def test_statistics_of_more_images_than_announced_are_rejected_and_not_stored(receiver, hospital, first_version):
     north = hospital("north")
     with pytest.raises(ProtocolError, match="more images than were announced with its vector"):
-        north.tell(north.report(north.client.begin_visit(), images=IMAGES + 1))
-    assert receiver.store.visits(first_version.spec.backbone_id) == {}
+        north.tell(north.report(north.client.poll(), images=IMAGES + 1))
+    assert receiver.store.feature_statistics(first_version.spec.backbone_id) == {}
     assert receiver.store.evaluators(first_version.name) == frozenset()
 
 
 def test_statistics_may_cover_image_count_announced_with_newer_vector(receiver, hospital, first_version):
     north = hospital("north")
-    offer = north.client.begin_visit()
+    offer = north.client.poll()
     north.send(sequence=2, images=IMAGES + 1)
     north.tell(north.report(offer, images=IMAGES + 1))
-    assert set(receiver.store.visits(first_version.spec.backbone_id)) == {"north"}
+    assert set(receiver.store.feature_statistics(first_version.spec.backbone_id)) == {"north"}
 
 
 def test_no_version_is_offered_before_first_release_or_after_revocation(receiver, hospital):
     north = hospital("north")
     south = hospital("south")
-    assert north.client.begin_visit().version == ""
+    assert north.client.poll().version == ""
     north.send()
     south.send()
     receiver.release()
-    report = north.report(north.client.begin_visit())
+    report = north.report(north.client.poll())
     south.client.withdraw()
-    assert north.client.begin_visit().version == ""
+    assert north.client.poll().version == ""
     with pytest.raises(NotReady):
         north.tell(report)
 
 
 def test_version_with_erased_weights_is_not_offered(receiver, hospital, first_version):
     receiver.store.weights(first_version.name).unlink()
-    assert hospital("north").client.begin_visit().version == ""
+    assert hospital("north").client.poll().version == ""
 
 
 def test_poll_during_erasure_of_a_superseded_version_offers_its_successor(
@@ -247,7 +250,7 @@ def test_poll_during_erasure_of_a_superseded_version_offers_its_successor(
 
     def erase_and_poll(name: str) -> None:
         erase_version(name)
-        offered.append(hospital("west").client.begin_visit().version)
+        offered.append(hospital("west").client.poll().version)
 
     monkeypatch.setattr(receiver.store, "erase_version", erase_and_poll)
     second_version = receiver.release()
@@ -269,7 +272,7 @@ def test_poll_is_repeated_if_its_version_is_erased_before_the_reply(
         await offer_evaluation(*arguments)
 
     monkeypatch.setattr(receiver.receiver, "_offer_evaluation", reconcile_and_offer)
-    offer = connect(receiver.address, "west", patience_seconds=None).begin_visit()
+    offer = connect(receiver.address, "west", patience_seconds=None).poll()
     assert offer.version == receiver.release().name != first_version.name
 
 
@@ -291,8 +294,8 @@ def test_poll_offers_the_new_version_after_a_failed_read_of_the_view(receiver, h
     with monkeypatch.context() as outage:
         outage.setattr(View, "read", Mock(side_effect=OSError(errno.ESTALE, "Stale file handle")))
         with suppress(InternalError):
-            client.begin_visit()
-    assert client.begin_visit().version == version.name
+            client.poll()
+    assert client.poll().version == version.name
     assert caplog.text.count("view.json cannot be read") == 1
 
 
@@ -321,9 +324,9 @@ def test_holder_of_revoked_release_is_warned_to_stop_using_it(
     held = fetched_releases(StateFolder(settings.state))
     assert held == {first_version.name: tmp_path / "release"}
     south = hospital("south").client
-    assert south.begin_visit(held=[*held, "forgotten"]).revoked == []
+    assert south.poll(held=[*held, "forgotten"]).revoked == []
     hospital("north").client.withdraw()
-    assert south.begin_visit(held=[*held, "forgotten"]).revoked == ["forgotten", first_version.name]
+    assert south.poll(held=[*held, "forgotten"]).revoked == ["forgotten", first_version.name]
     with pytest.raises(NotReady):
         fetch_release(settings, tmp_path / "release", verify=lambda _: None)
     assert f"STOP USING {tmp_path}/release" in caplog.text
@@ -333,7 +336,7 @@ def test_poll_reports_revoked_releases_even_if_policy_is_ambiguous(receiver, hos
     receiver.registry.set_policies([policy_for_base(small_base), policy("another")])
     receiver.publish()
     hospital("north").client.withdraw()
-    reply = hospital("south").client.begin_visit(held=[first_version.name])
+    reply = hospital("south").client.poll(held=[first_version.name])
     assert (reply.version, reply.revoked) == ("", [first_version.name])
 
 
