@@ -39,7 +39,7 @@ STORED_FIELDS = {
         "patch_dropout head_scale head_ridge augmentation mode trains_on_validation"
     ),
     patient_counts.RareClassCounts: "answers bins scores",
-    patient_counts.PatientFlow: "taught held_out left_out",
+    patient_counts.PatientFlow: "training held_out left_out",  # stored in this order
     roc.Calibration: "intercept slope gap",
     ridge.FeatureStatistics: "counts sums second",
     result_objects.Result: "report page",

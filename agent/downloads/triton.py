@@ -40,6 +40,7 @@ from datavector.release import (
     OOD_SCORE,
     TRITON_CONFIG_FILE,
 )
+from datavector.release.lineage import parse_description
 from datavector.utils.console import format_list
 from datavector.utils.fs import atomic_write
 
@@ -245,10 +246,10 @@ class Triton:
             file.write((release / DESCRIPTION_FILE).read_bytes())
         for name in (TRITON_CONFIG_FILE, LABELS_FILE):
             shutil.copyfile(release / name, copy.folder / name)
-        description = json.loads((release / DESCRIPTION_FILE).read_bytes())
-        if description.get("unfamiliar"):  # the release has an out-of-distribution detector
-            # "pictures" marks a model that classifies a set of images. For other models, Triton adds the batch axis.
-            dims = "-1, 1" if "pictures" in description else "1"
+        description = parse_description((release / DESCRIPTION_FILE).read_bytes())
+        if description.get("hasOodDetector"):
+            # Triton adds the batch axis, except for a case-level model.
+            dims = "-1, 1" if "maxImages" in description else "1"
             with (copy.folder / TRITON_CONFIG_FILE).open("a", encoding="utf-8") as config:
                 config.write(OOD_OUTPUT_CONFIG.format(dims=dims))
             with atomic_write(copy.model_file) as file:

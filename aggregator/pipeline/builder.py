@@ -234,13 +234,13 @@ class VersionBuilder:
             "inputs": [_lineage_entry(entry) for entry in contributions],
             "inputsHash": spec.inputs_hash,
             "method": {"name": spec.method.name, "parameters": spec.method.parameters},
-            "cohort": similarity,  # a key of the release format; unrelated to anonymity cohorts
+            "similarity": similarity,
         }
         if spec.replaced:
             lineage["replacedInputs"] = [_lineage_entry(entry) for entry in spec.inputs if entry not in contributions]
         if self.base.classes.is_multilabel:
             class_counts = spec.class_counts or {}
-            lineage["taught"] = {  # each hospital's training images per finding, as [absent, present]
+            lineage["trainingCounts"] = {  # each hospital's training images per finding, as [absent, present]
                 hospital: np.reshape(counts, (-1, 2)).tolist() for hospital, counts in class_counts.items() if counts
             }
         report: dict[str, Any] = {

@@ -104,12 +104,12 @@ class PatientFlow(NamedTuple):
     For privacy the numbers are rounded up, but the difference `held_out - left_out` is exact.
 
     Attributes:
-        taught: patients used for training or early stopping.
+        training: patients used for training or early stopping.
         held_out: patients used for neither.
         left_out: held-out patients excluded from the results, for a suppressed class or unreadable images.
     """
 
-    taught: int
+    training: int
     held_out: int
     left_out: int
 

@@ -41,7 +41,7 @@ def runtime_restriction(release: ReleaseInfo) -> str:
 
 def unit(release: ReleaseInfo) -> str:
     """Return the noun for what the model classifies: "image", or "case" (several images with one label)."""
-    return "case" if release.get("pictures", 1) > 1 else "image"
+    return "case" if release.get("maxImages", 1) > 1 else "image"
 
 
 def dataset_metrics(evaluation: Evaluation) -> list[tuple[str, Metrics]]:

@@ -146,8 +146,8 @@ def _hospital_metrics(
         if ood is not None and evaluation.people is not None:
             ood = held_out - excluded - evaluation.people
         flow = {
-            "had": training + held_out,
-            "taught": training,
+            "total": training + held_out,
+            "training": training,
             "heldOut": held_out,
             "leftOut": excluded,
             "refused": ood,
@@ -181,8 +181,8 @@ def _hospital_class_results(
     for name, point in points.items():
         threshold = point["threshold"]
         at_thresholds[name] = {
-            "found": int(count_at_or_above(positives, threshold)),
-            "alarms": int(count_at_or_above(negatives, threshold)),
+            "truePositives": int(count_at_or_above(positives, threshold)),
+            "falsePositives": int(count_at_or_above(negatives, threshold)),
         }
     return {
         "patients": int(positives.sum()) or None,  # zero or suppressed

@@ -1,6 +1,7 @@
-"""The types of `release.json`. The keys are a released format; a `NotRequired` key may be absent from older releases.
+"""The types of `release.json`. A `NotRequired` key may be absent from older releases.
 
-The file is not validated against these types at run time.
+The keys are a released format, except those that `RELEASED_KEYS` translates when the file is read or written. The file
+is not validated against these types at run time.
 
 The key "site" is the reference set, and "rest" pools the patients of suppressed classes.
 """
@@ -8,6 +9,22 @@ The key "site" is the reference set, and "rest" pools the patients of suppressed
 from __future__ import annotations
 
 from typing import Any, NotRequired, TypedDict
+
+from datavector.utils.released_keys import ReleasedKeys
+
+RELEASED_KEYS: ReleasedKeys = {  # also of the JSON in the ONNX file's doc string
+    "": {
+        "hasOodDetector": "unfamiliar",
+        "maxImages": "pictures",
+        "multilabel": "several",
+        "referenceCounts": "taughtBySite",
+        "referenceImages": "siteImages",
+        "similarity": "cohort",
+        "trainingCounts": "taught",
+    },
+    "evaluation.hospitals.*.patients": {"total": "had", "training": "taught"},
+    "evaluation.hospitals.*.byClass.*.points.*": {"truePositives": "found", "falsePositives": "alarms"},
+}
 
 Interval = list[float]
 """An estimate with its 95% confidence interval: [value, low, high]."""
@@ -46,8 +63,9 @@ class ClassResults(TypedDict):
     pointsOf: NotRequired[str]  # "site" if hospitals have too few patients, so `points` are from the reference set
 
 
-# The true positives ("found") and false positives ("alarms") at a threshold.
-ThresholdCounts = TypedDict("ThresholdCounts", {"found": int, "alarms": int})  # noqa: UP013
+class ThresholdCounts(TypedDict):
+    truePositives: int
+    falsePositives: int
 
 
 class HospitalClassResults(TypedDict):
@@ -63,8 +81,8 @@ class HospitalClassResults(TypedDict):
 class PatientFlowCounts(TypedDict):
     """A hospital's patient flow. All numbers except `refused` and `counted` are rounded up."""
 
-    had: int  # all patients
-    taught: int  # used for training or early stopping
+    total: int  # all patients
+    training: int  # used for training or early stopping
     heldOut: int
     leftOut: int  # held out, but excluded for a suppressed class or unreadable images
     refused: int | None  # out-of-distribution
@@ -202,11 +220,11 @@ class Lineage(TypedDict):
     weights_sha256: str  # of the merged weights
     head: HeadOrigin
     untrained: NotRequired[list[str]]  # the classes or findings that had too few examples, and are never predicted
-    cohort: VectorSimilarity  # despite its name, not about patients
+    similarity: VectorSimilarity
     evaluation: Evaluation
     oodTest: NotRequired[OodTest]
     # Multi-label only: [negative, positive] training images by hospital and finding; 0 if unlabelled or suppressed.
-    taught: NotRequired[dict[str, list[list[int]]]]
+    trainingCounts: NotRequired[dict[str, list[list[int]]]]
 
 
 class BaseModelInfo(TypedDict):
@@ -229,11 +247,11 @@ class ReleaseInfo(Lineage):
     classes: list[str]  # in the order of the outputs
     input: dict[str, Any]  # the input specification; see `datavector.artifacts.base_model`
     opset: int
-    several: NotRequired[bool]  # True for a multi-label model
-    taughtBySite: NotRequired[list[tuple[int, int]]]  # like `taught`, for the reference set
-    pictures: NotRequired[int]  # case-level only: the maximum images per case; counts of images then count cases
-    siteImages: NotRequired[int]  # the size of the reference set
+    multilabel: NotRequired[bool]
+    referenceCounts: NotRequired[list[tuple[int, int]]]  # like `trainingCounts`, for the reference set
+    maxImages: NotRequired[int]  # case-level only: the maximum images per case; counts of images then count cases
+    referenceImages: NotRequired[int]  # the size of the reference set
     software: NotRequired[dict[str, str]]  # DataVector's version at export ("model") and at rendering ("pages")
-    unfamiliar: NotRequired[bool]  # True if the graph has an out-of-distribution score
+    hasOodDetector: NotRequired[bool]  # True if the graph has an out-of-distribution score
     parity: NotRequired[dict[str, float]]  # the fields of `datavector.release.graph.parity_probes.Parity`
     about: NotRequired[dict[str, str]]  # the operator's description of the model; see `datavector.card_fields`

@@ -66,7 +66,7 @@ def _build(folder: Path) -> onnx.ModelProto:
     description = read_description(folder)
     model = Model.open(folder, None, use_gpu=False)
     exported = onnx.load(folder / MODEL_FILE)
-    if description.get("unfamiliar"):
+    if description.get("hasOodDetector"):
         exported.MergeFromString(OOD_OUTPUT_DECLARATION)
     if runtime_restriction(description):
         exported = replace_antialiased_resize(exported, model.input)

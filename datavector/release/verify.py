@@ -7,7 +7,6 @@ at export.
 from __future__ import annotations
 
 import html
-import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
@@ -30,7 +29,7 @@ from datavector.release import (
 from datavector.release.checksums import Differences, hash_files, read_checksums
 from datavector.release.graph.onnx_session import onnx_logits, open_model
 from datavector.release.graph.parity_probes import Parity, compare_logits, load_probes
-from datavector.release.lineage import RELEASE_2, model_metadata, read_description
+from datavector.release.lineage import RELEASE_2, model_metadata, parse_description, read_description
 from datavector.release.schema import ReleaseInfo
 from datavector.release.signature import read_signature
 
@@ -147,10 +146,10 @@ def _check_metadata(release: _Release) -> str:
     mismatched = sorted(key for key in actual.keys() | expected.keys() if actual.get(key) != expected.get(key))
     if mismatched:
         raise _CheckFailed(f"the model and {DESCRIPTION_FILE} differ in {', '.join(mismatched)}")
-    properties = json.loads(release.session.get_modelmeta().description or "{}")  # the ONNX doc string
+    properties = parse_description(release.session.get_modelmeta().description or "{}")  # the ONNX doc string
     for key, default, meaning in (
-        ("several", False, "how many labels an image has"),  # whether the model is multi-label
-        ("pictures", 1, "what has a label"),  # the maximum number of images that are classified together
+        ("multilabel", False, "how many labels an image has"),
+        ("maxImages", 1, "what has a label"),
     ):
         if properties.get(key, default) != release.description.get(key, default):
             raise _CheckFailed(f"the model and {DESCRIPTION_FILE} differ in {meaning}")
@@ -178,7 +177,7 @@ def _check_report(release: _Release) -> str:
 def _check_interface(release: _Release) -> str:
     values = (*release.session.get_inputs(), *release.session.get_outputs())
     signatures = {value.name: (value.type, value.shape) for value in values}
-    is_case_level = release.description.get("pictures", 1) > 1
+    is_case_level = release.description.get("maxImages", 1) > 1
     # By output: whether it has a row per image. A case-level model pools its whole batch into one row.
     outputs = {"logits": not is_case_level, "probabilities": not is_case_level}
     if is_case_level:

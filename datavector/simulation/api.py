@@ -268,7 +268,7 @@ def _test_hospitals(experiment: Experiment) -> list[str]:
 
 def _detect_ood(release: Path | None, experiment: Experiment) -> NDArray[np.bool_] | None:
     """Return which test images `predict` refuses; None without a release that has a detector."""
-    if release is None or not read_description(release).get("unfamiliar"):
+    if release is None or not read_description(release).get("hasOodDetector"):
         return None
     evaluator = experiment.federation.evaluator
     _, is_ood, _ = run_release(Model.open(release, None, use_gpu=evaluator.device.type != "cpu"), evaluator.test)

@@ -79,7 +79,10 @@ def write_evaluation(report: EvaluationReport, evaluation: PatientEvaluation) ->
             )
         )
     if evaluation.flow:
-        report.patients.MergeFrom(exchange_pb2.Patients(**evaluation.flow._asdict(), evaluated=evaluation.people))
+        training, held_out, left_out = evaluation.flow
+        report.patients.MergeFrom(
+            exchange_pb2.Patients(taught=training, held_out=held_out, left_out=left_out, evaluated=evaluation.people)
+        )
     for (trait, value), scores in evaluation.subgroups.items():
         report.groups.add(trait=trait, value=value, scores=_flatten_scores(scores))
     report.about.update(evaluation.about)

@@ -161,7 +161,7 @@ def test_multilabel_release_records_label_counts_per_hospital(store, deliver, tm
     store.write_version(version.name, version.dump())
     build_version(store, version.name)
     assert verify_release(release := store.release(version.name)).ok
-    assert read_description(release)["taught"] == {"north": [[60, 40], [0, 0]], "south": [[0, 0], [60, 20]]}
+    assert read_description(release)["trainingCounts"] == {"north": [[60, 40], [0, 0]], "south": [[0, 0], [60, 20]]}
 
 
 def test_frozen_layer_activations_of_reference_set_are_computed_once(store, prepare, monkeypatch, tmp_path):

@@ -43,7 +43,9 @@ def count_predicted(release, records, label):
 @pytest.mark.slow
 @pytest.mark.parametrize("labels", [CLASSES, FINDINGS], ids=["multiclass", "multilabel"])
 def test_pages_count_the_decisions_of_predict(tiny_release, tmp_path, labels, capsys):
-    source = tiny_release if labels is CLASSES else release_of(tmp_path, multilabel_classes(FINDINGS), taught={})
+    source = (
+        tiny_release if labels is CLASSES else release_of(tmp_path, multilabel_classes(FINDINGS), trainingCounts={})
+    )
     release = notice_bright(source, tmp_path / "model", limit=170)
     random = np.random.default_rng(0)
     rows = ["file,patient," + ("label" if labels is CLASSES else ",".join(FINDINGS))]

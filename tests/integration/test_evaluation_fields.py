@@ -36,7 +36,7 @@ def populated_evaluation(*, is_multilabel: bool) -> tuple[PatientEvaluation, Cla
     logits = random.normal(size=(47, 4))
     results = evaluate_logits(labels, logits, min_patients=5, is_ood=np.arange(47) < 2)
     subgroups = evaluate_subgroups(labels[2:], logits[2:], [], [{"sex": "female"}] * 45, 5)
-    flow = PatientFlow(taught=90, held_out=52, left_out=5)
+    flow = PatientFlow(training=90, held_out=52, left_out=5)
     return PatientEvaluation(results, subgroups, {"labels": "histology"}, False, flow, PatientIds.SOME, 45), classes
 
 

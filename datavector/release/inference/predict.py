@@ -49,7 +49,14 @@ from datavector.release.inference.prediction_types import (
     Prediction,
 )
 from datavector.release.inference.prevalence import Prevalence
-from datavector.release.lineage import calibrations, critical_class, has_provisional_head, read_description, thresholds
+from datavector.release.lineage import (
+    calibrations,
+    critical_class,
+    has_provisional_head,
+    parse_description,
+    read_description,
+    thresholds,
+)
 from datavector.release.signature import read_signature
 
 # A placeholder for datavector-release/2, whose ONNX metadata have no `input` and are recognised by `calibrated_sha256`.
@@ -109,7 +116,7 @@ class Model:
         model_meta = runtime.session.get_modelmeta()
         metadata = model_meta.custom_metadata_map
         try:
-            properties = json.loads(model_meta.description or "{}")  # the ONNX doc string holds JSON
+            properties = parse_description(model_meta.description or "{}")  # the ONNX doc string holds JSON
             loaded = cls(
                 runtime=runtime,
                 labels=json.loads(metadata["labels"]),
@@ -118,8 +125,8 @@ class Model:
                 else Input.parse(json.loads(metadata["input"])),
                 version=metadata["version"],
                 thresholds=properties.get("thresholds", {}),
-                is_multilabel=properties.get("several", False),
-                max_images=properties.get("pictures", 1),
+                is_multilabel=properties.get("multilabel", False),
+                max_images=properties.get("maxImages", 1),
                 untrained=properties.get("untrained", ()),
             )
         except (KeyError, ValueError, TypeError, AttributeError, UsageError) as error:
@@ -325,7 +332,7 @@ def _read_metadata(release: Path, signed_digests: Mapping[str, str] | None) -> _
         return _InferenceMetadata(
             thresholds(description),
             calibrations(description),
-            description.get("unfamiliar", False),
+            description.get("hasOodDetector", False),
             description.get("about", {}).get("purpose", ""),
             critical_class(description),
             has_provisional_head(description),

@@ -1,8 +1,8 @@
 """The per-hospital tables of `report.html`: patient flow, and results at the release's thresholds.
 
 The *patient flow* counts a hospital's patients who were trained on, held out, excluded and evaluated.
-`datavector.release.schema` explains the dictionary keys, such as "points" (thresholds), "found" (true positives) and
-"alarms" (false positives).
+`datavector.release.schema` explains the dictionary keys, such as "points" (thresholds), "truePositives" (true positives) and
+"falsePositives" (false positives).
 """
 
 from __future__ import annotations
@@ -72,8 +72,10 @@ def _total_error_rate(results: HospitalClassResults) -> float:
     """Return the false negative rate plus the false positive rate, summed over thresholds."""
     positives = results["patients"]
     negatives = max(results["others"], 1)
-    miss_rates = [1 - counts["found"] / positives if positives else 0.0 for counts in results["points"].values()]
-    return sum(miss_rates) + float(sum(counts["alarms"] for counts in results["points"].values()) / negatives)
+    miss_rates = [
+        1 - counts["truePositives"] / positives if positives else 0.0 for counts in results["points"].values()
+    ]
+    return sum(miss_rates) + float(sum(counts["falsePositives"] for counts in results["points"].values()) / negatives)
 
 
 class FalsePositiveOutlier(NamedTuple):
@@ -107,7 +109,7 @@ def find_false_positive_outlier(
         for hospital, results in rows:
             negatives = results["others"]
             for threshold, point in without_aliases(pooled[label]["points"]).items():
-                false_positives = results["points"][threshold]["alarms"]
+                false_positives = results["points"][threshold]["falsePositives"]
                 pooled_rate = 1 - point["specificity"][0]
                 if negatives and wilson_estimate(false_positives, negatives).low > pooled_rate:
                     outliers.append(

@@ -35,7 +35,7 @@ def leading_auroc(results: ClassResults | Metrics | SubgroupResults) -> Interval
 
 def unranked_pairs(release: ReleaseInfo) -> list[ClassPair]:
     """Return the pairs of classes that the leading AUROC never ranks, the most often confused first."""
-    if release.get("several") or AurocKind.of(release) is not AurocKind.WITHIN:
+    if release.get("multilabel") or AurocKind.of(release) is not AurocKind.WITHIN:
         return []
     evaluation = release["evaluation"]
     tables = filter(None, (metrics.get("byClass") for metrics in evaluation["hospitals"].values()))
@@ -57,7 +57,7 @@ def describe_mean_auroc(release: ReleaseInfo) -> str:
         return ""
     scored = sum(leading_auroc(results) is not None for results in results_by_class(release).values())
     total = len(release["classes"])
-    coverage = f", over {scored} of {total} {'findings' if release.get('several') else 'classes'}"
+    coverage = f", over {scored} of {total} {'findings' if release.get('multilabel') else 'classes'}"
     figure = f"{format_percent_interval(estimate)} on the hospitals' held-out data"
     return f"Its mean {AurocKind.of(release).value} is {figure}{coverage if scored < total else ''}."
 

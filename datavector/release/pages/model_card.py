@@ -45,8 +45,7 @@ def model_card(release: ReleaseInfo) -> str:
     _, title, text = headline(release)
     return render(
         Path(__file__).with_name("card.md"),
-        # Defaults of optional keys: not multi-label, and no out-of-distribution score.
-        release={"several": False, "unfamiliar": False, **release},
+        release={"multilabel": False, "hasOodDetector": False, **release},
         title=title,
         text=text.replace("\n", " "),
         caution=pretrained_origin(release["base"]).licence_warning,

@@ -53,7 +53,7 @@ def describe_evaluated(release: ReleaseInfo) -> str:
     hospitals = release["evaluation"]["hospitals"]
     people = format_count(sum(map(_count_people, hospitals.values())), f"held-out {person_noun(release)}")
     text = f"It was evaluated on {people} of {format_list(sorted(hospitals), 5)}."
-    if counted_noun(release) != person_noun(release) and not release.get("several"):
+    if counted_noun(release) != person_noun(release) and not release.get("multilabel"):
         pairs = format_count(sum(map(_count_pairs, hospitals.values())), counted_noun(release))
         text += f" Some have {unit(release)}s with different labels, so the results count {pairs}."
     return f"{text} {double_counting_warning(release)}".strip()
@@ -64,7 +64,7 @@ def double_counting_warning(release: ReleaseInfo) -> str:
     names = [
         name
         for name, metrics in sorted(release["evaluation"].get("hospitals", {}).items())
-        if not (metrics.get("countsPeople") or release.get("several") or _patient_ids(metrics) is PatientIds.NONE)
+        if not (metrics.get("countsPeople") or release.get("multilabel") or _patient_ids(metrics) is PatientIds.NONE)
     ]
     return f"At {format_list(names)}, a patient with several labels counts once for each." if names else ""
 

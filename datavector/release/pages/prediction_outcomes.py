@@ -1,7 +1,7 @@
 """Per-class patient counts of a release: true positives, false negatives and out-of-distribution patients.
 
 The counts come from `release.json`, whose keys `datavector.release.schema` explains: "refused" is out-of-distribution
-(OOD), "found" is true positives, "alarms" is false positives, "others" is negatives, and "points" is thresholds.
+(OOD), "truePositives" is true positives, "falsePositives" is false positives, "others" is negatives, and "points" is thresholds.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def served_decisions(release: ReleaseInfo) -> dict[str, ClassDecisions]:
 
     Thresholds are edges of the histograms' bins, so all patients of a bin get the decision of its centre.
     """
-    if not release.get("unfamiliar"):
+    if not release.get("hasOodDetector"):
         return {}
     by_label = thresholds(release)
     histograms = release["evaluation"].get("scores", ())
@@ -140,8 +140,8 @@ def at_sensitive_threshold(release: ReleaseInfo, label: str) -> ThresholdOutcome
     with_positives = [results for results in hospitals if results["patients"]]
     return ThresholdOutcome(
         name,
-        sum(results["points"][name]["found"] for results in with_positives),
+        sum(results["points"][name]["truePositives"] for results in with_positives),
         sum(results["patients"] or 0 for results in with_positives),
-        sum(results["points"][name]["alarms"] for results in hospitals),
+        sum(results["points"][name]["falsePositives"] for results in hospitals),
         sum(results["others"] for results in hospitals),
     )

@@ -73,7 +73,7 @@ SCRIPT = Script.read(Path(__file__).with_name("report.js"))
 
 def report_page(release: ReleaseInfo) -> str:
     """Render the report from the content of `release.json`."""
-    similarity = release["cohort"]  # the norms and cosine similarities of the merged vectors
+    similarity = release["similarity"]
     evaluation = release["evaluation"]
     classes = release["classes"]
     hospitals = training_hospitals(release["inputs"])

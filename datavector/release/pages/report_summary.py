@@ -75,7 +75,7 @@ def _describe_contradictions(release: ReleaseInfo) -> list[str]:
 def describe_failed_detector(release: ReleaseInfo) -> str:
     """Say that the out-of-distribution detector has failed its test; "" if it has passed, or was never fitted."""
     test = release.get("oodTest")
-    if test is None or release.get("unfamiliar"):
+    if test is None or release.get("hasOodDetector"):
         return ""
     flagged = f"{test['flagged']} of {test['images']}"
     return f"It has no out-of-distribution detector: the fitted one flagged only {flagged} synthetic foreign images."
@@ -138,9 +138,9 @@ def _describe_others(release: ReleaseInfo, counts: ClassDecisions) -> str:
 
 def _explain_top_class(release: ReleaseInfo, label: str) -> str:
     """Say why the title counts no decisions."""
-    rule = "a score of 0.5 or more" if release.get("several") else "the most probable class"
+    rule = "a score of 0.5 or more" if release.get("multilabel") else "the most probable class"
     text = f"The first line counts {rule}."
-    if not release.get("unfamiliar"):
+    if not release.get("hasOodDetector"):
         return f"{text} Results have no decision, for lack of an out-of-distribution check."
     return (
         text if label in thresholds(release) else f"{text} Results have no decision on {label}, for lack of thresholds."
@@ -193,9 +193,7 @@ def _describe_population(release: ReleaseInfo, label: str, *, has_decisions: boo
     positives = sum((row["patients"] or 0) + (row.get("refused") or 0) for row in rows)
     if positives and has_decisions:
         reached = (row["points"].get("specificity90") or row["points"].get("confirming") for row in rows)
-        summary += (
-            f" Of {positives} with {label} there: {sum(counts['found'] for counts in reached if counts)} positive."
-        )
+        summary += f" Of {positives} with {label} there: {sum(counts['truePositives'] for counts in reached if counts)} positive."
     elif positives:
         summary += f" Of {positives} with {label} there it detects {true_positives}."
     return summary, True

@@ -5,8 +5,8 @@ items cover those of CLAIM (imaging) and STARD-AI (diagnostic accuracy) that app
 devices and the test's thresholds. What a program cannot know, such as the ethics approval, comes from free-text fields
 (the key "about"; see `datavector.card_fields`).
 
-`datavector.release.schema` explains the keys of `release.json`, such as "several" (multi-label), "site" (the
-aggregator's own labelled images) and "unfamiliar" (out-of-distribution).
+`datavector.release.schema` explains the keys of `release.json`, such as "multilabel" (multi-label), "site" (the
+aggregator's own labelled images) and "hasOodDetector" (out-of-distribution).
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
     base = release["base"]
     hospitals = training_hospitals(release["inputs"])
     classes = release["classes"]
-    label_noun = "finding" if release.get("several") else "class"
+    label_noun = "finding" if release.get("multilabel") else "class"
     sample_unit = unit(release)
     noun = counted_noun(release)
     yield (
@@ -73,7 +73,7 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
     sources = [
         f"{entry['hospital']} ({format_count(entry['sampleCount'], f'training {sample_unit}')})" for entry in hospitals
     ]
-    if reference_size := release.get("siteImages"):
+    if reference_size := release.get("referenceImages"):
         size = format_count(reference_size, sample_unit)
         sources.append(f"the aggregator's reference set ({size}; source: {about.get('site', MISSING)})")
     yield (
@@ -158,13 +158,13 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
     yield (
         "27a",
         "Out-of-distribution images",
-        f"{with_detector if release.get('unfamiliar') else without_detector}: check image quality first",
+        f"{with_detector if release.get('hasOodDetector') else without_detector}: check image quality first",
     )
     yield "27b", "Who may use it", about.get("users", MISSING)
 
 
 def _format_case_pooling(release: ReleaseInfo) -> str:
-    max_images = release.get("pictures", 1)
+    max_images = release.get("maxImages", 1)
     return f": up to {max_images} images, whose logits are pooled by a soft maximum" if max_images > 1 else ""
 
 
@@ -179,8 +179,8 @@ def _format_partition(release: ReleaseInfo) -> str:
 def _format_sample_size(release: ReleaseInfo) -> str:
     """Describe how many patients each hospital had, trained on and evaluated."""
     descriptions = [
-        f"{name} had {format_count(flow['had'], person_noun(release, name))} "
-        f"({flow['taught']} used in training, {flow['counted']} evaluated)"
+        f"{name} had {format_count(flow['total'], person_noun(release, name))} "
+        f"({flow['training']} used in training, {flow['counted']} evaluated)"
         for name, metrics in release["evaluation"]["hospitals"].items()
         if (flow := metrics.get("patients"))
     ]
@@ -194,7 +194,7 @@ def _format_missing_data(release: ReleaseInfo) -> str:
     excluded = {name: flow["leftOut"] for name, metrics in hospitals.items() if (flow := metrics.get("patients"))}
     noun = person_noun(release)
     texts = ["Images that cannot be read are excluded; nothing is imputed"]
-    if release.get("several"):
+    if release.get("multilabel"):
         texts.append("An image without a label for a finding is used neither to train nor to evaluate that finding")
     texts.append(f"Hospitals suppress classes with few {noun}s")
     if rare_classes := release["evaluation"].get("rest"):

@@ -157,7 +157,7 @@ def test_ood_patients_are_counted_separately_from_confusion_matrix(aggregator, e
         replace(outputs, logits=outputs.logits[in_distribution]).confusion(VALIDATION.labels[in_distribution]),
     )
     assert aggregator.receiver.store.load_evaluations(VERSION)["north"].flow == PatientFlow(
-        taught=27, held_out=9, left_out=0
+        training=27, held_out=9, left_out=0
     )
 
 
@@ -213,7 +213,7 @@ def test_rare_class_patients_are_pooled_or_reported_as_left_out(aggregator, eval
     evaluation = aggregator.receiver.store.load_evaluations(VERSION)["north"]
     assert (evaluation.counts.patients, evaluation.counts.confusion.sum()) == (counted, 4)
     left_out = 0 if counted == len(kept) else 4
-    assert evaluation.flow == PatientFlow(taught=28, held_out=counted + left_out, left_out=left_out), (
+    assert evaluation.flow == PatientFlow(training=28, held_out=counted + left_out, left_out=left_out), (
         "26 and 2 are rounded up"
     )
 

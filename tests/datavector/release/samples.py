@@ -40,7 +40,7 @@ def lineage(version: str = "brain-0123456789", **changes: object) -> Lineage:
         "method": {"name": "sum", "parameters": {"scale": 1.0}},
         "weights_sha256": "1" * 64,
         "head": {"kind": "site", "hospitals": {}, "images": 100, "note": ""},
-        "cohort": {"hospitals": ["north", "south"], "norms": [6.4, 5.9], "cosine": [[1.0, -0.14], [-0.14, 1.0]]},
+        "similarity": {"hospitals": ["north", "south"], "norms": [6.4, 5.9], "cosine": [[1.0, -0.14], [-0.14, 1.0]]},
         "evaluation": evaluate_reference_set(None),
         **changes,
     }
@@ -113,7 +113,7 @@ def train(network: nn.Module, size: int = INPUT.size) -> nn.Module:
 
 def release_multilabel(folder: Path, taught: object) -> Path:
     """Write a multi-label release of Tiny. `taught` is the lineage's training counts by hospital."""
-    return release_of(folder, multilabel_classes(FINDINGS), values="grey", taught=taught)
+    return release_of(folder, multilabel_classes(FINDINGS), values="grey", trainingCounts=taught)
 
 
 def release_of(

@@ -38,7 +38,14 @@ def test_hospital_metrics_include_patients_of_rare_classes():
         (is_correct[labels == 0].mean() + is_correct[labels == 1].mean()) / 2, abs=1e-4
     )
     assert (north["images"], north["classes"], north["commonest"]) == (67, 2, round(40 / 67, 4))
-    assert north["patients"] == {"had": 167, "taught": 100, "heldOut": 67, "leftOut": 0, "refused": None, "counted": 67}
+    assert north["patients"] == {
+        "total": 167,
+        "training": 100,
+        "heldOut": 67,
+        "leftOut": 0,
+        "refused": None,
+        "counted": 67,
+    }
 
 
 def test_single_reported_class_has_no_balanced_accuracy_and_counts_excluded_patients():
@@ -68,7 +75,10 @@ def test_per_hospital_counts_at_thresholds_match_raw_scores():
         assert class_metrics["recognised"] == (logits.argmax(axis=1)[is_positive] == 1).sum()
         for point, counts in class_metrics["points"].items():
             above = scores[:, 1] >= evaluation["byClass"][1]["points"][point]["threshold"]
-            assert counts == {"found": (above & is_positive).sum(), "alarms": (above & ~is_positive).sum()}
+            assert counts == {
+                "truePositives": (above & is_positive).sum(),
+                "falsePositives": (above & ~is_positive).sum(),
+            }
     rare = evaluation["hospitals"]["north"]["byClass"][2]
     assert (rare["patients"], rare["others"]) == (None, 60), "some of the other 7 patients may have this class"
     assert evaluation["rest"]["patients"] == 7

@@ -28,6 +28,7 @@ from datavector.release.graph.onnx_session import onnx_logits, open_model
 from datavector.release.graph.parity_probes import generate_probes, load_probes
 from datavector.release.graph.trace_base_model import ServedNetwork, torch_logits, write_graph
 from datavector.release.inference.predict import predict
+from datavector.release.lineage import parse_description
 from datavector.release.pages.model_card import model_card
 from datavector.release.standalone_onnx import export_release
 from datavector.release.verify import verify_release
@@ -242,7 +243,7 @@ def test_update_evaluation_rewrites_reports_but_not_model(release_copy: Path, ba
         "MODEL_CARD.md", "SHA256SUMS", "model_card.json", "release.json", "report.html",
     }  # fmt: skip
     assert verify_release(release_copy).ok
-    assert json.loads(after["release.json"])["evaluation"] == json.loads(json.dumps(evaluation))
+    assert parse_description(after["release.json"])["evaluation"] == json.loads(json.dumps(evaluation))
     assert evaluation["all"]["images"] == 52
     assert {name: metrics["external"] for name, metrics in evaluation["hospitals"].items()} == {
         "north": False,

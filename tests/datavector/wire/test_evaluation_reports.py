@@ -72,7 +72,7 @@ def test_rare_class_results_use_a_separate_field_that_older_aggregators_can_igno
     labels = np.repeat([0, 1, 2], [20, 3, 4])
     logits = rng.normal(0, 2, (27, NUM_CLASSES))
     sent = PatientEvaluation(
-        evaluate_logits(labels, logits, min_patients=5), flow=PatientFlow(taught=90, held_out=30, left_out=3)
+        evaluate_logits(labels, logits, min_patients=5), flow=PatientFlow(training=90, held_out=30, left_out=3)
     )
     message = to_report(sent)
     assert (sum(message.validation.images), sum(message.validation.rest.bin_images)) == (20, 7)

@@ -50,7 +50,7 @@ def test_model_card_states_which_classes_are_uncalibrated(
 def test_model_card_documents_ood_output_only_if_model_has_detector(tiny_release: Path) -> None:
     description = read_description(tiny_release)
     assert "ood_score" not in model_card(description)
-    card = model_card({**description, "unfamiliar": True})
+    card = model_card({**description, "hasOodDetector": True})
     assert "1 or more for an out-of-distribution image" in card
     assert "If `ood_score` is 1 or more, do not rely on them." in card
     assert "datavector release export" in card

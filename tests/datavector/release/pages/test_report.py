@@ -115,7 +115,7 @@ def skin_result(seed: int, shift: float = 0) -> PatientEvaluation:
         random.normal(0, 1.5, (130, len(SKIN_CLASSES))) + 3 * np.eye(len(SKIN_CLASSES))[labels] + [shift, 0, 0, 0, 0]
     )
     results = evaluate_logits(labels, logits, min_patients=5)
-    flow = PatientFlow(taught=300, held_out=130, left_out=130 - results.patients)
+    flow = PatientFlow(training=300, held_out=130, left_out=130 - results.patients)
     return PatientEvaluation(results, flow=flow, patient_ids=PatientIds.ALL)
 
 
@@ -173,7 +173,7 @@ def large_release(unevaluated: dict[str, Any], hospitals: int, classes: int) -> 
         "classes": [f"class {number}" for number in range(classes)],
         "inputs": inputs,
         "head": HEAD | {"hospitals": dict.fromkeys(names, 0.01)},
-        "cohort": {"hospitals": names, "norms": [1.0] * hospitals, "cosine": cosine.tolist()},
+        "similarity": {"hospitals": names, "norms": [1.0] * hospitals, "cosine": cosine.tolist()},
         "evaluation": add_hospital_results(evaluate_reference_set(None), results, frozenset(names)),
     }
 
@@ -228,7 +228,7 @@ PATIENT_CLAIMS = r"\d patients|(?<!own )held-out patients|other patients|by pati
     ],
 )
 def test_report_makes_no_patient_level_claims_without_patient_ids(clinics, patient_ids, max_images, noun, warning):
-    release = evaluated_with(clinics | {"pictures": max_images}, *map(PatientIds, patient_ids))
+    release = evaluated_with(clinics | {"maxImages": max_images}, *map(PatientIds, patient_ids))
     assert not any(metrics["byPatient"] for metrics in release["evaluation"]["hospitals"].values())
     for text in (text_of(report_page(release)), model_card(release)):
         assert f"388 held-out {noun}" in text
@@ -309,14 +309,14 @@ def test_specificity_equals_direct_count_with_suppressed_classes(unevaluated):
 def test_report_distinguishes_two_vectors_of_one_hospital(reference_only):
     cosine = [[1.0, 0.9, 0.1], [0.9, 1.0, 0.2], [0.1, 0.2, 1.0]]
     cohort = {"hospitals": ["north", "north", "south"], "norms": [6.4, 6.1, 5.9], "cosine": cosine}
-    text = text_of(report_page(reference_only | {"cohort": cohort}))
+    text = text_of(report_page(reference_only | {"similarity": cohort}))
     assert "6.40, 6.10" in text
     assert "north 1.00 0.90 0.10 north (2) 0.90 1.00 0.20 south 0.10 0.20 1.00" in text
 
 
 def test_report_renders_with_zero_norm_vectors(reference_only):
-    zero_norms = reference_only["cohort"] | {"norms": [0.0] * len(reference_only["cohort"]["norms"])}
-    assert "norm of its vector" in text_of(report_page(reference_only | {"cohort": zero_norms}))
+    zero_norms = reference_only["similarity"] | {"norms": [0.0] * len(reference_only["similarity"]["norms"])}
+    assert "norm of its vector" in text_of(report_page(reference_only | {"similarity": zero_norms}))
 
 
 def test_report_shows_provenance_of_head_and_weights(reference_only, evaluated):
@@ -370,7 +370,7 @@ def with_ood_patients(result: PatientEvaluation, *ood_patients: int) -> PatientE
 
 def test_headline_reports_sensitivity_of_critical_class(reference_only):
     hospitals = {"north": with_ood_patients(HOSPITAL_RESULTS["north"], 0, 3), "west": HOSPITAL_RESULTS["west"]}
-    critical = {**reference_only, "about": {"critical": "melanoma"}, "unfamiliar": True, "head": HEAD}
+    critical = {**reference_only, "about": {"critical": "melanoma"}, "hasOodDetector": True, "head": HEAD}
 
     def headline_for(**results: PatientEvaluation) -> tuple[str, str, str]:
         evaluation = add_hospital_results(reference_only["evaluation"], results, frozenset(HOSPITALS))
@@ -400,7 +400,7 @@ def test_headline_reports_sensitivity_of_critical_class(reference_only):
 def test_report_counts_ood_patients_in_separate_column(reference_only):
     results = {"north": with_ood_patients(HOSPITAL_RESULTS["north"], 0, 3), "west": HOSPITAL_RESULTS["west"]}
     release = reference_only | {
-        "unfamiliar": True,
+        "hasOodDetector": True,
         "evaluation": add_hospital_results(reference_only["evaluation"], results, frozenset()),
     }
     text = text_of(report_page(release))
@@ -418,7 +418,7 @@ def test_report_includes_hospital_whose_patients_are_all_ood(reference_only):
     all_ood = evaluate_logits([1, 1, 1], np.zeros((3, 2)), is_ood=np.ones(3, dtype=bool))
     results = {"north": PatientEvaluation(all_ood, patient_ids=PatientIds.ALL)}
     release = reference_only | {
-        "unfamiliar": True,
+        "hasOodDetector": True,
         "evaluation": add_hospital_results(reference_only["evaluation"], results, frozenset()),
     }
     assert headline(release)[1].endswith(
@@ -438,7 +438,7 @@ def test_report_lists_thresholds_with_intervals_and_without_legacy_names(evaluat
 def test_report_flags_hospital_with_excess_false_positives(clinics, evaluated):
     text = text_of(report_page(clinics))
     class_metrics = clinics["evaluation"]["hospitals"]["rosendahl"]["byClass"][0]
-    false_positives = class_metrics["points"]["sensitivity95"]["alarms"]
+    false_positives = class_metrics["points"]["sensitivity95"]["falsePositives"]
     negatives = class_metrics["others"]
     assert (
         f"At rosendahl, sensitivity95 gives {false_positives} false positives for melanoma among {negatives} patients"
@@ -593,7 +593,7 @@ def test_model_card_states_excluded_patients_and_ood_detection(clinics):
     assert "rosendahl had 430 patients (300 used in training, 128 evaluated)" in texts["Sample size"]
     assert texts["Missing data"].endswith("Held-out patients excluded for either reason, rounded up: rosendahl 2")
     assert texts["Out-of-distribution images"].startswith("The model does not detect them")
-    texts_with_ood = {item["title"]: item["text"] for item in card_items(clinics | {"unfamiliar": True})["items"]}
+    texts_with_ood = {item["title"]: item["text"] for item in card_items(clinics | {"hasOodDetector": True})["items"]}
     assert texts_with_ood["Out-of-distribution images"].startswith("The model refuses many of them")
 
 
@@ -678,7 +678,7 @@ def with_optional_tables(release: dict[str, Any]) -> dict[str, Any]:
         )
         for name, result in CLINIC_RESULTS.items()
     }
-    return release | {"pictures": 5, "evaluation": add_hospital_results(release["evaluation"], results, frozenset())}
+    return release | {"maxImages": 5, "evaluation": add_hospital_results(release["evaluation"], results, frozenset())}
 
 
 def as_multilabel(release: dict[str, Any]) -> dict[str, Any]:
@@ -687,7 +687,7 @@ def as_multilabel(release: dict[str, Any]) -> dict[str, Any]:
     logits = random.normal(size=(300, 4)) + 2 * np.eye(2)[labels].reshape(300, 4)
     results = {"north": PatientEvaluation(evaluate_logits(labels, logits, is_ood=np.arange(300) < 5))}
     evaluation = add_hospital_results(evaluate_reference_set(None), results, frozenset())
-    findings = {"several": True, "classes": ["pneumothorax", "cardiomegaly"], "taughtBySite": [[20, 5]] * 2}
+    findings = {"multilabel": True, "classes": ["pneumothorax", "cardiomegaly"], "referenceCounts": [[20, 5]] * 2}
     return release | findings | {"evaluation": evaluation}
 
 
@@ -874,7 +874,7 @@ def test_report_of_later_generation_shows_generations_per_hospital(evaluated):
         "vector": "north-2",
         "generation": 1,
     }
-    release = evaluated | {"inputs": [*first_inputs, retrained], "cohort": cohort}
+    release = evaluated | {"inputs": [*first_inputs, retrained], "similarity": cohort}
     page = " ".join(report_page(release).split())
     assert "this one is generation 1" in page
     assert '<td class="n">0, 1</td>' in page
@@ -926,7 +926,7 @@ def test_summary_says_that_a_failed_detector_is_left_out(evaluated):
     tested = evaluated | {"oodTest": {"images": 20, "flagged": 3}}
     assert "no out-of-distribution detector: the fitted one flagged only 3 of 20" in headline(tested).text
     assert "no out-of-distribution detector" in headline(tested | {"evaluation": evaluate_reference_set(None)}).text
-    assert "detector" not in headline(tested | {"unfamiliar": True}).text
+    assert "detector" not in headline(tested | {"hasOodDetector": True}).text
 
 
 @pytest.mark.parametrize(("south", "is_named"), [([1, 2], True), ([0, 1, 2], False)])
