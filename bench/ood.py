@@ -46,7 +46,7 @@ def main() -> None:
         groups[f"foreign: {folder.name}"] = [paths[index] for index in indices]
     rows = {}
     for name, paths in groups.items():
-        flags = [prediction["unfamiliar"] for prediction in predict_or_exit(arguments.release, paths)]
+        flags = [prediction["is_ood"] for prediction in predict_or_exit(arguments.release, paths)]
         rows[name] = [str(len(flags)), "no detector" if None in flags else str(flags.count(True))]
     print_table("Flagged as out-of-distribution", ("Images", "Flagged"), rows)
     if arguments.base and arguments.weights:

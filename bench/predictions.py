@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from datavector.release.inference.predict import predict
-from datavector.release.inference.prediction_types import Prediction
+from datavector.release.inference.predict import Model, predict_with_model
+from datavector.release.inference.prediction_types import RawPrediction
 
 
-def predict_or_exit(release: Path, images: Sequence[Path]) -> Iterator[Prediction]:
-    for prediction in predict(release, images):
+def predict_or_exit(release: Path, images: Sequence[Path]) -> Iterator[RawPrediction]:
+    for prediction in predict_with_model(Model.open(release, None), images, None, ""):
         if "error" in prediction:
             raise SystemExit(f"a prediction failed: {prediction}")
         yield prediction

@@ -54,7 +54,7 @@ _LAZY_EXPORTS = {
     "Estimate": ("datavector.simulation.report.bootstrap", ""),
     "FailedPrediction": ("datavector.release.inference.prediction_types", ""),
     "MergeResult": ("datavector.merge.checkpoints", "merge"),
-    "Prediction": ("datavector.release.inference.prediction_types", ""),
+    "Prediction": ("datavector.release.inference.legacy_format", ""),
     "Release": ("datavector.api.release", ""),
     "Row": ("datavector.simulation.report.results", "simulate"),
     "SimulationResult": ("datavector.simulation.report.results", "simulate"),
@@ -71,7 +71,8 @@ if TYPE_CHECKING:
     from datavector.api.release import Release, load_release
     from datavector.api.vectors import apply_vector, compute_vector, merge_vectors
     from datavector.merge.checkpoints import MergeResult, merge_checkpoints
-    from datavector.release.inference.prediction_types import FailedPrediction, Prediction
+    from datavector.release.inference.legacy_format import Prediction
+    from datavector.release.inference.prediction_types import FailedPrediction
     from datavector.release.inference.result_types import ClassificationResult
     from datavector.release.standalone_onnx import export_release
     from datavector.simulation.api import simulate

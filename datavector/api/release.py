@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from PIL.Image import Image
 
 from datavector.errors import DataError, UsageError
 from datavector.release.inference.heatmap import draw_heatmap, require_label
+from datavector.release.inference.legacy_format import Prediction, to_legacy
 from datavector.release.inference.predict import Model, predict_with_model
-from datavector.release.inference.prediction_types import FailedPrediction, Prediction
+from datavector.release.inference.prediction_types import FailedPrediction, RawPrediction
 from datavector.release.inference.prevalence import Prevalence
 from datavector.release.inference.result_text import summarize
 from datavector.release.inference.result_types import ClassificationResult
@@ -46,7 +47,7 @@ class Release:
             images: one path or several.
             series: the SeriesDescription to select in each case; by default the series with the most images.
         """
-        return [file_result(prediction, self._model) for prediction in self.predict(images, series=series)]
+        return [file_result(prediction, self._model) for prediction in self._predict(images, series)]
 
     def heatmap(self, image: str | Path, *, label: str = "", series: str = "") -> Image:
         """Return an image, or a case's key image, with the regions that support a class in colour.
@@ -69,8 +70,13 @@ class Release:
         self, images: str | Path | Iterable[str | Path], *, series: str = ""
     ) -> list[Prediction | FailedPrediction]:
         """Like `classify`, but return the legacy format, with probabilities even for out-of-distribution images."""
+        return [*map(to_legacy, self._predict(images, series))]
+
+    def _predict(
+        self, images: str | Path | Iterable[str | Path], series: str
+    ) -> Iterator[RawPrediction | FailedPrediction]:
         paths = [user_path(images)] if isinstance(images, str | os.PathLike) else [*map(user_path, images)]
-        return list(predict_with_model(self._model, paths, self._prevalence, series))
+        return predict_with_model(self._model, paths, self._prevalence, series)
 
 
 def load_release(path: str | Path, *, ca: str | Path | None = None, prevalence: str | Path | None = None) -> Release:

@@ -67,6 +67,7 @@ def predict(
     """Classify images or studies with a release."""
     from datavector.release.inference.heatmap import draw_heatmap, require_label
     from datavector.release.inference.heatmap_file import free_heatmap_path, save_heatmap
+    from datavector.release.inference.legacy_format import to_legacy
     from datavector.release.inference.predict import open_with_prevalence, predict_with_model
     from datavector.release.inference.result_text import DISCLAIMER, format_result
     from datavector.release.inference.results import file_result
@@ -91,7 +92,7 @@ def predict(
         if format == "table":
             typer.echo(f"{format_result(result, model)}\n")
         else:
-            typer.echo(json.dumps(result if format == "api" else prediction, ensure_ascii=False))
+            typer.echo(json.dumps(result if format == "api" else to_legacy(prediction), ensure_ascii=False))
         if result["status"] == "out_of_distribution":
             log(printable(f"warning: {result['file']} is refused as out of distribution: use no prediction for it"))
         if heatmaps and result["status"] == "classified":

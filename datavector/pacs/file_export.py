@@ -11,10 +11,12 @@ from datavector.pacs.predictions import SamplePrediction
 from datavector.pacs.result_objects import build_result, read_study_uid
 from datavector.pacs.study_spool import ResultLog, ResultRecord, digest, object_uids
 from datavector.release.inference.predict import Model
-from datavector.release.inference.prediction_types import FailedPrediction, Prediction
+from datavector.release.inference.prediction_types import FailedPrediction, RawPrediction
 
 
-def export_predictions(folder: Path, predictions: Iterable[Prediction | FailedPrediction], model: Model) -> list[Path]:
+def export_predictions(
+    folder: Path, predictions: Iterable[RawPrediction | FailedPrediction], model: Model
+) -> list[Path]:
     """Write a report and a page for each study, and record them in `results.jsonl`. Failed predictions are skipped.
 
     Raises:
@@ -25,8 +27,7 @@ def export_predictions(folder: Path, predictions: Iterable[Prediction | FailedPr
     written = list[Path]()
     for prediction in predictions:
         if "error" not in prediction:
-            # `pictures` lists the images of a prediction that was made for several images together.
-            images = [(Path(image["image"]), image["frame"]) for image in prediction.get("pictures", [])]
+            images = [(Path(image["image"]), image["frame"]) for image in prediction.get("images", [])]
             sample = SamplePrediction.of(prediction, images or [(Path(prediction["image"]), 0)], model)
             studies[read_study_uid(sample.images[0][0])].append(sample)
     for study, samples in studies.items():

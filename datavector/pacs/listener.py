@@ -291,7 +291,7 @@ def _defects(study_prediction: StudyPrediction) -> list[str]:
     for index, sample in enumerate(study_prediction.samples):
         if "error" in sample.prediction:
             defects.append(sample.prediction["error"])
-        elif sample.prediction["unfamiliar"]:
+        elif sample.prediction["is_ood"]:
             defects.append(f"{index} out of distribution")
     return defects
 

@@ -1,6 +1,6 @@
 """The predictions for a DICOM study, with the images that they are based on.
 
-In a case's prediction, `pictures` lists the images, and `decided_by` names the one that contributes most to each class.
+In a case's prediction, `images` lists the images, and `decided_by` names the one that contributes most to each class.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import NamedTuple, TypedDict, final
 from datavector.artifacts.base_model import Input
 from datavector.data import ImageRef
 from datavector.release.inference.predict import Model
-from datavector.release.inference.prediction_types import Prediction
+from datavector.release.inference.prediction_types import RawPrediction
 from datavector.release.inference.result_text import summarize
 from datavector.release.inference.results import to_result
 
@@ -29,29 +29,29 @@ class SamplePrediction(NamedTuple):
 
     Attributes:
         prediction: the prediction, or the reason why there is none.
-        images: for a case, in the order of `prediction["pictures"]`; else the only image.
+        images: for a case, in the order of `prediction["images"]`; else the only image.
         intended_use: of the model; "" if it is not stated.
         headline: as `predict` prints it.
         warning: about the model, as that it is provisional.
     """
 
-    prediction: Prediction | NoPrediction
+    prediction: RawPrediction | NoPrediction
     images: Sequence[ImageRef]
     intended_use: str = ""
     headline: str = ""
     warning: str = ""
 
     @classmethod
-    def of(cls, prediction: Prediction, images: Sequence[ImageRef], model: Model) -> SamplePrediction:
+    def of(cls, prediction: RawPrediction, images: Sequence[ImageRef], model: Model) -> SamplePrediction:
         headline = summarize(to_result(prediction, model), model.critical).title
         return cls(prediction, images, model.intended_use, headline, model.warning)
 
     def decisive_image(self, label: str) -> ImageRef:
         """Return the image that contributes most to a class's probability."""
-        if "error" in self.prediction or "pictures" not in self.prediction:
+        if "error" in self.prediction or "images" not in self.prediction:
             return self.images[0]
         decisive = self.prediction["decided_by"][label]
-        sources = [(image["image"], image["frame"]) for image in self.prediction["pictures"]]
+        sources = [(image["image"], image["frame"]) for image in self.prediction["images"]]
         return self.images[sources.index((decisive["image"], decisive["frame"]))]
 
 

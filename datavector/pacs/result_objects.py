@@ -183,10 +183,10 @@ def _measurement_groups(
     """Build one group per class, with its decisive image. An error or OOD input gives one group without scores."""
     prediction = sample.prediction
     use = _private_code("research", "Research only, no medical device")
-    unfamiliar = {True: YES, False: NO, None: UNKNOWN}[None if "error" in prediction else prediction["unfamiliar"]]
+    ood_code = {True: YES, False: NO, None: UNKNOWN}[None if "error" in prediction else prediction["is_ood"]]
     common_evaluations = [
         QualitativeEvaluation(_private_code("use", "Use of this answer"), use),
-        QualitativeEvaluation(_private_code("unfamiliar", "Unlike all that the model knows"), unfamiliar),
+        QualitativeEvaluation(_private_code("unfamiliar", "Unlike all that the model knows"), ood_code),
     ]
     if is_partial:
         common_evaluations.append(QualitativeEvaluation(_private_code("partial", "Partial study"), YES))
@@ -206,7 +206,7 @@ def _measurement_groups(
         common_evaluations[1] = QualitativeEvaluation(
             _private_code("error", "No answer"), _private_code(prediction["error"], prediction["error"])
         )
-    if "error" in prediction or prediction["unfamiliar"]:
+    if "error" in prediction or prediction["is_ood"]:
         return [build_group("no answer", sample.images[0], qualitative_evaluations=common_evaluations)]
     groups = []
     for label, score in prediction["probabilities"].items():
@@ -259,7 +259,7 @@ def _build_page(
             # Everyone who may open the study sees the page, so it has only summaries: details name files.
             notes += [note.summary for note in sample.prediction.get("left_out", ())]
             scores = sample.prediction["probabilities"]
-            if not sample.prediction["unfamiliar"]:
+            if not sample.prediction["is_ood"]:
                 path, frame = sample.decisive_image(max(scores, key=scores.__getitem__))
             thumbnail = (
                 ImageDataset([ImageRecord(path, (), frame=frame)])

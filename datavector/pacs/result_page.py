@@ -17,7 +17,7 @@ from PIL import Image, ImageDraw
 
 from datavector.pacs.predictions import NoPrediction
 from datavector.release.formatting import without_aliases
-from datavector.release.inference.prediction_types import Prediction
+from datavector.release.inference.prediction_types import RawPrediction
 from datavector.release.inference.result_text import describe_intended_use
 from datavector.utils.fonts import legible, load_font
 
@@ -41,7 +41,7 @@ class Block(NamedTuple):
         position: the image's series and number, as text.
     """
 
-    prediction: Prediction | NoPrediction
+    prediction: RawPrediction | NoPrediction
     thumbnail: NDArray[np.uint8]
     position: str
     headline: str = ""
@@ -122,7 +122,7 @@ def _block_lines(block: Block) -> Iterator[Sequence[Text]]:
     if "error" in prediction:
         yield from _no_scores(prediction["error"], block.position)
         return
-    if prediction["unfamiliar"]:
+    if prediction["is_ood"]:
         yield from _no_scores("this is unlike all that the model knows", block.position)
         return
     yield (Text(class_x, block.headline, size=20),)
@@ -141,10 +141,10 @@ def _block_lines(block: Block) -> Iterator[Sequence[Text]]:
     if (omitted := len(highest) - MAX_CLASSES) > 0:
         yield (Text(class_x, f"and {omitted} others with lower scores", GREY, 15),)
     yield (Text(class_x, "A score is not the patient's risk.", GREY, 15),)
-    if "local_probabilities" in prediction and (here := prediction.get("here")):
-        labels = here.get("label") or ", ".join(here["findings"]) or "no finding"
+    if "local_probabilities" in prediction and (adjusted := prediction.get("adjusted")):
+        labels = adjusted.get("label") or ", ".join(adjusted["findings"]) or "no finding"
         yield (Text(class_x, f"Adapted to this hospital's patients, the model predicts: {labels}.", size=15),)
-    if prediction["unfamiliar"] is None:
+    if prediction["is_ood"] is None:
         yield (Text(class_x, "This model cannot tell whether it knows such images.", YELLOW, 15),)
     yield (Text(class_x, f"The score for {highest[0][0]} rests most on {block.position}.", GREY, 15),)
 
@@ -154,7 +154,7 @@ def _no_scores(reason: str, position: str) -> Iterator[Sequence[Text]]:
     yield (Text(COLUMNS[0], position, GREY, 15),)
 
 
-def describe_thresholds(prediction: Prediction, label: str) -> str:
+def describe_thresholds(prediction: RawPrediction, label: str) -> str:
     """Describe the thresholds that a class's score reaches."""
     if label in prediction.get("untrained", ()):
         return "unknown: the model is not trained on it"
@@ -164,7 +164,7 @@ def describe_thresholds(prediction: Prediction, label: str) -> str:
     return f"reaches {', '.join(names)}" if names else "reaches none"
 
 
-def reached_thresholds(prediction: Prediction, label: str) -> Sequence[str] | None:
+def reached_thresholds(prediction: RawPrediction, label: str) -> Sequence[str] | None:
     """Return the names of the reached thresholds, without aliases; None if the class has no thresholds yet.
 
     An alias is a second name for the same threshold.

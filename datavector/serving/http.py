@@ -25,8 +25,9 @@ from starlette.types import ASGIApp
 from datavector.data import Note
 from datavector.errors import DataVectorError, NotFound, NotReady
 from datavector.pacs.predictions import SamplePrediction
+from datavector.release.inference.legacy_format import to_legacy
 from datavector.release.inference.predict import Model
-from datavector.release.inference.prediction_types import Prediction
+from datavector.release.inference.prediction_types import RawPrediction
 from datavector.release.inference.results import to_result
 from datavector.serving.auth import Tokens
 from datavector.serving.memory_budget import MEBIBYTE, in_thread
@@ -106,9 +107,9 @@ class ApiHandlers:
         return await self._classify(request, to_result)
 
     async def predict_legacy(self, request: Request) -> Response:
-        return await self._classify(request, lambda prediction, _: prediction)
+        return await self._classify(request, lambda prediction, _: to_legacy(prediction))
 
-    async def _classify(self, request: Request, to_json: Callable[[Prediction, Model], object]) -> Response:
+    async def _classify(self, request: Request, to_json: Callable[[RawPrediction, Model], object]) -> Response:
         """Classify an image file, or a case. An image-level model takes the first file, and notes any others."""
         frame = read_number(request.query_params.get("frame"), "frame is the number of an image in the file, from 1")
         files = await read_files(request, self._max_request_mib)
@@ -179,7 +180,7 @@ def wants_dicom(request: Request) -> bool:
     return "application/dicom" in request.headers.get("accept", "")
 
 
-def write_dicom(files: Sequence[UploadedFile], prediction: Prediction, model: Model, frame: int = 0) -> Response:
+def write_dicom(files: Sequence[UploadedFile], prediction: RawPrediction, model: Model, frame: int = 0) -> Response:
     """Return a prediction as DICOM objects (a structured report and a rendered page), multipart as in DICOMweb.
 
     Raises:
@@ -193,7 +194,7 @@ def write_dicom(files: Sequence[UploadedFile], prediction: Prediction, model: Mo
         raise HTTPException(406, f"this server can only return JSON: {reason}") from error
     with as_files(files) as names:
         paths = {name: path for path, name in names.items()}
-        images = [(paths[entry["image"]], entry["frame"]) for entry in prediction.get("pictures", [])]
+        images = [(paths[entry["image"]], entry["frame"]) for entry in prediction.get("images", [])]
         with client_errors(names):
             result = build_result(
                 [SamplePrediction.of(prediction, images or [(next(iter(names)), frame)], model)],

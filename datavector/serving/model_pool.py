@@ -28,7 +28,7 @@ from datavector.labels import Classes
 from datavector.pacs.predictions import SamplePrediction, StudyPrediction
 from datavector.release import IMAGE_WEIGHTS
 from datavector.release.inference.predict import Model, adjust_for_prevalence
-from datavector.release.inference.prediction_types import Prediction
+from datavector.release.inference.prediction_types import RawPrediction
 from datavector.release.inference.prevalence import Prevalence
 from datavector.serving.memory_budget import (
     DECODE_BYTES_PER_PIXEL,
@@ -85,7 +85,7 @@ class CaseResult(NamedTuple):
         image_weights: each image's pooling weight for each class, shape (images, classes).
     """
 
-    prediction: Prediction
+    prediction: RawPrediction
     image_weights: FloatArray
 
 
@@ -267,7 +267,7 @@ class ModelPool:
         served = self.served.pop(name)
         served.end_reason = self.ended[name] = f"{served.version} {reason}"
 
-    async def classify(self, image: bytes | bytearray, name: str = "", frame: int = 0) -> Prediction:
+    async def classify(self, image: bytes | bytearray, name: str = "", frame: int = 0) -> RawPrediction:
         """Classify one image file with an image-level model.
 
         Raises:
@@ -396,7 +396,7 @@ class ModelPool:
         decoded_count = sum(len(entry.images) for entry in predictions)
         return StudyPrediction(predictions, model.input, unreadable=len(dataset.image_refs) - decoded_count)
 
-    def _add_server_fields(self, served: ServedModel, prediction: Prediction) -> Prediction:
+    def _add_server_fields(self, served: ServedModel, prediction: RawPrediction) -> RawPrediction:
         """Add the prevalence adjustment, the thresholds and the time of confirmation to a prediction."""
         return {
             **adjust_for_prevalence(prediction, served.prevalence),

@@ -87,7 +87,7 @@ class PredictionPage:
             if frame:
                 raise HTTPException(400, f"{served.name} classifies a whole case: leave the frame number empty.")
             prediction, image_weights = await self._models.classify_case(served, files, self._max_request_mib)
-            sources = [(image["image"], image["frame"]) for image in prediction["pictures"]]
+            sources = [(image["image"], image["frame"]) for image in prediction["images"]]
         else:
             if len(files) > 1:
                 raise HTTPException(400, f"{served.name} takes one image: choose one file.")

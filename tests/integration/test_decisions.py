@@ -68,7 +68,7 @@ def test_pages_count_the_decisions_of_predict(tiny_release, tmp_path, labels, ca
             before.images.labels.numpy()[part], before.logits["the release"][part], is_ood=before.is_ood[part]
         )
         hospitals[name] = PatientEvaluation(counts, patient_ids=PatientIds.ALL)
-    description = read_description(release) | {"unfamiliar": True, "about": {"critical": labels[-1].upper()}}
+    description = read_description(release) | {"hasOodDetector": True, "about": {"critical": labels[-1].upper()}}
     (release / "release.json").write_text(json.dumps(description))
     update_evaluation(release, hospitals, frozenset())
     after = evaluate(release, settings, **options)

@@ -41,12 +41,13 @@ from datavector.release import (
 )
 from datavector.release.formatting import model_warning
 from datavector.release.graph.onnx_session import Runtime
+from datavector.release.inference.legacy_format import Prediction, to_legacy
 from datavector.release.inference.prediction_types import (
     DecisiveImage,
     FailedPrediction,
     ImagePrediction,
     ImageSource,
-    Prediction,
+    RawPrediction,
 )
 from datavector.release.inference.prevalence import Prevalence
 from datavector.release.lineage import (
@@ -182,27 +183,29 @@ class Model:
         """
         return dict(zip(self.outputs, self.runtime.run({"images": images}), strict=True))
 
-    def to_prediction(self, outputs: Mapping[str, FloatArray], pictures: Sequence[tuple[str, int]] = ()) -> Prediction:
+    def to_prediction(
+        self, outputs: Mapping[str, FloatArray], image_names: Sequence[tuple[str, int]] = ()
+    ) -> RawPrediction:
         """Turn the raw outputs for one image or one case into a prediction.
 
         Args:
-            pictures: the file name and frame number of each image; only for a case.
+            image_names: the file name and frame number of each image; only for a case.
         """
         probabilities = outputs["probabilities"][0]
         by_label = dict(zip(self.labels, probabilities.tolist(), strict=True))
-        unfamiliar = self.is_ood(outputs) if OOD_SCORE in outputs else None
-        scalings = {} if unfamiliar else self.calibrations  # calibration does not hold out of distribution
+        is_ood = self.is_ood(outputs) if OOD_SCORE in outputs else None
+        scalings = {} if is_ood else self.calibrations  # calibration does not hold out of distribution
         indices, reached = self._decide(probabilities)
         predicted = [self.labels[index] for index in indices]
         above = self.by_class(reached)
-        prediction: Prediction = {
+        prediction: RawPrediction = {
             "probabilities": by_label,
             "calibrated": self.by_class(
                 {label: float(apply_calibration(by_label[label], *scaling)) for label, scaling in scalings.items()}
             ),
             # Omit the classes that reach no threshold ([]), but keep those that have none (None).
             "above": above and {label: names for label, names in above.items() if names != []},
-            "unfamiliar": unfamiliar,
+            "is_ood": is_ood,
             "version": self.version,
         }
         if LOCAL_PROBABILITIES in outputs:
@@ -211,7 +214,7 @@ class Model:
         if self.untrained:
             prediction["untrained"] = [*self.untrained]
         if self.max_images > 1:
-            prediction["decided_by"], prediction["pictures"] = self._describe_case_images(outputs, pictures)
+            prediction["decided_by"], prediction["images"] = self._describe_case_images(outputs, image_names)
         if self.is_multilabel:
             return {"findings": predicted, **prediction}
         return {"label": predicted[0], "probability": by_label[predicted[0]], **prediction}
@@ -242,13 +245,13 @@ class Model:
         return is_case_ood(is_image_ood, outputs["logits"][0], outputs[IMAGE_WEIGHTS], decide_from_logits)
 
     def _describe_case_images(
-        self, outputs: Mapping[str, FloatArray], pictures: Sequence[tuple[str, int]]
+        self, outputs: Mapping[str, FloatArray], image_names: Sequence[tuple[str, int]]
     ) -> tuple[dict[str, DecisiveImage], list[ImagePrediction]]:
         """Return, for a case, the image with the highest pooling weight for each class, and each image's prediction."""
-        is_ood = (outputs[OOD_SCORE][:, 0] >= 1).tolist() if OOD_SCORE in outputs else [None] * len(pictures)
+        flags = (outputs[OOD_SCORE][:, 0] >= 1).tolist() if OOD_SCORE in outputs else [None] * len(image_names)
         sources = [
-            ImageSource(image=name, frame=frame, unfamiliar=unfamiliar)
-            for (name, frame), unfamiliar in zip(pictures, is_ood, strict=True)
+            ImageSource(image=name, frame=frame, is_ood=is_ood)
+            for (name, frame), is_ood in zip(image_names, flags, strict=True)
         ]
         decisive: dict[str, DecisiveImage] = {}
         for label, weights in zip(self.labels, outputs[IMAGE_WEIGHTS].T, strict=True):
@@ -263,9 +266,9 @@ class Model:
 def predict(
     release: Path, images: Sequence[Path], ca: Path | None = None, *, series: str = "", frequencies: Path | None = None
 ) -> Iterator[Prediction | FailedPrediction]:
-    """Load a release at once, and classify image files lazily. `frequencies` is the prevalence file."""
+    """Load a release at once, and classify files lazily, in the legacy format. `frequencies` is the prevalence file."""
     model, prevalence = open_with_prevalence(release, ca, frequencies, on_provider=lambda _: None)
-    return predict_with_model(model, images, prevalence, series)
+    return map(to_legacy, predict_with_model(model, images, prevalence, series))
 
 
 def open_with_prevalence(
@@ -293,7 +296,7 @@ def open_with_prevalence(
 
 def predict_with_model(
     model: Model, images: Sequence[Path], prevalence: Prevalence | None, series: str
-) -> Iterator[Prediction | FailedPrediction]:
+) -> Iterator[RawPrediction | FailedPrediction]:
     """Classify image files with a loaded release, lazily. `series` is the SeriesDescription to select in each case."""
     if model.classes.is_case_level:
         predictions = (_classify_case(model, case, series) for case in group_paths_by_case(images))
@@ -305,9 +308,9 @@ def predict_with_model(
     )
 
 
-def adjust_for_prevalence(prediction: Prediction, prevalence: Prevalence | None) -> Prediction:
-    """Add the prevalence-adjusted prediction under the key "here", if the local prevalence is known."""
-    return cast(Prediction, prevalence.adjust(prediction)) if prevalence else prediction
+def adjust_for_prevalence(prediction: RawPrediction, prevalence: Prevalence | None) -> RawPrediction:
+    """Add the prevalence-adjusted prediction under the key "adjusted", if the local prevalence is known."""
+    return cast(RawPrediction, prevalence.adjust(prediction)) if prevalence else prediction
 
 
 class _InferenceMetadata(NamedTuple):
@@ -373,12 +376,12 @@ def _read_signed(release: Path, name: str, signed_digests: Mapping[str, str]) ->
     return content
 
 
-def _classify(model: Model, image: Path) -> Prediction | FailedPrediction:
+def _classify(model: Model, image: Path) -> RawPrediction | FailedPrediction:
     return _catch_errors(image, lambda: model.to_prediction(model.run(decode(image, model.input)[None])))
 
 
-def _classify_case(model: Model, paths: Sequence[Path], series: str) -> Prediction | FailedPrediction:
-    def classify() -> Prediction:
+def _classify_case(model: Model, paths: Sequence[Path], series: str) -> RawPrediction | FailedPrediction:
+    def classify() -> RawPrediction:
         case = ImageDataset.from_case_files(paths, model.classes, series).load_case(model.input)
         names = [(str(path), frame) for path, frame in case.pictures]
         return {**model.to_prediction(model.run(case.images), names), "left_out": case.left_out}
@@ -386,7 +389,7 @@ def _classify_case(model: Model, paths: Sequence[Path], series: str) -> Predicti
     return _catch_errors(paths[0], classify)
 
 
-def _catch_errors(image: Path, classify: Callable[[], Prediction]) -> Prediction | FailedPrediction:
+def _catch_errors(image: Path, classify: Callable[[], RawPrediction]) -> RawPrediction | FailedPrediction:
     try:
         prediction = classify()
     except DataVectorError as error:

@@ -1,7 +1,4 @@
-"""A prediction in the legacy format of `/predict`, from which `results` makes the current one.
-
-The attribute names are released JSON keys, and cannot be renamed.
-"""
+"""A model's prediction, from which `results` and `legacy_format` make the two formats for clients."""
 
 from __future__ import annotations
 
@@ -17,12 +14,12 @@ class ImageSource(TypedDict):
     Attributes:
         image: the name of its file.
         frame: its number in that file, from 1; 0 if the file has only one image.
-        unfamiliar: whether this image is out-of-distribution; None if the model has no OOD detector.
+        is_ood: whether this image is out-of-distribution; None if the model has no OOD detector.
     """
 
     image: str
     frame: int
-    unfamiliar: bool | None
+    is_ood: bool | None
 
 
 class ImagePrediction(ImageSource):
@@ -54,9 +51,8 @@ class AdjustedPrediction(TypedDict):
     of: str
 
 
-@final
-class Prediction(TypedDict):
-    """The prediction for one image or one case.
+class CommonFields(TypedDict):
+    """The fields of a prediction that are released keys of the legacy format too.
 
     Attributes:
         image: the input file or folder; absent from the server's responses.
@@ -67,16 +63,11 @@ class Prediction(TypedDict):
             without a calibration, and None as a whole if no class has one.
         above: by class, the names of the thresholds that are reached; a class that reaches none is omitted. None for a
             class without thresholds, and None as a whole if no class has any.
-        unfamiliar: whether the input is out-of-distribution. A case is OOD if at least half of its images are, or if an
-            OOD image decides the result. None if the model has no OOD detector.
         version: the model's version.
         untrained: the classes that the model never predicts, for lack of training data; absent if there are none. Their
             low probabilities rule nothing out.
-        decided_by: by class, the image that contributes most; only of case-level models.
-        pictures: all images that the model saw, in order; only of case-level models.
         left_out: notes on the files and images that the model did not see.
-        local_probabilities: the output of the hospital's local head, if it was exported. `here` then adjusts these.
-        here: the prevalence-adjusted prediction, if the local prevalence is known; None for OOD input.
+        local_probabilities: the output of the hospital's local head, if it was exported.
         thresholds: the values of the thresholds, by class and name, with None as in `above`; only from the server.
         confirmed: when the aggregator last confirmed that the model is not revoked; None if unknown. Only from the
             server.
@@ -89,16 +80,31 @@ class Prediction(TypedDict):
     probabilities: dict[str, float]
     calibrated: dict[str, float | None] | None
     above: dict[str, list[str] | None] | None
-    unfamiliar: bool | None
     version: str
     untrained: NotRequired[list[str]]
-    decided_by: NotRequired[dict[str, DecisiveImage]]
-    pictures: NotRequired[list[ImagePrediction]]
     left_out: NotRequired[Sequence[Note]]
     local_probabilities: NotRequired[dict[str, float]]
-    here: NotRequired[AdjustedPrediction | None]
     thresholds: NotRequired[dict[str, Mapping[str, float] | None] | None]
     confirmed: NotRequired[str | None]
+
+
+@final
+class RawPrediction(CommonFields):
+    """The prediction for one image or one case.
+
+    Attributes:
+        is_ood: whether the input is out-of-distribution. A case is OOD if at least half of its images are, or if an
+            OOD image decides the result. None if the model has no OOD detector.
+        decided_by: by class, the image that contributes most; only of case-level models.
+        images: all images that the model saw, in order; only of case-level models.
+        adjusted: the prevalence-adjusted prediction, if the local prevalence is known; None for OOD input.
+            It adjusts `local_probabilities`, if there are any.
+    """
+
+    is_ood: bool | None
+    decided_by: NotRequired[dict[str, DecisiveImage]]
+    images: NotRequired[list[ImagePrediction]]
+    adjusted: NotRequired[AdjustedPrediction | None]
 
 
 @final

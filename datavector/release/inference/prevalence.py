@@ -180,14 +180,14 @@ class Prevalence:
         return np.sqrt(counts + PSEUDO_COUNT)
 
     def adjust(self, prediction: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a prediction with its prevalence-adjusted counterpart added under the key `here`.
+        """Return a prediction with its prevalence-adjusted counterpart added under the key `adjusted`.
 
-        `here` is None for out-of-distribution input. A finding without any local patients has the probability None.
+        `adjusted` is None for out-of-distribution input. A finding without any local patients has the probability None.
         """
         if "probabilities" not in prediction:  # an error
             return dict(prediction)
-        if prediction["unfamiliar"]:  # out-of-distribution
-            return {**prediction, "here": None}
+        if prediction["is_ood"]:  # out-of-distribution
+            return {**prediction, "adjusted": None}
         labels = list(prediction["probabilities"])
         probabilities = np.array(list(prediction.get(LOCAL_PROBABILITIES, prediction["probabilities"]).values()))
         classes = multilabel_classes(labels) if "findings" in prediction else Classes(labels)
@@ -209,7 +209,7 @@ class Prevalence:
         patients_text = format_count(patient_count, "patient") if patient_count else "too few patients to count"
         return {
             **prediction,
-            "here": {**decision, "probabilities": adjusted, "of": f"{self.population} ({patients_text})"},
+            "adjusted": {**decision, "probabilities": adjusted, "of": f"{self.population} ({patients_text})"},
         }
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datavector.evaluation.decisions import decide
 from datavector.evaluation.roc import OLD_THRESHOLD_NAMES
 from datavector.release.inference.predict import Model
-from datavector.release.inference.prediction_types import FailedPrediction, ImagePrediction, Prediction
+from datavector.release.inference.prediction_types import FailedPrediction, ImagePrediction, RawPrediction
 from datavector.release.inference.result_types import (
     ClassificationResult,
     Classified,
@@ -23,7 +23,7 @@ OOD_MESSAGE = (
 )
 
 
-def file_result(prediction: Prediction | FailedPrediction, model: Model) -> ClassificationResult:
+def file_result(prediction: RawPrediction | FailedPrediction, model: Model) -> ClassificationResult:
     """Return the result for a local file or folder."""
     if "error" in prediction:
         return {"status": "failed", "error": prediction["error"], "file": prediction["image"]}
@@ -32,13 +32,13 @@ def file_result(prediction: Prediction | FailedPrediction, model: Model) -> Clas
     return result
 
 
-def to_result(prediction: Prediction, model: Model) -> Classified | OutOfDistribution:
+def to_result(prediction: RawPrediction, model: Model) -> Classified | OutOfDistribution:
     """Return the result of a prediction. That of an out-of-distribution input has no probabilities to misuse."""
     info = ModelInfo(version=model.version, task="multilabel" if model.is_multilabel else "multiclass")
     if checked_at := prediction.get("confirmed"):
         info["revocation_checked_at"] = checked_at
     result: Classified | OutOfDistribution
-    if prediction["unfamiliar"]:
+    if prediction["is_ood"]:
         result = OutOfDistribution(status="out_of_distribution", message=OOD_MESSAGE, model=info)
     else:
         result = _classified(prediction, model, info)
@@ -53,22 +53,22 @@ def named_thresholds(model: Model, label: str) -> dict[str, float]:
     return {OLD_THRESHOLD_NAMES.get(name, name): value for name, value in thresholds.items()}
 
 
-def _classified(prediction: Prediction, model: Model, info: ModelInfo) -> Classified:
+def _classified(prediction: RawPrediction, model: Model, info: ModelInfo) -> Classified:
     labels = sorted(model.labels, key=lambda label: -prediction["probabilities"][label])
     result = Classified(
         status="classified",
-        ood_check="unavailable" if prediction["unfamiliar"] is None else "passed",
+        ood_check="unavailable" if prediction["is_ood"] is None else "passed",
         classes=[_class_result(prediction, model, label) for label in labels],
         model=info,
     )
-    if adjusted := prediction.get("here"):
+    if adjusted := prediction.get("adjusted"):
         result["prevalence_population"] = adjusted["of"]
-    if "pictures" in prediction:
-        result["images"] = [*map(_image_result, prediction["pictures"])]
+    if "images" in prediction:
+        result["images"] = [*map(_image_result, prediction["images"])]
     return result
 
 
-def _class_result(prediction: Prediction, model: Model, label: str) -> ClassResult:
+def _class_result(prediction: RawPrediction, model: Model, label: str) -> ClassResult:
     probability = prediction["probabilities"][label]
     thresholds = {
         name: ThresholdResult(value=value, reached=probability >= value)
@@ -83,7 +83,7 @@ def _class_result(prediction: Prediction, model: Model, label: str) -> ClassResu
         result["calibrated_probability"] = calibrated
     if "local_probabilities" in prediction:
         result["local_head_probability"] = prediction["local_probabilities"][label]
-    adjusted = prediction.get("here")
+    adjusted = prediction.get("adjusted")
     if adjusted and (adjusted_probability := adjusted["probabilities"][label]) is not None:
         result["prevalence_adjusted_probability"] = adjusted_probability
     if "decided_by" in prediction:
@@ -94,26 +94,26 @@ def _class_result(prediction: Prediction, model: Model, label: str) -> ClassResu
     return result
 
 
-def _key_image_index(prediction: Prediction, label: str) -> int:
+def _key_image_index(prediction: RawPrediction, label: str) -> int:
     """Return the position of the image of a case that contributes most to a class."""
     key_image = prediction["decided_by"][label]
-    sources = [(image["image"], image["frame"]) for image in prediction["pictures"]]
+    sources = [(image["image"], image["frame"]) for image in prediction["images"]]
     return sources.index((key_image["image"], key_image["frame"]))
 
 
-def _no_decision_reason(prediction: Prediction, model: Model, label: str) -> NoDecisionReason | None:
+def _no_decision_reason(prediction: RawPrediction, model: Model, label: str) -> NoDecisionReason | None:
     if label in model.untrained:
         return "untrained_class"
     if not model.thresholds.get(label):
         return "no_thresholds"
-    return "no_ood_detector" if prediction["unfamiliar"] is None else None
+    return "no_ood_detector" if prediction["is_ood"] is None else None
 
 
 def _image_result(image: ImagePrediction) -> ImageResult:
     result = ImageResult(file=image["image"], ood_check="failed")
     if image["frame"]:
         result["frame"] = image["frame"]
-    if not image["unfamiliar"]:
-        result["ood_check"] = "unavailable" if image["unfamiliar"] is None else "passed"
+    if not image["is_ood"]:
+        result["ood_check"] = "unavailable" if image["is_ood"] is None else "passed"
         result["probabilities"] = image["probabilities"]
     return result

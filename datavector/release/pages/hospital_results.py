@@ -1,8 +1,7 @@
 """The per-hospital tables of `report.html`: patient flow, and results at the release's thresholds.
 
 The *patient flow* counts a hospital's patients who were trained on, held out, excluded and evaluated.
-`datavector.release.schema` explains the dictionary keys, such as "points" (thresholds), "truePositives" (true positives) and
-"falsePositives" (false positives).
+`datavector.release.schema` explains the dictionary keys, such as "points" (thresholds).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Per-class patient counts of a release: true positives, false negatives and out-of-distribution patients.
 
 The counts come from `release.json`, whose keys `datavector.release.schema` explains: "refused" is out-of-distribution
-(OOD), "truePositives" is true positives, "falsePositives" is false positives, "others" is negatives, and "points" is thresholds.
+(OOD), "others" is negatives, and "points" is thresholds.
 """
 
 from __future__ import annotations

@@ -5,8 +5,7 @@ items cover those of CLAIM (imaging) and STARD-AI (diagnostic accuracy) that app
 devices and the test's thresholds. What a program cannot know, such as the ethics approval, comes from free-text fields
 (the key "about"; see `datavector.card_fields`).
 
-`datavector.release.schema` explains the keys of `release.json`, such as "multilabel" (multi-label), "site" (the
-aggregator's own labelled images) and "hasOodDetector" (out-of-distribution).
+`datavector.release.schema` explains the keys of `release.json`.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ def erasure_actions(*states: PolicyState, now: datetime, on_disk: frozenset[str]
 
 
 def state_with_statistics(*hospitals: str, apart: float = 100) -> PolicyState:
-    """Return a state with a Ready version of north, south and east, which `hospitals` evaluated `apart` seconds apart."""
+    """A state with a Ready version of north, south and east, which `hospitals` evaluated `apart` seconds apart."""
     merge_policy = policy(quiet=60, max_wait=250)
     vectors = (NORTH, SOUTH, EAST)
     first = version(merge_policy, *vectors, phase=Phase.READY, at=600)

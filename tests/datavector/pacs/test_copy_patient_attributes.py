@@ -34,7 +34,7 @@ def build_results(path: Path, label: str = "glioma") -> list[Dataset]:
     """Build the structured report and the result page for an image, and read them back as a PACS would."""
     prediction = {"version": "brain-1", "probabilities": {label: 0.5}, "calibrated": None, "above": None}
     objects = []
-    for dataset in build_result([SamplePrediction({**prediction, "unfamiliar": False}, [(path, 0)])], INPUT, NOW):
+    for dataset in build_result([SamplePrediction({**prediction, "is_ood": False}, [(path, 0)])], INPUT, NOW):
         dataset.save_as(file := BytesIO(), enforce_file_format=True)
         objects.append(dcmread(BytesIO(file.getvalue())))
     return objects

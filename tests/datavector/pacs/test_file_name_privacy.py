@@ -21,7 +21,7 @@ from datavector.pacs.listener import _Listener
 from datavector.pacs.predictions import SamplePrediction
 from datavector.pacs.result_objects import Result, build_result
 from datavector.pacs.settings import ArchiveSettings
-from datavector.release.inference.predict import Model, predict
+from datavector.release.inference.predict import Model, predict_with_model
 from datavector.serving.model_pool import ModelPool, ServedModel
 from datavector.serving.request_files import UploadedFile
 from datavector.utils.names import show_file_paths
@@ -115,8 +115,8 @@ def test_predict_notes_put_no_file_names_in_dicom_results(release: Path, tmp_pat
     for name in NAMES:
         folder = write_mr_study(tmp_path / name)
         CAUSES[cause](folder)
-        (prediction,) = predict(release, [folder])
-        images = [(Path(image["image"]), image["frame"]) for image in prediction["pictures"]]
+        (prediction,) = predict_with_model(Model.open(release, None), [folder], None, "")
+        images = [(Path(image["image"]), image["frame"]) for image in prediction["images"]]
         results.append(build_result([SamplePrediction(prediction, images)], INPUT, NOW))
     assert_anonymous(*results)
     without_notes = build_result([SamplePrediction({**prediction, "left_out": []}, images)], INPUT, NOW)
@@ -135,7 +135,7 @@ async def test_server_notes_name_files_in_response_but_not_in_dicom_results(rele
         not_an_image, unreadable = json.loads(json.dumps(prediction))["left_out"]
         assert f" {name}.txt" in not_an_image
         assert f" {name}-2.dcm " in unreadable
-        images = [(folder / image["image"], image["frame"]) for image in prediction["pictures"]]
+        images = [(folder / image["image"], image["frame"]) for image in prediction["images"]]
         results.append(build_result([SamplePrediction(prediction, images)], INPUT, NOW))
     assert_anonymous(*results)
 

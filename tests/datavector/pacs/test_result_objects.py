@@ -18,7 +18,7 @@ from datavector.labels import Classes
 from datavector.pacs.predictions import SamplePrediction
 from datavector.pacs.result_objects import Result, build_result
 from datavector.pacs.result_page import Block, _block_lines, describe_thresholds
-from datavector.release.inference.predict import predict
+from datavector.release.inference.predict import Model, predict_with_model
 from datavector.release.inference.prevalence import Prevalence
 from tests.datavector.pacs.conftest import WriteStudy
 from tests.datavector.release.samples import CLASSES, INPUT
@@ -29,8 +29,8 @@ NOW = datetime(2026, 1, 2, 3, 4, tzinfo=UTC)
 
 @pytest.fixture
 def sample(release: Path, write_study: WriteStudy) -> SamplePrediction:
-    (prediction,) = predict(release, write_study())
-    return SamplePrediction(prediction, [(Path(image["image"]), image["frame"]) for image in prediction["pictures"]])
+    (prediction,) = predict_with_model(Model.open(release, None), write_study(), None, "")
+    return SamplePrediction(prediction, [(Path(image["image"]), image["frame"]) for image in prediction["images"]])
 
 
 def report_content(report: Dataset) -> dict[str, set[str]]:
@@ -77,7 +77,7 @@ def test_report_contains_each_score_and_its_decisive_image(sample: SamplePredict
 
 
 def test_report_omits_scores_for_out_of_distribution_study(sample: SamplePrediction):
-    content = report_content(build_result_with(sample, unfamiliar=True).report)
+    content = report_content(build_result_with(sample, is_ood=True).report)
     assert content["Unlike all that the model knows"] == {"Yes"}
     assert not [name for name in content if "Score" in name or "Reaches" in name]
 
@@ -100,7 +100,7 @@ def test_missing_threshold_is_reported_as_unknown_rather_than_no(
 
 def test_malformed_dates_times_and_sex_are_normalised_or_blanked(release: Path, write_study: WriteStudy):
     paths = write_study(PatientSex="W", StudyDate="2026.12.24", StudyTime="08:15:00", PatientBirthDate="unknown")
-    (prediction,) = predict(release, paths)
+    (prediction,) = predict_with_model(Model.open(release, None), paths, None, "")
     report, _ = build_result([SamplePrediction(prediction, [(path, 0) for path in paths])], INPUT, NOW)
     assert (report.PatientSex, report.StudyDate, report.StudyTime) == ("", "20261224", "081500")
     assert report.PatientBirthDate == ""
@@ -126,7 +126,7 @@ def test_page_names_prediction_of_local_head(sample: SamplePrediction, label: st
     prevalence = Prevalence("north", dict.fromkeys(CLASSES, 10), "")
 
     def page_text(**changes: Any) -> str:
-        prediction = prevalence.adjust({**sample.prediction, "unfamiliar": False, **changes})
+        prediction = prevalence.adjust({**sample.prediction, "is_ood": False, **changes})
         return " ".join(part.text for line in _block_lines(Block(prediction, None, "")) for part in line)
 
     local = {name: float(name == label) for name in CLASSES}

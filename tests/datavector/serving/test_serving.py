@@ -469,24 +469,24 @@ async def test_prevalence_file_is_reloaded_and_invalid_one_only_disables_adjustm
     watcher = ReleaseWatcher(release, None)
     models = ModelPool()
     await watcher.poll(models)
-    assert "here" not in await models.classify(body)
+    assert "adjusted" not in await models.classify(body)
     for number, label in enumerate(CLASSES[:2]):
         Prevalence(f"place {number}", {**dict.fromkeys(CLASSES, 0), label: 10**9}).write(
             Prevalence.path_beside(release)
         )
         await watcher.poll(models)
-        adjusted = (await models.classify(body))["here"]
+        adjusted = (await models.classify(body))["adjusted"]
         assert (adjusted["label"], adjusted["of"]) == (label, f"place {number} (1,000,000,000 patients)")
     Prevalence.path_beside(release).write_text("{}", encoding="utf-8")
     await watcher.poll(models)
-    assert "here" not in await models.classify(body)
+    assert "adjusted" not in await models.classify(body)
     Prevalence("given", dict.fromkeys(CLASSES, 1)).write(tmp_path / "given.json")
     watcher = ReleaseWatcher(release, None, tmp_path / "given.json")
     await watcher.poll(models)
-    assert "here" in await models.classify(body)
+    assert "adjusted" in await models.classify(body)
     (tmp_path / "given.json").unlink()  # as while an editor replaces the file
     await watcher.poll(models)
-    assert "here" not in await models.classify(body)
+    assert "adjusted" not in await models.classify(body)
     assert any(record.levelname == "WARNING" and "prevalence" in record.message for record in caplog.records)
     with pytest.raises(UsageError, match="does not say how common each class is"):
         await ReleaseWatcher(release, None, tmp_path / "given.json").poll(models)

@@ -23,7 +23,7 @@ SKIN = Classes(("melanoma", "nevus", "vascular"))
 def make_prediction(**probabilities: float) -> dict[str, object]:
     label = max(probabilities, key=probabilities.__getitem__)
     fields = {"label": label, "probability": probabilities[label], "probabilities": probabilities}
-    return {"image": "1.png", **fields, "unfamiliar": False, "above": None}
+    return {"image": "1.png", **fields, "is_ood": False, "above": None}
 
 
 def write_frequencies(path: Path, **patients: int) -> Path:
@@ -34,7 +34,7 @@ def write_frequencies(path: Path, **patients: int) -> Path:
 def test_adjustment_favours_common_class_and_keeps_unseen_class_nonzero():
     prediction = make_prediction(melanoma=0.5, nevus=0.4, vascular=0.1)
     result = Prevalence("outpatients", {"melanoma": 5, "nevus": 95, "vascular": 0}).adjust(prediction)
-    adjusted = result.pop("here")
+    adjusted = result.pop("adjusted")
     assert result == prediction, "the unadjusted prediction is unchanged"
     odds = [0.5 * 5.5**0.5, 0.4 * 95.5**0.5, 0.1 * 0.5**0.5]
     assert adjusted["probabilities"] == pytest.approx(
@@ -47,8 +47,8 @@ def test_adjustment_favours_common_class_and_keeps_unseen_class_nonzero():
 
 def test_multilabel_adjustment_is_per_finding_and_null_without_counts():
     patients = {"no effusion": 90, "effusion": 10, "no nodule": 0, "nodule": 0}
-    prediction = {"findings": ["effusion"], "probabilities": {"effusion": 0.6, "nodule": 0.9}, "unfamiliar": None}
-    adjusted = Prevalence("films", patients).adjust(prediction)["here"]
+    prediction = {"findings": ["effusion"], "probabilities": {"effusion": 0.6, "nodule": 0.9}, "is_ood": None}
+    adjusted = Prevalence("films", patients).adjust(prediction)["adjusted"]
     odds = 0.6 / 0.4 * (10.5 / 90.5) ** 0.5
     assert adjusted["probabilities"] == {"effusion": pytest.approx(odds / (1 + odds)), "nodule": None}
     assert adjusted["findings"] == []
@@ -57,7 +57,7 @@ def test_multilabel_adjustment_is_per_finding_and_null_without_counts():
 def test_ood_and_failed_predictions_are_not_adjusted():
     prevalence = Prevalence("outpatients", dict.fromkeys(SKIN, 1))
     assert (
-        prevalence.adjust({**make_prediction(melanoma=0.9, nevus=0.05, vascular=0.05), "unfamiliar": True})["here"]
+        prevalence.adjust({**make_prediction(melanoma=0.9, nevus=0.05, vascular=0.05), "is_ood": True})["adjusted"]
         is None
     )
     assert prevalence.adjust({"image": "1.png", "error": "no image"}) == {"image": "1.png", "error": "no image"}
