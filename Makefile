@@ -65,7 +65,7 @@ test-oldest: $(READY)   ## make test with the oldest versions that pyproject.tom
 	$(BIN)/uv pip install --quiet --python .venv-oldest --resolution lowest-direct --editable '.[dev]'
 	.venv-oldest/bin/$(TESTS) $(QUICK)
 	@rm -rf .tests-$@
-	$(BIN)/python tests/check_oldest.py --write
+	$(BIN)/python tests/tools/check_oldest.py --write
 
 test-recorded: $(READY) ## the part of test-released that runs no old code: every recording and interface snapshot
 	$(BIN)/$(TESTS) --dist=loadgroup $(addprefix tests/released/,test_stored_data.py test_interfaces.py test_api.py)
@@ -99,20 +99,20 @@ e2e-demo: $(READY)      ## make demo-cluster, the rest of its guide, and make de
 check: docs             ## style, types, architecture, generated files, charts, the manual
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
-	$(BIN)/python tests/check_style.py
+	$(BIN)/python tests/tools/check_style.py
 	$(BIN)/mypy
 	$(BIN)/lint-imports
-	$(BIN)/python tests/check_stubs.py
-	$(BIN)/python tests/check_crds.py
+	$(BIN)/python tests/tools/check_stubs.py
+	$(BIN)/python tests/tools/check_crds.py
 	$(BIN)/python tests/charts/check_values.py
-	$(BIN)/python -m tests.check_reference
+	$(BIN)/python -m tests.tools.check_reference
 	$(BIN)/python -m tests.charts.lint
 
 docs: $(READY)          ## the manual as a searchable site in build/site; fails on a broken link or anchor
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
 reference: $(READY)     ## the tables of the manual's reference pages, from commands, settings, CRDs, methods and metrics
-	$(BIN)/python -m tests.check_reference --write
+	$(BIN)/python -m tests.tools.check_reference --write
 
 bench: $(READY)         ## tables of measured speed; asserts nothing
 	$(BIN)/python -m bench
@@ -125,10 +125,10 @@ format: $(READY)
 	$(BIN)/ruff check --fix .
 
 stubs: $(READY)         ## datavector/wire/v1 from proto/
-	$(BIN)/python tests/check_stubs.py --write
+	$(BIN)/python tests/tools/check_stubs.py --write
 
 crds: $(READY)          ## charts/crds/templates from aggregator/resources/
-	$(BIN)/python tests/check_crds.py --write
+	$(BIN)/python tests/tools/check_crds.py --write
 
 values: $(READY)        ## charts' values and tables of settings, from agent/settings.py and aggregator/settings.py
 	$(BIN)/python tests/charts/check_values.py --write
@@ -137,7 +137,7 @@ lock:                   ## the newest versions that pyproject.toml allows, with 
 	PYTHON=$(PYTHON) TORCH_BACKEND= sh images/install.sh .cache/lock uv
 	.cache/lock/bin/uv pip compile --quiet --universal --python-version 3.11 --extra dev --extra gpu --upgrade --generate-hashes \
 	  --no-annotate --no-header --output-file $(LOCK) pyproject.toml
-	.cache/lock/bin/python tests/check_wheels.py
+	.cache/lock/bin/python tests/tools/check_wheels.py
 
 INSTALL_LOG := .cache/install.log
 define install

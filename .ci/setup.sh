@@ -4,7 +4,7 @@ cd "$(dirname "$0")/.."
 export CI=true  # property tests draw the same examples in every run; a developer's draw new ones
 # Without a GPU, tests/gpu emulates one, which needs torch's usual build, with CUDA. They fail rather than skip without it.
 export TORCH_BACKEND= REQUIRE_GPU_TESTS=1
-export FORBID_SKIPS=1  # see tests/skips.py
+export FORBID_SKIPS=1  # see tests/harness/skips.py
 
 # What a node, a Prometheus, a browser, an archive and the guides need beside Python and micromamba. Where they cannot
 # be installed, their tests are skipped, except those on a node and the guide's that needs curl, which fail.

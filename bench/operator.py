@@ -33,7 +33,7 @@ from devcluster.ports import free_port
 from devcluster.programs import NoCluster, install
 from tests.cluster.aggregation import Namespace, RunningOperator, manifest
 from tests.cluster.fixtures import install_crds
-from tests.serving import make_base
+from tests.peers.serving import make_base
 
 VECTOR_COUNTS = (500, 2_000, 10_000)
 POLICIES = 50

@@ -23,8 +23,8 @@ from bench.resources import cpu_seconds, resident_mib
 from datavector.artifacts.base_model import BaseModel
 from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital
 from datavector.wire.upload_chunks import CHUNK_BYTES
-from tests.link import Link, Mode
-from tests.serving import ROOT, announce, make_base, make_store, start_process, write_random_vector
+from tests.peers.link import Link, Mode
+from tests.peers.serving import ROOT, announce, make_base, make_store, start_process, write_random_vector
 
 VECTOR_BYTES = 350 << 20
 CUT_AT_BYTES = 200 << 20

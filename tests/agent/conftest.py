@@ -22,7 +22,7 @@ from datavector.training.inference import recompute_batchnorm_statistics
 from datavector.utils.log import FORMATTER
 from datavector.wire.names import PollResponse
 from tests.datavector.training.samples import CLASSES, colour_base, noisy_colours
-from tests.serving import Serving, announce
+from tests.peers.serving import Serving, announce
 
 VERSION = "colours-1"
 BACKBONE_ID = "b" * 64

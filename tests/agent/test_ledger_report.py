@@ -14,7 +14,7 @@ from datavector.errors import UsageError
 from datavector.evaluation.roc import SCORE_BINS
 from datavector.wire.names import EvaluationReport
 from datavector.wire.v1.exchange_pb2 import Counts, FeatureSums
-from tests.serving import announce, write_random_vector
+from tests.peers.serving import announce, write_random_vector
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.errors import ArtifactError, DataVectorError, DiskFull, NotReady, Unreachable
 from datavector.pki.certificate import load_certificates
 from tests.agent.transport.test_offline_client import OfflineHospital, consents, queue_withdrawal
-from tests.serving import Serving, announce, write_random_vector
+from tests.peers.serving import Serving, announce, write_random_vector
 
 pytestmark = pytest.mark.slow
 

@@ -44,7 +44,7 @@ from tests.aggregator.images import evaluate_locally, reference, simulate_evalua
 from tests.aggregator.samples import policy
 from tests.datavector.release.samples import release_multilabel
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
-from tests.serving import make_base
+from tests.peers.serving import make_base
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.backbones.pretrained import DEFAULT_REPOSITORIES
 from datavector.demo.images.synthetic import synthesise
 from tests.datavector.training.dinov2 import TINY_SHAPE
-from tests.graph_cache import write_graph_cached
+from tests.files.graph_cache import write_graph_cached
 
 pytestmark = pytest.mark.slow
 

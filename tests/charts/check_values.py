@@ -29,7 +29,7 @@ from aggregator.resources.base_model import BaseModelResource
 from aggregator.resources.policy import IGNORED_DESCRIPTION, MergePolicy
 from aggregator.settings import Limits, OperatorSettings
 from datavector.errors import ClusterError, DataError, DataVectorError, Interrupted, ReleaseError, UsageError
-from tests.check_crds import schema as definition
+from tests.tools.check_crds import schema as definition
 
 Json = dict[str, Any]
 

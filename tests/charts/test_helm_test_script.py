@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry, Gauge, start_http_server
 from datavector.pki.authority import init_authority
 from devcluster.ports import free_port
 from tests.charts.rendering import AGGREGATOR, CHARTS, environment, find, render
-from tests.serving import Serving
+from tests.peers.serving import Serving
 
 SCRIPT = CHARTS / "aggregator" / "files" / "check.py"
 

@@ -18,7 +18,7 @@ from aggregator.resources.common import Resource
 from aggregator.resources.vector import DataVector
 from devcluster.client import POLL_SECONDS, Cluster, ServerUnavailable
 from devcluster.processes import Process
-from tests.forking import popen
+from tests.harness.forking import popen
 
 ROOT = Path(__file__).parents[2]
 ROLES = ROOT / "charts" / "aggregator" / "roles"

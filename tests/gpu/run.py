@@ -14,9 +14,9 @@ from unittest.mock import patch
 
 from torch import distributed
 
-from tests.forked import WORKER, patch_process
 from tests.gpu.emulator import emulated_gpu
 from tests.gpu.monitor import GpuMonitor
+from tests.harness.forked import WORKER, patch_process
 
 REAL = "real"
 

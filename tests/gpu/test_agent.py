@@ -34,7 +34,7 @@ from tests.agent.conftest import make_agent_settings
 from tests.agent.loops import draw_up_roster, poll_releases
 from tests.conftest import build_once
 from tests.datavector.training.dinov2 import small_base
-from tests.graph_cache import write_graph_cached
+from tests.files.graph_cache import write_graph_cached
 from tests.integration.conftest import CLASSES, draw_images
 
 pytestmark = pytest.mark.slow

@@ -62,7 +62,7 @@ class GuideReader:
 
     def _start(self, arguments: str, log: str) -> Process:
         words = self._run_shell(rf"printf '%s\n' {arguments}").splitlines()
-        process = Process(["tests.forked", "datavector", *words], self.folder / log)
+        process = Process(["tests.harness.forked", "datavector", *words], self.folder / log)
         self._jobs.callback(lambda: process.ended or process.clear())
         return process
 

@@ -23,7 +23,7 @@ from tests.aggregator.images import reference
 from tests.aggregator.receiver.test_evaluations import Hospital
 from tests.integration.conftest import CLASSES, HOSPITALS, POLICY
 from tests.integration.processes import Consortium
-from tests.serving import make_base
+from tests.peers.serving import make_base
 
 pytestmark = pytest.mark.slow
 

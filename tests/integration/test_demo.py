@@ -23,7 +23,7 @@ from datavector.artifacts.training_recipe import full_fine_tuning_recipe
 from datavector.backbones.factory import DEFAULT
 from datavector.release.inference.predict import predict
 from tests.datavector.training.dinov2 import ARCHITECTURE
-from tests.dicom import write_dicom
+from tests.files.dicom import write_dicom
 from tests.integration.conftest import draw_images
 from tests.integration.processes import ENVIRONMENT, Process, members, until
 
@@ -40,7 +40,7 @@ def finished_demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Pa
     write_images(folder / "images", with_reference_set=True)
     demo = Process(
         [
-            "tests.forked", "demo", "--data", "images", "--split-column", "site", "--images", "24",
+            "tests.harness.forked", "demo", "--data", "images", "--split-column", "site", "--images", "24",
             "--architecture", ARCHITECTURE, "--pixel-type", "raw", "--epochs", "1", "--withdrawal", "--output", "out",
         ],
         folder / "log",

@@ -78,7 +78,7 @@ def clone():
 
 
 def run_demo(folder) -> None:
-    demo = Process(["tests.forked", "demo"], folder / "demo.log")
+    demo = Process(["tests.harness.forked", "demo"], folder / "demo.log")
     try:
         demo.succeed()
     finally:

@@ -18,7 +18,7 @@ LAST_BLOCKS = ("--trainable-blocks", "1", "--epochs", "1")
 @pytest.mark.parametrize("recipe", [LAST_BLOCKS, ()], ids=["last blocks", "default recipe"])
 def test_simulation_releases_same_weights_as_real_consortium(recipe, new_consortium, tmp_path):
     consortium = replace(new_consortium, base=tmp_path / "base", data=tmp_path / "data", training={"epochs": 1})
-    consortium.program = ("tests.forked", "datavector")
+    consortium.program = ("tests.harness.forked", "datavector")
     for seed, name in enumerate((*HOSPITALS, "test")):
         draw_images(consortium.data / name, seed=seed, images=30)
     consortium.start(

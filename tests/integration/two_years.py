@@ -48,7 +48,7 @@ class TwoYears:
 
     def __init__(self, folder: Path, running: ExitStack) -> None:
         self.consortium = Consortium(
-            folder, folder / "certs", folder, folder / "data", TRAINING, running, ("tests.forked", "datavector")
+            folder, folder / "certs", folder, folder / "data", TRAINING, running, ("tests.harness.forked", "datavector")
         )
         self.agents: dict[str, Process] = {}
         self.classes = ["melanoma", "nevus"]

@@ -12,7 +12,7 @@ from typing import Any
 from aggregator.embedded.registry import REGISTRY_FILE
 from aggregator.store.files import Store
 from datavector.demo.deployment import write_toml
-from tests.forking import start
+from tests.harness.forking import start
 from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, Process, policy_file
 
 POLICY = {"baseModelRef": "tiny", "trigger": {"minHospitals": 2, "quietPeriodSeconds": 0}}

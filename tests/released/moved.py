@@ -44,7 +44,7 @@ RENAMED = {
     "datavector.identity.certificate": "datavector.pki.certificate",
     "datavector.release.predict": "datavector.release.inference.predict",
     "tests.e2e.pages": "devcluster.pages",
-    "tests.ports": "devcluster.ports",
+    "tests.dicom": "tests.files.dicom",
     "tests.datavector.release.test_predict": "tests.datavector.release.inference.test_predict",
     "tests.datavector.release.test_results": "tests.datavector.release.inference.test_results",
 }

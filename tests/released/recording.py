@@ -24,7 +24,7 @@ from PIL import Image
 
 from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital, issue_releases
 from datavector.serving.status_overview import record_heartbeat
-from tests.forking import start
+from tests.harness.forking import start
 from tests.integration.processes import ENVIRONMENT, until
 from tests.released.deployment import EPOCHS, Deployment, stored_resources
 from tests.released.tiny_networks import DINOV2, architecture_of

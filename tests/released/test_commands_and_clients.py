@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 
 from agent.settings import PLACEHOLDER_CONNECTION
-from tests.forking import start
+from tests.harness.forking import start
 from tests.integration.processes import ENVIRONMENT, ROOT
 
 HERE = Path(__file__).parent

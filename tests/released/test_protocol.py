@@ -16,7 +16,7 @@ from aggregator.resources.version import newest_served
 from datavector.artifacts.training_recipe import Mode
 from datavector.backbones.factory import build_model
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
-from tests.graph_cache import write_graph_cached
+from tests.files.graph_cache import write_graph_cached
 from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, until
 from tests.released.conftest import COMMITS, PROMISED, Release, await_version_with, upgraded
 from tests.released.deployment import Deployment, stored_resources

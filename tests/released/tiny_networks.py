@@ -35,7 +35,7 @@ def architecture_of(checkout: Path) -> str:
 
 if __name__ == "__main__":
     from datavector.backbones.dinov2 import DINOV2_CONFIGS, Dinov2Config
-    from tests.forking import fork_merge_jobs
+    from tests.harness.forking import fork_merge_jobs
 
     fork_merge_jobs()
     DINOV2_CONFIGS[DINOV2] = Dinov2Config(**DIMENSIONS)

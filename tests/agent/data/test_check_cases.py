@@ -15,7 +15,7 @@ from datavector.backbones.factory import IMAGENET_MEAN, IMAGENET_STD, create_bas
 from datavector.labels import Classes
 from datavector.training.settings import TrainSettings
 from tests.agent.data.test_dataset_check import check_images
-from tests.dicom import write_dicom
+from tests.files.dicom import write_dicom
 
 pytestmark = pytest.mark.slow
 

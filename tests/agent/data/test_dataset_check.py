@@ -25,7 +25,7 @@ from datavector.utils.names import display_name
 from tests.datavector.release.browser import CHROMIUM, browser
 from tests.datavector.training.dinov2 import TINY_SHAPE
 from tests.datavector.training.samples import CLASSES, colour_base
-from tests.dicom import write_dicom
+from tests.files.dicom import write_dicom
 
 pytestmark = pytest.mark.slow
 

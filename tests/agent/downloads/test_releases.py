@@ -32,8 +32,8 @@ from datavector.release.checksums import write_checksums
 from datavector.release.inference.prevalence import Prevalence
 from datavector.release.verify import verify_release
 from datavector.wire.v1.exchange_pb2 import FileInfo
-from tests.model_server import FakeTriton
-from tests.serving import Serving, announce, policy_for_base, write_random_vector
+from tests.peers.model_server import FakeTriton
+from tests.peers.serving import Serving, announce, policy_for_base, write_random_vector
 
 pytestmark = pytest.mark.slow
 

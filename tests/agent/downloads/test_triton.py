@@ -19,7 +19,7 @@ from agent.downloads.triton import Triton
 from agent.metrics import Metrics
 from datavector.errors import UsageError
 from tests.integration.processes import until
-from tests.model_server import INVALID_MODEL, Core, FakeTriton, Server
+from tests.peers.model_server import INVALID_MODEL, Core, FakeTriton, Server
 
 FIRST, SECOND = "lesions-1111111111", "lesions-2222222222"
 

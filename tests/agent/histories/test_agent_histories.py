@@ -227,7 +227,7 @@ class History:
 @pytest.fixture
 def serving(start_receiver, tmp_path, monkeypatch):
     register_tiny_dinov2(monkeypatch)
-    monkeypatch.setattr("tests.serving.Receiver", ScriptedReceiver)
+    monkeypatch.setattr("tests.peers.serving.Receiver", ScriptedReceiver)
     monkeypatch.setattr("agent.training.image_watch.DAY", 0)
     monkeypatch.setattr(Ledger, "recent", lambda *_: [])  # as if a day passed between tasks
     monkeypatch.setattr(Evaluator, "_write_local_report", lambda *_: None)  # it would take most of the time

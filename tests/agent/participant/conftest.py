@@ -17,7 +17,7 @@ from datavector.backbones.factory import build_model
 from datavector.errors import Interrupted
 from tests.conftest import build_once
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
-from tests.graph_cache import write_graph_cached
+from tests.files.graph_cache import write_graph_cached
 from tests.integration.conftest import CLASSES, draw_images
 
 

@@ -21,7 +21,7 @@ from aggregator.store.updates import UpdateRecords
 from datavector.commands.main import command_line
 from datavector.errors import AlreadyWithdrawn
 from datavector.release.lineage import read_description
-from tests.serving import policy_for_base
+from tests.peers.serving import policy_for_base
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ from datavector.data import ImageDataset, ImageRecord
 from datavector.errors import DataError, Interrupted
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 from tests.agent.conftest import DAMAGED_JSON, make_agent_settings
-from tests.damage import damages
+from tests.files.damage import damages
 
 pytestmark = pytest.mark.slow
 

@@ -21,8 +21,8 @@ from datavector.errors import CertificateError, DataError, DiskFull, UsageError
 from datavector.utils.fs import write_json
 from datavector.wire.v1.exchange_pb2 import FileInfo, PolicyInfo, VectorInfo
 from tests.agent.conftest import make_agent_settings
-from tests.damage import damages
 from tests.datavector.training.samples import CLASSES
+from tests.files.damage import damages
 
 
 def mode(path: Path) -> int:

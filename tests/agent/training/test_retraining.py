@@ -38,7 +38,7 @@ from tests.agent.loops import draw_up_roster, poll_releases
 from tests.conftest import build_once
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.datavector.training.samples import CLASSES, COLOURS
-from tests.graph_cache import write_graph_cached
+from tests.files.graph_cache import write_graph_cached
 from tests.integration.processes import until
 
 pytestmark = pytest.mark.slow

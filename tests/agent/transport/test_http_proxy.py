@@ -13,8 +13,8 @@ from agent.transport.http_proxy import dial, find_proxy
 from agent.transport.upload import upload
 from datavector.errors import Unreachable, UsageError
 from datavector.pki.authority import issue_aggregator
-from tests.serving import announce, write_random_vector
-from tests.tunnel import Tunnel
+from tests.peers.serving import announce, write_random_vector
+from tests.peers.tunnel import Tunnel
 
 EXTERNAL_ADDRESS = "merge.example:8443"  # not in DNS, so reachable only through the proxy
 

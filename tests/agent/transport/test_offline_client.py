@@ -38,7 +38,7 @@ from datavector.release.checksums import hash_files
 from datavector.release.signature import read_signature
 from datavector.wire.names import PollRequest
 from tests.agent.transport.test_withdrawal import OldAggregator
-from tests.serving import Serving, announce, make_base, write_random_vector
+from tests.peers.serving import Serving, announce, make_base, write_random_vector
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from aggregator.store.files import PARTIAL_FILE
 from datavector.errors import AlreadyWithdrawn, ArtifactError, Interrupted, ProtocolError, TryAgain, Unreachable
 from datavector.wire.upload_chunks import CHUNK_BYTES, serialize_chunk
 from datavector.wire.v1.exchange_pb2 import UploadOpen, UploadRequest
-from tests.serving import announce, make_store, start_process, write_random_vector
+from tests.peers.serving import announce, make_store, start_process, write_random_vector
 
 pytestmark = pytest.mark.slow
 

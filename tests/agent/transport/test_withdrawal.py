@@ -17,7 +17,7 @@ from datavector.wire.error_status import error_trailers, status_code
 from datavector.wire.names import PollRequest, PollResponse
 from datavector.wire.v1.exchange_pb2 import WithdrawReply, WithdrawRequest
 from datavector.wire.v1.exchange_pb2_grpc import ExchangeServicer, add_ExchangeServicer_to_server
-from tests.serving import Serving, announce, write_random_vector
+from tests.peers.serving import Serving, announce, write_random_vector
 
 Connect = Callable[..., Client]
 

@@ -24,7 +24,7 @@ from devcluster.pages import Terminal, page, section, steps
 from tests.agent.conftest import make_agent_settings
 from tests.cluster.aggregation import CLAIM, Namespace, RunningOperator, in_phase, manifest, phases, waiting_for
 from tests.integration.processes import Process, serving
-from tests.serving import announce, policy_for_base, write_random_vector
+from tests.peers.serving import announce, policy_for_base, write_random_vector
 
 
 @pytest.fixture

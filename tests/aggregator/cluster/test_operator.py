@@ -14,7 +14,7 @@ from tests.aggregator.samples import policy
 from tests.charts.rendering import CHARTS, run_helm
 from tests.cluster.aggregation import CLAIM, condition, in_phase, manifest, page, phases, record, waiting_for
 from tests.cluster.kstatus import kstatus
-from tests.serving import make_base
+from tests.peers.serving import make_base
 
 
 def test_uploads_become_ready_version_and_withdrawal_falls_back_to_earlier_version(

@@ -19,7 +19,7 @@ from datavector.errors import AlreadyWithdrawn, Denied, NotReady
 from devcluster.client import KubectlFailed
 from tests.cluster.aggregation import Namespace, condition, manifest
 from tests.integration.processes import Process, serving, until
-from tests.serving import announce, policy_for_base, write_random_vector
+from tests.peers.serving import announce, policy_for_base, write_random_vector
 
 DENIED = "datavector-denied"
 

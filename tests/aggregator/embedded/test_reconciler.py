@@ -40,7 +40,7 @@ from datavector.wire.v1.exchange_pb2 import WithdrawRequest
 from tests.aggregator.reconciling import reconciling, wait_for_merge
 from tests.aggregator.samples import policy, vector, version
 from tests.integration.processes import children, command_line
-from tests.serving import InProcessJobRunner, announce, write_random_vector
+from tests.peers.serving import InProcessJobRunner, announce, write_random_vector
 
 pytestmark = pytest.mark.slow
 

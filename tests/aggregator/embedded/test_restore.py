@@ -30,7 +30,7 @@ from aggregator.store.restore_hold import RestoreHold
 from datavector.errors import NotReady
 from datavector.release.verify import verify_release
 from datavector.wire.v1.exchange_pb2 import WithdrawRequest
-from tests.serving import ROOT, InProcessJobRunner, make_settings, make_store, policy_for_base, serve
+from tests.peers.serving import ROOT, InProcessJobRunner, make_settings, make_store, policy_for_base, serve
 
 pytestmark = pytest.mark.slow
 

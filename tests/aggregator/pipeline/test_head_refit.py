@@ -24,7 +24,7 @@ from datavector.labels import Classes
 from datavector.merge.apply_vector import write_local_weights
 from datavector.release.graph.onnx_graph import extract_features
 from tests.aggregator.images import reference, synthetic_images
-from tests.serving import make_base
+from tests.peers.serving import make_base
 
 
 @pytest.fixture

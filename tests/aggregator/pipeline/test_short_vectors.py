@@ -11,7 +11,7 @@ from datavector.artifacts.vector import write_vector
 from datavector.merge import MergeInput
 from datavector.merge.short_vectors import measure_vectors
 from datavector.pki.authority import issue_hospital
-from tests.serving import announce
+from tests.peers.serving import announce
 
 DEFAULT_UPDATE_SIZE = 4.0  # of a training run with the default recipe
 

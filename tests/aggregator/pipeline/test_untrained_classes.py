@@ -10,7 +10,7 @@ import datavector
 from aggregator.store.files import Store
 from datavector.release.inference.predict import predict
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
-from tests.graph_cache import write_graph_cached
+from tests.files.graph_cache import write_graph_cached
 
 pytestmark = pytest.mark.slow
 

@@ -17,7 +17,7 @@ from datavector.release import MODEL_FILE
 from datavector.utils.log import PACKAGES, LogFields, LogFormatter, configure_logging
 from datavector.wire.upload_chunks import CHUNK_BYTES
 from tests.integration.processes import Process, serving, until
-from tests.serving import announce, write_random_vector
+from tests.peers.serving import announce, write_random_vector
 
 DAY = 86400
 

@@ -16,7 +16,7 @@ from aggregator.resources.common import utc_now
 from datavector.errors import CertificateError
 from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital
 from tests.integration.processes import until
-from tests.serving import Serving
+from tests.peers.serving import Serving
 
 SECRET = {"tls.crt": "aggregator.crt", "tls.key": "aggregator.key", "ca.crt": "ca.crt"}
 

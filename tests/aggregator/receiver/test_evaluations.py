@@ -33,7 +33,7 @@ from datavector.wire.names import EvaluationReport, PollResponse
 from datavector.wire.v1.exchange_pb2 import FileInfo
 from tests.aggregator.images import evaluate_locally, synthetic_images
 from tests.aggregator.samples import policy
-from tests.serving import Serving, announce, policy_for_base, write_random_vector
+from tests.peers.serving import Serving, announce, policy_for_base, write_random_vector
 
 pytestmark = pytest.mark.slow
 

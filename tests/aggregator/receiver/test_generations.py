@@ -21,7 +21,7 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.vector import open_vector
 from datavector.errors import NotReady, ProtocolError, Replaced, UsageError
 from datavector.wire.v1.exchange_pb2 import Network, VectorInfo
-from tests.serving import DEFAULT_RECIPE, Serving, announce, make_base, policy_for_base, write_random_vector
+from tests.peers.serving import DEFAULT_RECIPE, Serving, announce, make_base, policy_for_base, write_random_vector
 
 pytestmark = pytest.mark.slow
 

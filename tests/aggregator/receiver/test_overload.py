@@ -18,7 +18,7 @@ from datavector.errors import Denied, NotReady, ProtocolError, TryAgain
 from datavector.wire.error_status import MESSAGE_TRAILER, error_from_status
 from datavector.wire.v1.exchange_pb2 import FileInfo
 from tests.integration.processes import until
-from tests.serving import Serving, announce, write_random_vector
+from tests.peers.serving import Serving, announce, write_random_vector
 
 OpenIdleCalls = Callable[..., None]
 

@@ -54,7 +54,7 @@ from datavector.wire.v1.exchange_pb2 import (
     WithdrawRequest,
 )
 from tests.integration.processes import until
-from tests.serving import announce, make_settings, make_store, policy_for_base, serve, write_random_vector
+from tests.peers.serving import announce, make_settings, make_store, policy_for_base, serve, write_random_vector
 
 
 def version(policy, base, *, phase, name="small-0123456789", ready_at=None):

@@ -41,7 +41,7 @@ from datavector.wire.v1.exchange_pb2 import (
     WithdrawRequest,
 )
 from tests.integration.processes import until
-from tests.serving import announce, make_base, make_store, write_random_vector
+from tests.peers.serving import announce, make_base, make_store, write_random_vector
 
 pytestmark = pytest.mark.slow
 

@@ -19,7 +19,6 @@ from aggregator.resources.common import FrozenModel, Metadata, Resource
 from aggregator.resources.policy import PolicySpec, PolicyStatus
 from aggregator.resources.version import Phase
 from devcluster.client import Cluster, KubectlFailed
-from tests import check_crds
 from tests.aggregator.resources.test_legacy_resources import OLDER_POLICY
 from tests.aggregator.samples import (
     BASE,
@@ -33,6 +32,7 @@ from tests.aggregator.samples import (
 )
 from tests.cluster.aggregation import Namespace
 from tests.cluster.kstatus import kstatus
+from tests.tools import check_crds
 
 Json = dict[str, Any]
 

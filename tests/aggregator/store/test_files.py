@@ -26,8 +26,8 @@ from datavector.evaluation.patient_counts import (
 )
 from datavector.head.ridge import FeatureStatistics, compute_feature_statistics
 from datavector.utils.fs import write_json
-from tests.damage import damages
-from tests.serving import make_base
+from tests.files.damage import damages
+from tests.peers.serving import make_base
 
 
 @pytest.fixture

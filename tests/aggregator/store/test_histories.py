@@ -47,7 +47,7 @@ from datavector.release.checksums import compare_checksums
 from datavector.utils.fs import sha256_file, write_json
 from datavector.wire.v1.exchange_pb2 import SentVector, VectorInfo, WithdrawRequest
 from tests.aggregator.store.cheap_merge import SteppedJobs, join_tags, merge_steps, skip_rendering, tags_in
-from tests.serving import make_base, policy_for_base
+from tests.peers.serving import make_base, policy_for_base
 
 HOSPITALS = ("north", "south", "west")
 POLICY = "small"

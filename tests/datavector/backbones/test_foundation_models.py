@@ -15,7 +15,7 @@ from datavector.backbones.factory import IMAGENET_MEAN, IMAGENET_STD, build_mode
 from datavector.backbones.pretrained import find_weights
 from datavector.errors import BaseModelError, UsageError
 from tests.datavector.backbones.test_timm import IMAGES, as_transformers_vit, random_model
-from tests.model_hub import COMMIT, ModelHub
+from tests.peers.model_hub import COMMIT, ModelHub
 
 SMALL_VIT_ARGS = {"embed_dim": 64, "depth": 2, "num_heads": 2, "img_size": 32}
 SMALL_TRANSFORMERS_CONFIG = {"hidden_size": 64, "num_hidden_layers": 2, "num_attention_heads": 2, "image_size": 32}

@@ -8,7 +8,7 @@ from huggingface_hub import close_session
 from datavector.artifacts.base_model import Origin
 from datavector.backbones.pretrained import find_weights
 from datavector.errors import BaseModelError
-from tests.tunnel import Tunnel
+from tests.peers.tunnel import Tunnel
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from tests.dicom import write_dicom
+from tests.files.dicom import write_dicom
 
 WriteImage = Callable[..., Path]
 WriteSeries = Callable[..., list[Path]]

@@ -16,7 +16,7 @@ from devcluster.ports import free_port
 from tests.datavector.pacs.pacs import Pacs
 from tests.datavector.pki.foreign_certificates import write_certificate
 from tests.datavector.release.samples import CLASSES, release_of
-from tests.dicom import write_dicom
+from tests.files.dicom import write_dicom
 
 WriteStudy = Callable[..., list[Path]]
 

@@ -26,7 +26,7 @@ from datavector.serving.model_pool import ModelPool, ServedModel
 from datavector.serving.request_files import UploadedFile
 from datavector.utils.names import show_file_paths
 from tests.datavector.release.samples import INPUT
-from tests.dicom import write_dicom
+from tests.files.dicom import write_dicom
 
 pytestmark = pytest.mark.slow
 

@@ -21,7 +21,7 @@ from datavector.labels import Classes, multilabel_classes
 from datavector.release.pooled_results import evaluate_reference_set
 from datavector.release.schema import Lineage
 from datavector.release.write import write_release
-from tests.graph_cache import write_graph_cached
+from tests.files.graph_cache import write_graph_cached
 
 CLASSES = Classes(("glioma", "meningioma", "no tumour", "hypophysäre Läsion"))
 FINDINGS = ("effusion", "nodule")  # of a multi-label model

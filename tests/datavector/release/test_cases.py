@@ -24,7 +24,7 @@ from datavector.release.inference.prevalence import Prevalence
 from datavector.release.verify import verify_release
 from tests.datavector.release.inference.test_predict import notice_bright
 from tests.datavector.release.samples import CLASSES, INPUT, release_of, tiny, train
-from tests.dicom import write_dicom
+from tests.files.dicom import write_dicom
 
 pytestmark = pytest.mark.slow
 

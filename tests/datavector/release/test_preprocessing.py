@@ -25,7 +25,7 @@ from datavector.release.standalone_onnx import export_release
 from datavector.release.verify import verify_release
 from datavector.training.inference import run_inference
 from tests.datavector.release.samples import release_tiny, tiny, tiny_base
-from tests.dicom import write_dicom
+from tests.files.dicom import write_dicom
 
 pytestmark = pytest.mark.slow
 

@@ -25,7 +25,7 @@ from tests.datavector.release.pages.test_report import text_of
 from tests.datavector.release.samples import CLASSES
 from tests.datavector.serving.conftest import Server, serving
 from tests.datavector.serving.test_web_ui import form, get
-from tests.dicom import write_dicom
+from tests.files.dicom import write_dicom
 
 pytestmark = pytest.mark.slow
 

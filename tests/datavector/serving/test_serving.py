@@ -46,7 +46,7 @@ from datavector.utils.fs import replace_symlink
 from tests.datavector.release.inference.test_predict import learn, notice_bright
 from tests.datavector.release.samples import CLASSES, release_tiny
 from tests.datavector.serving.conftest import Response, Server
-from tests.dicom import write_dicom
+from tests.files.dicom import write_dicom
 
 pytestmark = pytest.mark.slow
 

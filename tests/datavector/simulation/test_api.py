@@ -21,7 +21,7 @@ from datavector.simulation.federation import Federation
 from datavector.utils.fs import sha256_file
 from tests.datavector.simulation.report.test_bootstrap import auroc_by_pairs
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
-from tests.graph_cache import write_graph_cached
+from tests.files.graph_cache import write_graph_cached
 from tests.integration.conftest import draw_images
 
 pytestmark = pytest.mark.slow

@@ -15,9 +15,9 @@ from datavector.training import activation_cache
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
-from tests.damage import damages
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.datavector.training.samples import CLASSES, noisy_colours
+from tests.files.damage import damages
 
 SETTINGS = TrainSettings(epochs=2, batch_size=8, device="cpu")
 

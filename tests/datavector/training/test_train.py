@@ -27,7 +27,7 @@ from datavector.training.trainer import (
     is_significantly_worse,
 )
 from tests.datavector.training.samples import CLASSES, SIZE
-from tests.forking import popen, start
+from tests.harness.forking import popen, start
 
 pytestmark = pytest.mark.slow
 

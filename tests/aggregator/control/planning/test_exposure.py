@@ -10,7 +10,7 @@ import pytest
 
 from aggregator.control.reconciler import Reconciler
 from datavector.artifacts.base_model import BaseModel
-from tests.serving import InProcessJobRunner, Serving, policy_for_base
+from tests.peers.serving import InProcessJobRunner, Serving, policy_for_base
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from datavector.data.checks.ignored_files_and_headers import check_dicom_headers
 from datavector.data.checks.patient_leakage import check_patients, find_reused_patient_numbers
 from datavector.data.records import collect_classes
 from datavector.labels import Classes
-from tests.dicom import write_dicom
+from tests.files.dicom import write_dicom
 
 LABELS = ("cancer", "normal")
 

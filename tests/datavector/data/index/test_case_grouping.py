@@ -22,7 +22,7 @@ from datavector.data.records import assign_splits
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import Classes
 from tests.datavector.data.conftest import WriteImage, WriteSeries
-from tests.dicom import write_dicom
+from tests.files.dicom import write_dicom
 
 CASES = Classes(max_images=64)
 INPUT = Input(16, (0.5,) * 3, (0.5,) * 3)

@@ -14,7 +14,7 @@ from datavector.data.index.loader import read_records
 from datavector.data.index.strict_manifest import read_strict_manifest
 from datavector.labels import Classes
 from tests.datavector.data.conftest import WriteSeries
-from tests.dicom import write_dicom
+from tests.files.dicom import write_dicom
 
 CASES = ManifestOptions(classes=Classes(("x", "y"), max_images=64))
 IMAGES = ManifestOptions()

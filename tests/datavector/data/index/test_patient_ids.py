@@ -10,7 +10,7 @@ import pytest
 
 from datavector.data.index.loader import read_records
 from datavector.errors import DataError
-from tests.dicom import write_dicom
+from tests.files.dicom import write_dicom
 
 LABELS = ("normal", "cancer")
 

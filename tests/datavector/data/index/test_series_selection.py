@@ -19,7 +19,7 @@ from datavector.data.index.case_grouping import find_case
 from datavector.data.index.loader import read_records
 from datavector.labels import Classes
 from tests.datavector.data.conftest import WriteSeries
-from tests.dicom import write_dicom
+from tests.files.dicom import write_dicom
 
 CASES = ManifestOptions(classes=Classes(max_images=64))
 

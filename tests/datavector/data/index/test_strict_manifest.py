@@ -12,7 +12,7 @@ from datavector.data import ImageRecord, ManifestOptions
 from datavector.data.index.strict_manifest import read_strict_manifest
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import Classes, multilabel_classes
-from tests.dicom import write_dicom
+from tests.files.dicom import write_dicom
 
 SINGLE_LABEL = Classes(("mel", "nv"))
 FINDINGS = multilabel_classes(("effusion", "nodule"))

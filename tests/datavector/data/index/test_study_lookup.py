@@ -10,7 +10,7 @@ from datavector.data.index.loader import read_records
 from datavector.data.index.study_lookup import find_studies
 from datavector.data.io.dicom import read_dicom_info
 from datavector.errors import UnreadableData
-from tests.dicom import write_dicom
+from tests.files.dicom import write_dicom
 
 
 def test_find_studies_matches_patient_study_accession_number_or_folder(tmp_path: Path) -> None:

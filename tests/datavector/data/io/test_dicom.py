@@ -20,7 +20,7 @@ from datavector.artifacts.base_model import Input
 from datavector.data.decode import decode
 from datavector.data.io.dicom import is_dicom, read_dicom_info, read_values
 from datavector.errors import UnreadableData
-from tests.dicom import FILES, write_dicom
+from tests.files.dicom import FILES, write_dicom
 
 HALF = (0.5,) * 3
 COLOUR = Input(64, HALF, HALF)

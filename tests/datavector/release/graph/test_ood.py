@@ -24,7 +24,7 @@ from datavector.release.write import write_release
 from datavector.training.inference import run_inference
 from tests.datavector.release.samples import INPUT, lineage
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
-from tests.graph_cache import write_graph_cached
+from tests.files.graph_cache import write_graph_cached
 
 
 def sample_features(count: int, seed: int, shift: float = 0) -> np.ndarray:

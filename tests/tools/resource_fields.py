@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from tests.check_crds import Json
+from tests.tools.check_crds import Json
 
 KUBERNETES_TYPES = ("conditions", "job.resources", "job.tolerations")  # listed without their subfields
 

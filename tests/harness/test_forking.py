@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from tests.forking import ROOT, Forked, start
+from tests.harness.forking import ROOT, Forked, start
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="commands are forked only on Linux")
 

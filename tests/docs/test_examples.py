@@ -14,7 +14,7 @@ import datavector
 from aggregator.embedded.policy_file import load_policies
 from tests.aggregator.control.consortium import Consortium
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
-from tests.graph_cache import write_graph_cached
+from tests.files.graph_cache import write_graph_cached
 from tests.integration.conftest import draw_images
 from tests.integration.processes import ROOT
 

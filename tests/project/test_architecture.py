@@ -34,7 +34,7 @@ def test_lightweight_module_imports_neither_torch_nor_onnx(module):
 
 def test_read_text_and_write_text_always_specify_encoding():
     """Ruff's PLW1514 checks this only where it can infer the type."""
-    root = Path(__file__).parent.parent
+    root = Path(__file__).parents[2]
     for path in root.glob("[ad]*/**/*.py"):  # agent, aggregator, datavector, devcluster
         for call in (node for node in ast.walk(ast.parse(path.read_bytes())) if isinstance(node, ast.Call)):
             if isinstance(call.func, ast.Attribute) and call.func.attr in ("read_text", "write_text"):
@@ -46,7 +46,7 @@ def test_every_module_that_a_function_imports_can_be_imported_first():
     """The fork server imports the project in one fixed order, which could hide an import cycle."""
     modules = {
         statement.module
-        for path in Path(__file__).parent.parent.glob("[ad]*/**/*.py")
+        for path in Path(__file__).parents[2].glob("[ad]*/**/*.py")
         for function in ast.walk(ast.parse(path.read_bytes()))
         if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef)
         for statement in ast.walk(function)
@@ -83,5 +83,5 @@ def test_release_verification_imports_no_optional_dependencies():
 def test_onnx_runtime_writes_no_telemetry_files(tmp_path: Path):
     script = "import datavector.release.verify, time; time.sleep(0.5)"  # telemetry would write an ID to HOME
     environment = {"HOME": str(tmp_path), "TMPDIR": str(tmp_path), "PATH": os.environ["PATH"]}
-    subprocess.run([sys.executable, "-c", script], check=True, cwd=Path(__file__).parent.parent, env=environment)
+    subprocess.run([sys.executable, "-c", script], check=True, cwd=Path(__file__).parents[2], env=environment)
     assert list(tmp_path.rglob("*")) == []

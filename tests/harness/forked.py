@@ -1,4 +1,4 @@
-"""Run a module with its Python subprocesses forked by tests/forking.py: `python -m tests.forked demo --output out`.
+"""Run a module with its Python subprocesses forked by tests/harness/forking.py: `python -m tests.harness.forked demo --output out`.
 
 The module, and the agents that it starts, also know the architecture `dinov2_tiny`.
 """
@@ -14,8 +14,8 @@ from unittest.mock import patch
 
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.demo import processes
-from tests import forking
 from tests.datavector.training.dinov2 import ARCHITECTURE, TINY_SHAPE
+from tests.harness import forking
 
 WORKER = "datavector.training.distributed"
 
@@ -39,12 +39,12 @@ def patch_process(program: Sequence[str], worker_program: Sequence[str] = ()) ->
     processes.PROGRAM = program
     DINOV2_CONFIGS[ARCHITECTURE] = TINY_SHAPE
     if {"create", "simulate", "demo"} & set(sys.argv):
-        from tests.graph_cache import write_graph_cached  # which is slow to import
+        from tests.files.graph_cache import write_graph_cached  # which is slow to import
 
         patch("datavector.training.create_base.write_graph", write_graph_cached).start()
 
 
 if __name__ == "__main__":
-    patch_process(["tests.forked", "datavector"])
+    patch_process(["tests.harness.forked", "datavector"])
     del sys.argv[0]
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)

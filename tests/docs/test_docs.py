@@ -27,12 +27,12 @@ from datavector.pacs.settings import ArchiveSettings
 from datavector.serving.metrics import METRICS as SERVING_METRICS
 from devcluster.pages import section
 from tests.charts.check_values import CHARTS, WITH_VALUES, fields, sentences
-from tests.check_crds import SHORT_NAMES
-from tests.check_reference import old_name_rows
-from tests.documented_commands import CODE_BLOCK, EXTRAS, OLD_EXTRAS, find_commands, missing_extras, parse_command
-from tests.resource_fields import field_rows
+from tests.docs.documented_commands import CODE_BLOCK, EXTRAS, OLD_EXTRAS, find_commands, missing_extras, parse_command
+from tests.tools.check_crds import SHORT_NAMES
+from tests.tools.check_reference import old_name_rows
+from tests.tools.resource_fields import field_rows
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 REFERENCE = DOCS / "reference.md"
 RESOURCES = DOCS / "resources.md"

@@ -30,13 +30,13 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import IO, TYPE_CHECKING, Any
 
-from tests import fork_server
+from tests.harness import fork_server
 
 if TYPE_CHECKING:
     import pytest
 
 ADDRESS_VARIABLE = "TESTS_FORK_AT"  # the environment variable with the prefix of the servers' socket names
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 PRELOADED_CHECKOUTS = {"current": str(ROOT), "released": ""}  # by server; the one for releases preloads no checkout
 subprocess_popen = subprocess.Popen  # the original, for programs in which `popen` replaces it
 

@@ -14,7 +14,7 @@ from packaging.requirements import Requirement
 
 from datavector.release.graph.onnx_session import CUDNN
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 DRIVER = "libcuda.so.1"
 

@@ -7,7 +7,7 @@ import shlex
 import tomllib
 
 from devcluster.pages import blocks, page, section
-from tests.documented_commands import parse_command
+from tests.docs.documented_commands import parse_command
 
 IMAGE = " registry.example.org/datavector-agent:"  # and a version
 SECTIONS = section(page("docs/join-as-a-hospital.md"), "With Docker") + section(page("docs/hospital.md"), "Docker")

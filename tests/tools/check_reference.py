@@ -31,13 +31,13 @@ from datavector.pacs.settings import PACS_ENV_PREFIX, ArchiveSettings
 from datavector.serving.metrics import METRICS as SERVING_METRICS
 from datavector.simulation.old_names import OLD_KEYWORDS
 from tests.charts.check_values import fields, format_markdown, value_name
-from tests.check_crds import Json, definitions
-from tests.documented_commands import OLD_EXTRAS
-from tests.resource_fields import field_rows
+from tests.docs.documented_commands import OLD_EXTRAS
+from tests.tools.check_crds import Json, definitions
+from tests.tools.resource_fields import field_rows
 
 Row = Sequence[str]
 
-DOCS = Path(__file__).parent.parent / "docs"
+DOCS = Path(__file__).parents[2] / "docs"
 GENERATED_PART = re.compile(r"(<!-- make reference: ([a-z ]+) -->\n).*?(<!-- end -->\n)", re.DOTALL)
 
 

@@ -6,8 +6,8 @@ import sys
 import tomllib
 from pathlib import Path
 
-ROOT = Path(__file__).parent.parent
-PASSED = ROOT / "tests/oldest.sha256"
+ROOT = Path(__file__).parents[2]
+PASSED = ROOT / "tests/tools/oldest.sha256"
 
 
 def digest() -> str:
@@ -21,7 +21,9 @@ def main() -> None:
     if "--write" in sys.argv:
         PASSED.write_text(f"{digest()}\n")
     elif not PASSED.exists() or PASSED.read_text().strip() != digest():
-        sys.exit("`make test-oldest` has not passed with these dependencies; run it, and commit tests/oldest.sha256")
+        sys.exit(
+            "`make test-oldest` has not passed with these dependencies; run it, and commit tests/tools/oldest.sha256"
+        )
     else:
         print("`make test-oldest` has passed with these dependencies")
 

@@ -8,7 +8,7 @@ import re
 
 import pytest
 
-from tests.documented_commands import CODE_BLOCK
+from tests.docs.documented_commands import CODE_BLOCK
 from tests.integration.processes import ROOT
 
 # By the package or module that writes them. As in the manual, ... stands for any words.

@@ -13,7 +13,7 @@ from threading import Thread
 
 import pytest
 
-IMAGES = Path(__file__).parent.parent / "images"
+IMAGES = Path(__file__).parents[2] / "images"
 
 
 def write_wheel(folder: Path, name: str, version: str, *requirements: str) -> None:

@@ -16,7 +16,7 @@ from datavector.commands.main import command_line
 from datavector.commands.missing_extras import _required_extras
 
 CLI = typer.main.get_command(command_line())
-PYPROJECT = (Path(__file__).parents[1] / "pyproject.toml").read_text()
+PYPROJECT = (Path(__file__).parents[2] / "pyproject.toml").read_text()
 EXTRAS = tomllib.loads(PYPROJECT)["project"]["optional-dependencies"]
 OLD_EXTRAS = dict(re.findall(r'(\w+) = \["datavector\[(.+)\]"\]', PYPROJECT.partition("# Old names")[2]))
 

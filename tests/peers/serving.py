@@ -1,6 +1,6 @@
 """A real receiver for tests: in a thread of this process, or in a process of its own that can be killed.
 
-`python -m tests.serving STORE CERTIFICATES [SETTING=TEXT ...]` serves until it is killed. Its first line of output
+`python -m tests.peers.serving STORE CERTIFICATES [SETTING=TEXT ...]` serves until it is killed. Its first line of output
 is its address.
 """
 
@@ -32,7 +32,7 @@ from datavector.artifacts.training_recipe import full_fine_tuning_recipe
 from datavector.utils.fs import sha256_file
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 
 
 # A tiny ONNX graph: mean colour, BatchNorm, one hidden layer and a linear head. It uses the base model's weights.
@@ -243,7 +243,7 @@ def serve(store: Store, settings: ReceiverSettings) -> Iterator[Serving]:
 def start_process(store: Path, certificates: Path, *settings: str) -> tuple[subprocess.Popen[str], str]:
     """Serve a store in another process. Return the process and its address."""
     process = subprocess.Popen(
-        [sys.executable, "-m", "tests.serving", str(store), str(certificates), *settings],
+        [sys.executable, "-m", "tests.peers.serving", str(store), str(certificates), *settings],
         cwd=ROOT, stdout=subprocess.PIPE, text=True,
     )  # fmt: skip
     assert process.stdout

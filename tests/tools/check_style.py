@@ -1,4 +1,4 @@
-"""Check two rules of style that ruff does not know: `python tests/check_style.py [PATH ...]`.
+"""Check two rules of style that ruff does not know: `python tests/tools/check_style.py [PATH ...]`.
 
 - A variable is named for what it holds, never `found`, `each`, `said`, `told`, `there` or `own`. A line that
   must use such a name, because a protocol or a stored format has it, ends in `# a released name`.
@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 SOURCE = ("agent", "aggregator", "bench", "datavector", "devcluster", "tests")
 GENERATED = ROOT / "datavector/wire/v1"
 VAGUE_NAMES = {"found", "each", "said", "told", "there", "own"}

@@ -23,7 +23,7 @@ from aggregator.resources.vector import DataVector, VectorSpec
 from aggregator.resources.version import ModelVersion, VersionSpec
 from datavector.merge import method_names
 
-CRD_FOLDER = Path(__file__).parent.parent / "charts/crds/templates"
+CRD_FOLDER = Path(__file__).parents[2] / "charts/crds/templates"
 # A copy for `crds.enabled` of the aggregator's chart. Helm installs a crds/ folder before it renders the templates, so
 # the first installation can already include a policy. Helm never upgrades or deletes these CRDs.
 BUNDLE_FOLDER = CRD_FOLDER.parent.parent / "aggregator/charts/crds/crds"

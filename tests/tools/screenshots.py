@@ -1,4 +1,4 @@
-"""Retake the pictures in docs/ from the demo: `python -m tests.screenshots demo-out`."""
+"""Retake the pictures in docs/ from the demo: `python -m tests.tools.screenshots demo-out`."""
 
 from __future__ import annotations
 
