@@ -118,7 +118,7 @@ bench: $(READY)         ## tables of measured speed; asserts nothing
 	$(BIN)/python -m bench
 
 bench-gpu: $(READY)     ## the same of trainings, merges and answers on this machine's GPU
-	$(BIN)/python -m bench.gpu
+	$(BIN)/python -m bench.speed.gpu
 
 format: $(READY)
 	$(BIN)/ruff format .

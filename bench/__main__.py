@@ -6,4 +6,4 @@ from importlib import import_module
 if __name__ == "__main__":
     argparse.ArgumentParser(prog="python -m bench", description=__doc__).parse_args()
     for name in ("upload", "merge", "operator", "network"):
-        import_module(f"bench.{name}").main()
+        import_module(f"bench.speed.{name}").main()

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import numpy as np
 
-from bench.cli import create_parser
+from bench.common.cli import create_parser
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data.predictions_csv import PREDICTIONS_FILE
@@ -37,7 +37,7 @@ from datavector.simulation.report.within_hospitals import StratifiedSamples
 
 RESULTS = Path(__file__).with_name("results")
 FEDAVG = FedAvgOptions(rounds=10, learning_rate=2.5e-5).title
-FULL_HEAD = "Head in all dimensions"  # see bench.full_head
+FULL_HEAD = "Head in all dimensions"  # see bench.models.full_head
 SHARED_MODELS = {
     ZERO_VECTORS: RowKind.ZERO,
     PLAIN_SUM: RowKind.SUM,

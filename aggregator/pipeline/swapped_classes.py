@@ -2,7 +2,7 @@
 
 A participant's *contrast* of two classes is the difference of its own two class means. Another camera shifts both
 alike, and a swap reverses the contrast. A weak contrast is no evidence: where the model cannot tell two classes apart,
-a swap is not found. Nothing is imputed. `python -m bench.screening` measures both error rates.
+a swap is not found. Nothing is imputed. `python -m bench.safeguards.screening` measures both error rates.
 """
 
 from __future__ import annotations

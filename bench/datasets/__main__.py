@@ -13,7 +13,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench.cli import create_parser
+from bench.common.cli import create_parser
 from bench.datasets.brain import BRAIN
 from bench.datasets.builder import build
 from bench.datasets.chest import CHEST

@@ -1,7 +1,7 @@
 """Finds evaluation results that contradict the model, as those of swapped labels do.
 
 They may also be true: a model can fail at one hospital. So they are shown and counted, but choose no thresholds and no
-calibration. `python -m bench.result_screening` measures both error rates.
+calibration. `python -m bench.safeguards.result_screening` measures both error rates.
 """
 
 from __future__ import annotations

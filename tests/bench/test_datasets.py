@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from bench.consortia import CONSORTIA
+from bench.common.consortia import CONSORTIA
 from bench.datasets import brain, chest, knee, repository, skin
 from bench.datasets.__main__ import DATASETS, main
 from bench.datasets.splits import random_split, shuffled

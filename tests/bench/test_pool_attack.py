@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 import torch
 
-from bench.membership import Sample, stratified_auroc
-from bench.pool_attack import HeadAttack, match_statistics
+from bench.privacy.membership import Sample, stratified_auroc
+from bench.privacy.pool_attack import HeadAttack, match_statistics
 from datavector.head.ridge import compute_feature_statistics, solve_ridge_head
 
 CLASSES = 3

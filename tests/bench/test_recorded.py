@@ -5,7 +5,8 @@ import sys
 import numpy as np
 import pytest
 
-from bench import accuracy, full_head, recorded
+from bench import accuracy, recorded
+from bench.models import full_head
 from datavector import simulate
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.data.predictions_csv import PREDICTIONS_FILE

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import bench
-from bench.consortia import CONSORTIA, KNEE
+from bench.common.consortia import CONSORTIA, KNEE
 from bench.recorded import RESULTS
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.backbones.pretrained import DEFAULT_REPOSITORIES
@@ -25,38 +25,38 @@ TINY = {"architecture": "dinov2_small", "size": 42}
 # By benchmark: its arguments, the constants to reduce, and parts of its tables.
 SMALLEST = {
     "accuracy": (RECORDED, {}, "minus each row"),
-    "archive": ("--images 40 --tasks evaluate", {}, "Peak anonymous memory"),
-    "averaging": ("{data}/knee --updates 1", {"EPOCHS": 1}, "Best combination"),
-    "case_training": ("cost 2", {}, "MiB"),
-    "consent": ("--images 40", {}, "DICOM folder"),
-    "cpu": ("", {"STEPS": 4}, "Ratio"),
-    "gpu": ("", {"NETWORKS": {"all": TINY, "last": TINY | {"blocks": 2}}, "GPU_ONLY_NETWORKS": {}}, "images/s"),
-    "guarantee": ("--draws 20", {}, "0.7"),
-    "guards": (RUNS, {}, "distances", "sign-flip"),
-    "heatmaps": ("{release} --images 2", {}, "Random weights"),
-    "histograms": (RUNS, {"DRAWS": 2}, "AUROC error"),
-    "intervals": ("{data}/skin-sites-224 --draws 2", {}, "Coverage"),
-    "job": (f"{RUNS} --hospitals 3", {}, "Peak memory"),
-    "merge": (
+    "speed.archive": ("--images 40 --tasks evaluate", {}, "Peak anonymous memory"),
+    "privacy.averaging": ("{data}/knee --updates 1", {"EPOCHS": 1}, "Best combination"),
+    "models.case_training": ("cost 2", {}, "MiB"),
+    "speed.consent": ("--images 40", {}, "DICOM folder"),
+    "speed.cpu": ("", {"STEPS": 4}, "Ratio"),
+    "speed.gpu": ("", {"NETWORKS": {"all": TINY, "last": TINY | {"blocks": 2}}, "GPU_ONLY_NETWORKS": {}}, "images/s"),
+    "privacy.guarantee": ("--draws 20", {}, "0.7"),
+    "safeguards.guards": (RUNS, {}, "distances", "sign-flip"),
+    "models.heatmaps": ("{release} --images 2", {}, "Random weights"),
+    "privacy.histograms": (RUNS, {"DRAWS": 2}, "AUROC error"),
+    "models.intervals": ("{data}/skin-sites-224 --draws 2", {}, "Coverage"),
+    "speed.job": (f"{RUNS} --hospitals 3", {}, "Peak memory"),
+    "speed.merge": (
         "",
         {"VIT_WIDTH": 8, "VIT_DEPTH": 1, "REPEATS": 1, "_install_mergekit": str, "method_names": lambda: ["mean"]},
         "ties",
     ),
-    "near_copies": ("{data}/knee", {"MAX_IMAGES": 40}, "knee"),
-    "network": ("", {"NETWORKS": {"small": ("squeezenet1_1", 32, None)}}, "On the CPU"),
-    "ood": ("{release} {data}/knee/manifest.csv", {}, "Flagged"),
-    "operator": ("20", {"POLICIES": 4, "LATE_VECTORS": 1, "REST_SECONDS": 1, "IDLE_SECONDS": 1}, "requests each"),
-    "privacy": (f"{RUNS} --hospitals north --attacks pool", {}, "north"),
-    "recipes": (f"{RUNS} --recipes default", {}, "default"),
+    "safeguards.near_copies": ("{data}/knee", {"MAX_IMAGES": 40}, "knee"),
+    "speed.network": ("", {"NETWORKS": {"small": ("squeezenet1_1", 32, None)}}, "On the CPU"),
+    "safeguards.ood": ("{release} {data}/knee/manifest.csv", {}, "Flagged"),
+    "speed.operator": ("20", {"POLICIES": 4, "LATE_VECTORS": 1, "REST_SECONDS": 1, "IDLE_SECONDS": 1}, "requests each"),
+    "privacy.attacks": (f"{RUNS} --hospitals north --attacks pool", {}, "north"),
+    "models.recipes": (f"{RUNS} --recipes default", {}, "default"),
     "recorded": ("{data}/skin-sites-224 --chart {data}/chart.png", {}, "Verdict"),
-    "release_leak": (f"{RUNS} --hospitals north --recipes default", {}, "+0.000"),
-    "result_screening": (f"{RECORDED} --draws 1", {}, "Honest left out"),
-    "runtimes": ("{release} {image}", {"SIZES": [(60, 40)]}, "largest difference"),
-    "screening": ("{data}/knee --size 42 --draws 1", {"REFERENCE_IMAGES": 40}, "Honest excluded"),
-    "serving": ("{release} {image}", {"ROUNDS": 1, "CLIENT_COUNTS": [1]}, "gRPC"),
-    "studies": ("{data}/studies --studies 1", {}, "diagnoses.csv"),
-    "timm_families": ("test_vit", {}, "test_vit"),
-    "upload": ("", {"OUTAGE_SECONDS": 0.1, "REPEATS": 1}, "refused"),
+    "privacy.release_leak": (f"{RUNS} --hospitals north --recipes default", {}, "+0.000"),
+    "safeguards.result_screening": (f"{RECORDED} --draws 1", {}, "Honest left out"),
+    "speed.runtimes": ("{release} {image}", {"SIZES": [(60, 40)]}, "largest difference"),
+    "safeguards.screening": ("{data}/knee --size 42 --draws 1", {"REFERENCE_IMAGES": 40}, "Honest excluded"),
+    "speed.serving": ("{release} {image}", {"ROUNDS": 1, "CLIENT_COUNTS": [1]}, "gRPC"),
+    "models.studies": ("{data}/studies --studies 1", {}, "diagnoses.csv"),
+    "models.timm_families": ("test_vit", {}, "test_vit"),
+    "speed.upload": ("", {"OUTAGE_SECONDS": 0.1, "REPEATS": 1}, "refused"),
 }
 
 
@@ -72,17 +72,19 @@ def data(tmp_path_factory):
 
 
 def test_every_benchmark_has_a_smallest_run():
-    programs = {path.stem for path in Path(bench.__file__).parent.glob("*.py") if "\ndef main(" in path.read_text()}
-    assert programs == SMALLEST.keys() | {"full_head"}  # see test_recorded.py
+    root = Path(bench.__file__).parent
+    files = [path.relative_to(root) for path in root.rglob("[a-z]*.py") if "\ndef main(" in path.read_text()]
+    programs = {".".join(file.with_suffix("").parts) for file in files}
+    assert programs == SMALLEST.keys() | {"models.full_head"}  # see test_recorded.py
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.kubernetes] * (name == "operator")) for name in SMALLEST]
+    "name", [pytest.param(name, marks=[pytest.mark.kubernetes] * (name == "speed.operator")) for name in SMALLEST]
 )
 def test_benchmark_prints_its_table(name, data, tiny_release, monkeypatch, capsys, request):
-    if name == "operator":
+    if name == "speed.operator":
         request.getfixturevalue("programs")
-    if name == "runtimes":
+    if name == "speed.runtimes":
         pytest.importorskip("openvino")
     arguments, constants, *expected = SMALLEST[name]
     module = import_module(f"bench.{name}")
@@ -90,7 +92,7 @@ def test_benchmark_prints_its_table(name, data, tiny_release, monkeypatch, capsy
         monkeypatch.setattr(module, constant, value)
     monkeypatch.setitem(DINOV2_CONFIGS, "dinov2_small", TINY_SHAPE)
     monkeypatch.setattr("datavector.training.create_base.write_graph", write_graph_cached)
-    monkeypatch.setattr("bench.pool_attack.SOFT_RANK", 8)
+    monkeypatch.setattr("bench.privacy.pool_attack.SOFT_RANK", 8)
     monkeypatch.delitem(DEFAULT_REPOSITORIES, "dinov2_small")
     monkeypatch.setitem(CONSORTIA, "knee", replace(KNEE, aggregator_images=60, sizes={"north": 150, "south": 150}))
     arguments = arguments.format(data=data, release=tiny_release, image=min(data.rglob("*.jpg")))

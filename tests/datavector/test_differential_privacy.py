@@ -10,7 +10,7 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from bench.guarantee import attack
+from bench.privacy.guarantee import attack
 from datavector.differential_privacy import (
     FIXED_POINT_SCALE,
     auroc_from_mu,

@@ -224,7 +224,7 @@ def test_documented_settings_exist(page: Path):
     known = {name for schema in SETTINGS for name, _ in fields(schema)}
     known |= set(field_paths(PolicySpec))  # with its groups, such as gate.demands
     known |= {name for chart in WITH_VALUES for name in sentences((CHARTS / chart / "values.yaml").read_text())}
-    known |= {f"bench.{module.stem}" for module in (ROOT / "bench").glob("*.py")}
+    known |= {".".join(path.relative_to(ROOT).with_suffix("").parts) for path in ROOT.glob("bench/**/*")}
     if page == RESOURCES:
         known |= {path.partition(".")[2] for kind in SHORT_NAMES for path in field_paths(kind)}
     assert documented - known == set()

@@ -1,4 +1,4 @@
-"""The server behind tests/harness/forking.py: `python fork_server.py SOCKET_DESCRIPTOR CHECKOUT`. CHECKOUT may be empty."""
+"""The server behind forking.py: `python fork_server.py SOCKET_DESCRIPTOR CHECKOUT`. CHECKOUT may be empty."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Run a module with its Python subprocesses forked by tests/harness/forking.py: `python -m tests.harness.forked demo --output out`.
+"""Run a module with its Python subprocesses forked: `python -m tests.harness.forked demo --output out`.
 
 The module, and the agents that it starts, also know the architecture `dinov2_tiny`.
 """

@@ -1,7 +1,7 @@
 """A real receiver for tests: in a thread of this process, or in a process of its own that can be killed.
 
-`python -m tests.peers.serving STORE CERTIFICATES [SETTING=TEXT ...]` serves until it is killed. Its first line of output
-is its address.
+`python -m tests.peers.serving STORE CERTIFICATES [SETTING=TEXT ...]` serves until it is killed. Its first line of
+output is its address.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A device puts all its images in one frame: a round field, a fan, burnt-in text. Two steps keep the frame from counting.
 Strong edges are clipped, and a pair's correlation is a partial one, given other images that resemble the two.
-`python -m bench.near_copies` measures the errors.
+`python -m bench.safeguards.near_copies` measures the errors.
 """
 
 from __future__ import annotations

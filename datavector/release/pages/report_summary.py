@@ -193,7 +193,7 @@ def _describe_population(release: ReleaseInfo, label: str, *, has_decisions: boo
     positives = sum((row["patients"] or 0) + (row.get("refused") or 0) for row in rows)
     if positives and has_decisions:
         reached = (row["points"].get("specificity90") or row["points"].get("confirming") for row in rows)
-        true_positives = sum(counts['truePositives'] for counts in reached if counts)
+        true_positives = sum(counts["truePositives"] for counts in reached if counts)
         summary += f" Of {positives} with {label} there: {true_positives} positive."
     elif positives:
         summary += f" Of {positives} with {label} there it detects {true_positives}."

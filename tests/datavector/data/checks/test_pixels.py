@@ -9,8 +9,8 @@ import pytest
 from numpy.typing import NDArray
 from PIL import Image
 
-from bench.near_copies import FRAMES, error_rates, round_field
-from bench.near_copies import SIZE as FRAME_SIZE
+from bench.safeguards.near_copies import FRAMES, error_rates, round_field
+from bench.safeguards.near_copies import SIZE as FRAME_SIZE
 from datavector.artifacts.base_model import Input
 from datavector.data import ImageRecord
 from datavector.data.checks.pixels import check_pixels, compute_signatures, report_decode_failures

@@ -1,0 +1,1 @@
+"""What the benchmarks share: arguments, consortia, simulations and measurements."""

@@ -1,0 +1,1 @@
+"""Training recipes, backbones, heads, and the statistics that judge them."""

@@ -1,0 +1,1 @@
+"""Attacks on uploads and releases, and audits of what protects them."""

@@ -1,0 +1,1 @@
+"""How often screening, the data check and the OOD detector err."""
