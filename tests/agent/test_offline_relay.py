@@ -24,7 +24,7 @@ from agent.withdrawal import withdraw
 from datavector.artifacts.base_model import BaseModel
 from datavector.errors import ArtifactError, DataVectorError, DiskFull, NotReady, Unreachable
 from datavector.pki.certificate import load_certificates
-from tests.agent.transport.test_offline_client import OfflineHospital, consents, queue_withdrawal
+from tests.agent.transport.offline_hospital import OfflineHospital, consents, queue_withdrawal
 from tests.peers.serving import Serving, announce, write_random_vector
 
 pytestmark = pytest.mark.slow

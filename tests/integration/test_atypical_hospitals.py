@@ -20,7 +20,7 @@ from datavector.errors import BaseModelError, ProtocolError
 from datavector.wire.names import EvaluationReport
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 from tests.aggregator.images import reference
-from tests.aggregator.receiver.test_evaluations import Hospital
+from tests.aggregator.receiver.evaluating_hospital import Hospital
 from tests.integration.conftest import CLASSES, HOSPITALS, POLICY
 from tests.integration.processes import Consortium
 from tests.peers.serving import make_base

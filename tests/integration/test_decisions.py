@@ -18,9 +18,9 @@ from datavector.evaluation.patient_ids import PatientIds
 from datavector.labels import multilabel_classes
 from datavector.release.lineage import read_description
 from datavector.release.write import update_evaluation, update_reports
-from tests.agent.evaluation.test_evaluate import make_settings
-from tests.datavector.release.inference.test_predict import notice_bright
-from tests.datavector.release.pages.test_report import text_of
+from tests.agent.evaluation.sample_settings import make_settings
+from tests.datavector.release.inference.edited_releases import notice_bright
+from tests.datavector.release.pages.page_checks import text_of
 from tests.datavector.release.samples import CLASSES, FINDINGS, release_of
 
 DECISIONS = ("positive", "indeterminate", "negative", "refused")

@@ -10,7 +10,7 @@ from pathlib import Path
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase
 from tests.aggregator.control.consortium import Consortium
-from tests.aggregator.control.planning.test_timing import assert_no_vector_is_isolated, assert_up_to_date, slots
+from tests.aggregator.control.planning.promises import assert_no_vector_is_isolated, assert_up_to_date, slots
 from tests.aggregator.samples import evaluation
 from tests.released.conftest import LAST_WITH_CHAINS, check_out
 

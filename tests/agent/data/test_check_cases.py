@@ -14,7 +14,7 @@ from datavector.artifacts.base_model import Input
 from datavector.backbones.factory import IMAGENET_MEAN, IMAGENET_STD, create_base
 from datavector.labels import Classes
 from datavector.training.settings import TrainSettings
-from tests.agent.data.test_dataset_check import check_images
+from tests.agent.data.checking import check_images
 from tests.files.dicom import write_dicom
 
 pytestmark = pytest.mark.slow

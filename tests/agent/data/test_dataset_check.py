@@ -13,23 +13,22 @@ from PIL import Image
 
 from agent.data.dataset_check import run_check
 from agent.settings import Data
-from datavector.artifacts.base_model import Input, save_base
+from datavector.artifacts.base_model import save_base
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
-from datavector.backbones.factory import DEFAULT, IMAGENET_MEAN, IMAGENET_STD, create_base
-from datavector.data import CheckResult, check_dataset
+from datavector.backbones.factory import DEFAULT, create_base
+from datavector.data import CheckResult
 from datavector.data.io.dicom import read_dicom_info
 from datavector.errors import UsageError
 from datavector.labels import UNNAMED_CLASSES, Classes, multilabel_classes
 from datavector.training.settings import TrainSettings
 from datavector.utils.names import display_name
+from tests.agent.data.checking import check_images
 from tests.datavector.release.browser import CHROMIUM, browser
 from tests.datavector.training.dinov2 import TINY_SHAPE
 from tests.datavector.training.samples import CLASSES, colour_base
 from tests.files.dicom import write_dicom
 
 pytestmark = pytest.mark.slow
-
-INPUT = Input(32, IMAGENET_MEAN, IMAGENET_STD)
 
 
 @pytest.fixture(autouse=True)
@@ -48,17 +47,6 @@ def folder(tmp_path: Path) -> Path:
             path.parent.mkdir(parents=True)
             Image.fromarray(rng.integers(0, 255, (32, 40, 3), dtype=np.uint8)).save(path)
     return tmp_path / "images"
-
-
-def check_images(folder: Path, classes: Classes = CLASSES, **settings: object) -> CheckResult:
-    data = Data(path=folder, **settings)  # type: ignore[arg-type]
-    return check_dataset(
-        folder,
-        data.manifest_options(classes),
-        INPUT,
-        split=lambda images: images.with_splits(validation=data.validation, seed=0),
-        max_unusable=data.max_corrupt,
-    )
 
 
 def severity_by_kind(result: CheckResult) -> dict[str, str]:

@@ -15,23 +15,18 @@ from PIL import Image
 from typer.testing import CliRunner
 
 from agent.evaluation.evaluate import evaluate
-from agent.settings import PLACEHOLDER_CONNECTION, AgentSettings
+from agent.settings import AgentSettings
 from datavector.commands.main import command_line
-from datavector.config import load_settings
 from datavector.errors import DataError, UsageError
 from datavector.release import DESCRIPTION_FILE, MODEL_FILE
 from datavector.release.inference.predict import predict
+from tests.agent.evaluation.sample_settings import make_settings
 from tests.datavector.release.samples import CLASSES, FINDINGS, release_multilabel
 
 
 @pytest.fixture
 def release(tiny_release: Path) -> Path:
     return tiny_release
-
-
-def make_settings(folder: Path, images: Path) -> AgentSettings:
-    overrides = PLACEHOLDER_CONNECTION | {"data.path": images, "state": folder / "state"}
-    return load_settings(AgentSettings, None, overrides, prefix="", environment={})
 
 
 @pytest.fixture

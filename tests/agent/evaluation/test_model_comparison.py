@@ -25,7 +25,7 @@ from datavector.labels import multilabel_classes
 from datavector.merge.apply_vector import write_local_weights
 from datavector.release.inference.prevalence import Prevalence
 from datavector.training.inference import run_inference
-from tests.datavector.release.pages.test_report import text_of
+from tests.datavector.release.pages.page_checks import text_of
 from tests.datavector.training.samples import CLASSES, noisy_colours
 
 IMAGES = noisy_colours(90, 4)

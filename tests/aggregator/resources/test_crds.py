@@ -19,7 +19,7 @@ from aggregator.resources.common import FrozenModel, Metadata, Resource
 from aggregator.resources.policy import PolicySpec, PolicyStatus
 from aggregator.resources.version import Phase
 from devcluster.client import Cluster, KubectlFailed
-from tests.aggregator.resources.test_legacy_resources import OLDER_POLICY
+from tests.aggregator.resources.legacy_samples import OLDER_POLICY
 from tests.aggregator.samples import (
     BASE,
     PROVISIONAL_HEAD,

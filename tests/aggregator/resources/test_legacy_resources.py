@@ -16,6 +16,7 @@ from aggregator.resources.policy import MergePolicy, MethodChoice
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase
 from datavector.artifacts.training_recipe import CNN_RECIPE, LAST_BLOCKS_RECIPE
+from tests.aggregator.resources.legacy_samples import OLDER_POLICY
 from tests.aggregator.samples import BASE, START, at, policy, vector
 
 NORTH = vector("north")
@@ -106,21 +107,6 @@ def test_legacy_released_flag_lifts_quarantine():
     assert DataVector.parse(content).quarantine_reason == "too long"
     content["spec"]["released"] = True
     assert DataVector.parse(content).quarantine_reason == ""
-
-
-OLDER_POLICY = """
-apiVersion: datavector.dev/v1alpha1
-kind: MergePolicy
-metadata: {name: brain}
-spec:
-  baseModelRef: efficientnet_lite0
-  method: {name: auto, candidates: [{name: sum}, {name: ties, parameters: {scale: 2}}]}
-  calibration: {mode: visit, quorum: 2}
-  evaluation: {allowWorse: true}
-  head: {mode: merged}
-  export: {opset: 19}
-  job: {parallelism: 4}
-"""
 
 
 def test_legacy_policy_loads_and_reports_ignored_fields(tmp_path):

@@ -14,7 +14,7 @@ from datavector.backbones import timm_network
 from datavector.backbones.factory import IMAGENET_MEAN, IMAGENET_STD, build_model, create_base
 from datavector.backbones.pretrained import find_weights
 from datavector.errors import BaseModelError, UsageError
-from tests.datavector.backbones.test_timm import IMAGES, as_transformers_vit, random_model
+from tests.datavector.backbones.timm_samples import IMAGES, as_transformers_vit, random_model
 from tests.peers.model_hub import COMMIT, ModelHub
 
 SMALL_VIT_ARGS = {"embed_dim": 64, "depth": 2, "num_heads": 2, "img_size": 32}

@@ -13,19 +13,10 @@ from datavector.artifacts.base_model import BaseModel, _description_digest
 from datavector.backbones import timm_network
 from datavector.backbones.factory import build_model, create_base
 from datavector.errors import BaseModelError, UsageError
+from tests.datavector.backbones.timm_samples import IMAGES, as_transformers_vit, random_model
 
 CLASSES = ("a", "b", "c")
-IMAGES = torch.randn(2, 3, 32, 32, generator=torch.Generator().manual_seed(0))
 NORMALISATION = {"mean": [0.7, 0.54, 0.66], "std": [0.22, 0.26, 0.21]}
-
-
-def random_model(name, **arguments):
-    """Create a timm model in which no tensor has a neutral value."""
-    torch.manual_seed(0)
-    model = timm.create_model(name, **arguments).eval().requires_grad_(False)
-    for parameter in model.parameters():
-        parameter += 0.05 * torch.randn_like(parameter)
-    return model
 
 
 def pre_logits(model, images=IMAGES):
@@ -115,32 +106,6 @@ def test_vit_without_pooling_concatenates_class_token_and_mean_patch_token(tmp_p
     base = create_timm_base(tmp_path, "test_vit", folder, model_args={"mlp_layer": "SwiGLUPacked"})
     tokens = model(IMAGES)
     torch.testing.assert_close(build_model(base).features(IMAGES), torch.cat([tokens[:, 0], tokens[:, 3:].mean(1)], 1))
-
-
-def as_transformers_vit(model):
-    """Rename a timm ViT's tensors as transformers saves a ViTForImageClassification."""
-    renames = {
-        "cls_token": "embeddings.cls_token",
-        "pos_embed": "embeddings.position_embeddings",
-        "patch_embed.proj": "embeddings.patch_embeddings.projection",
-        "blocks": "encoder.layer",
-        "norm.": "layernorm.",
-        "norm1": "layernorm_before",
-        "norm2": "layernorm_after",
-        "attn.proj": "attention.output.dense",
-        "mlp.fc1": "intermediate.dense",
-        "mlp.fc2": "output.dense",
-    }
-    state = {"classifier.weight": torch.ones(5, 64), "vit.pooler.dense.weight": torch.ones(64, 64)}
-    for name, tensor in model.state_dict().items():
-        for old, new in renames.items():
-            name = name.replace(old, new)
-        if "qkv" not in name:
-            state[f"vit.{name}"] = tensor
-            continue
-        for part, chunk in zip(("query", "key", "value"), tensor.chunk(3), strict=True):
-            state[f"vit.{name}".replace("attn.qkv", f"attention.attention.{part}")] = chunk.clone()
-    return state
 
 
 def test_transformers_vit_takes_heads_activation_and_epsilon_from_config(tmp_path):

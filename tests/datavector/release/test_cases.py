@@ -22,7 +22,7 @@ from datavector.release.graph.parity_probes import generate_probes
 from datavector.release.inference.predict import Model, predict
 from datavector.release.inference.prevalence import Prevalence
 from datavector.release.verify import verify_release
-from tests.datavector.release.inference.test_predict import notice_bright
+from tests.datavector.release.inference.edited_releases import notice_bright
 from tests.datavector.release.samples import CLASSES, INPUT, release_of, tiny, train
 from tests.files.dicom import write_dicom
 

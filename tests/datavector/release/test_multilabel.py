@@ -24,7 +24,7 @@ from datavector.release.inference.prevalence import Prevalence
 from datavector.release.pooled_results import evaluate_reference_set, pool_scores
 from datavector.release.verify import verify_release
 from datavector.release.write import update_evaluation, update_reports
-from tests.datavector.release.pages.test_report import text_of
+from tests.datavector.release.pages.page_checks import text_of
 from tests.datavector.release.samples import FINDINGS, INPUT, release_multilabel, tiny, train
 
 pytestmark = pytest.mark.slow

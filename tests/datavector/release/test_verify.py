@@ -21,7 +21,7 @@ from datavector.release.graph.parity_probes import load_probes, save_probes
 from datavector.release.inference.predict import predict
 from datavector.release.verify import verify_release
 from datavector.release.write import update_reports
-from tests.datavector.release.test_write import FILES
+from tests.datavector.release.release_files import FILES
 
 
 def test_unmodified_release_passes_all_checks(tiny_release: Path) -> None:

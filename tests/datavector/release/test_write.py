@@ -34,6 +34,7 @@ from datavector.release.standalone_onnx import export_release
 from datavector.release.verify import verify_release
 from datavector.release.write import update_evaluation, write_release
 from datavector.training.inference import run_inference
+from tests.datavector.release.release_files import FILES
 from tests.datavector.release.samples import (
     CLASSES,
     FAMILIES,
@@ -45,18 +46,6 @@ from tests.datavector.release.samples import (
     tiny,
     tiny_base,
     train,
-)
-
-FILES = (
-    "1/model.onnx",
-    "MODEL_CARD.md",
-    "SHA256SUMS",
-    "config.pbtxt",
-    "labels.txt",
-    "model_card.json",
-    "probes.npz",
-    "release.json",
-    "report.html",
 )
 
 

@@ -21,10 +21,10 @@ from datavector.release.inference.predict import Model, predict
 from datavector.serving import request_files as files
 from datavector.serving.model_pool import ModelPool, ServedModel
 from datavector.serving.request_files import UploadedFile, as_files, unpack
-from tests.datavector.release.pages.test_report import text_of
+from tests.datavector.release.pages.page_checks import text_of
 from tests.datavector.release.samples import CLASSES
 from tests.datavector.serving.conftest import Server, serving
-from tests.datavector.serving.test_web_ui import form, get
+from tests.datavector.serving.page_requests import form, get
 from tests.files.dicom import write_dicom
 
 pytestmark = pytest.mark.slow

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 import datavector
 from datavector.commands.main import command_line
 from datavector.release.inference.prevalence import Prevalence
-from tests.datavector.release.inference.test_predict import notice_bright
+from tests.datavector.release.inference.edited_releases import notice_bright
 from tests.datavector.release.samples import CLASSES, release_multilabel
 
 PATH = "/api/v1/predict"

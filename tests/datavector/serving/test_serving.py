@@ -43,7 +43,7 @@ from datavector.serving.request_files import as_file
 from datavector.serving.server import ServerOptions, warn_if_exposed
 from datavector.serving.status_overview import Overview, record_default_model
 from datavector.utils.fs import replace_symlink
-from tests.datavector.release.inference.test_predict import learn, notice_bright
+from tests.datavector.release.inference.edited_releases import learn, notice_bright
 from tests.datavector.release.samples import CLASSES, release_tiny
 from tests.datavector.serving.conftest import Response, Server
 from tests.files.dicom import write_dicom

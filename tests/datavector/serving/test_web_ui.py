@@ -14,8 +14,6 @@ from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator
 from io import BytesIO
 from pathlib import Path
-from urllib.error import HTTPError
-from urllib.request import Request, urlopen
 
 import pytest
 import starlette.requests
@@ -42,10 +40,11 @@ from datavector.serving.status_overview import (
 from datavector.serving.web_ui import _histories, make_web_routes
 from datavector.utils.fs import write_json
 from tests.datavector.release.browser import CHROMIUM, Browser, browser
-from tests.datavector.release.inference.test_predict import notice_bright
-from tests.datavector.release.pages.test_report import CLIPPED_TABLES, CONTRAST, XSS_PAYLOAD, text_of
+from tests.datavector.release.inference.edited_releases import notice_bright
+from tests.datavector.release.pages.page_checks import CLIPPED_TABLES, CONTRAST, XSS_PAYLOAD, text_of
 from tests.datavector.release.samples import CLASSES, FINDINGS, release_multilabel
 from tests.datavector.serving.conftest import Server, serving
+from tests.datavector.serving.page_requests import BOUNDARY, form, get
 
 pytestmark = pytest.mark.slow
 
@@ -66,29 +65,6 @@ TWO_POLICY_OVERVIEW = Overview(
         )
     },
 )
-BOUNDARY = "here-it-ends"
-
-
-def form(**parts: bytes | str) -> bytes:
-    """Return a multipart form body as a browser sends it. Values of type bytes are files."""
-    lines = []
-    for name, value in parts.items():
-        is_file = isinstance(value, bytes)
-        lines += [f'--{BOUNDARY}\r\nContent-Disposition: form-data; name="{name}"'.encode()]
-        lines += [b'; filename="patient.png"\r\n\r\n' if is_file else b"\r\n\r\n"]
-        lines += [value if is_file else value.encode(), b"\r\n"]
-    return b"".join([*lines, f"--{BOUNDARY}--\r\n".encode()])
-
-
-def get(url: str, body: bytes | None = None, **headers: str) -> tuple[int, str]:
-    """Send a request, and return the status and the text of the response."""
-    headers = {"Content-Type": f"multipart/form-data; boundary={BOUNDARY}", **headers}
-    try:
-        with urlopen(Request(url, body, headers), timeout=60) as reply:
-            assert reply.headers["Cache-Control"] == "no-store"
-            return reply.status, reply.read().decode()
-    except HTTPError as error:
-        return error.code, error.read().decode()
 
 
 @pytest.fixture(scope="session")

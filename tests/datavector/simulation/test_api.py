@@ -19,7 +19,7 @@ from datavector.errors import DataError, GpuBusy, ReleaseError, UsageError
 from datavector.release.inference.predict import predict
 from datavector.simulation.federation import Federation
 from datavector.utils.fs import sha256_file
-from tests.datavector.simulation.report.test_bootstrap import auroc_by_pairs
+from tests.datavector.simulation.report.reference_auroc import auroc_by_pairs
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
 from tests.files.graph_cache import write_graph_cached
 from tests.integration.conftest import draw_images

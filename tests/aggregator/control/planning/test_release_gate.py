@@ -12,25 +12,19 @@ from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.versions import plan_versions
 from aggregator.control.planning.withdrawn_results import approval_reason, plan_result_erasure
 from aggregator.control.status.policy_status import explain_wait
-from aggregator.resources.policy import GateCriterion, MergePolicy, ReleaseGate
+from aggregator.resources.policy import GateCriterion, MergePolicy
 from aggregator.resources.version import SERVED, HeadReport, ModelVersion, Phase, VersionStatus, newest_served
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.training_recipe import CNN_RECIPE, full_fine_tuning_recipe
 from datavector.evaluation.patient_counts import EvaluationResults, evaluate_logits
 from datavector.labels import Classes
+from tests.aggregator.control.planning.gate_samples import CAMERA_ONLY, camera_results, gated
 from tests.aggregator.control.states import EAST, JOB_REPORT, NORTH, SOUTH
 from tests.aggregator.samples import BASE, at, evaluation, policy, statistics_upload, version
 
 CLASSES = Classes(("nevus", "melanoma"))
 BASE_WITH_CLASSES = replace(BASE, classes=CLASSES)
 FULLY_TUNED = replace(BASE_WITH_CLASSES, recipe=full_fine_tuning_recipe(any_orientation=False))
-
-
-def gated(**gate: object) -> MergePolicy:
-    merge_policy = policy(history=1)
-    return merge_policy.model_copy(
-        update={"spec": merge_policy.spec.model_copy(update={"gate": ReleaseGate.model_validate(gate)})}
-    )
 
 
 def results(missed: int, *, patients: int = 40) -> EvaluationResults:
@@ -311,15 +305,6 @@ def test_consortium_too_small_for_a_final_head_gets_new_models_and_the_reason():
     state, new = settle(state_with_heads(replace(FULLY_TUNED, classes=Classes("abcdefg")), head="merged"))
     assert new.is_served
     assert "needs a hospital with 144 training images, and the largest has 100" in explain_wait(state, at(1)).message
-
-
-def camera_results(negatives: int, positives: int, *, camera: float = 0, signal: float = 0) -> EvaluationResults:
-    labels = np.repeat([0, 1], [negatives, positives])
-    scores = camera + signal * labels + np.resize(np.linspace(-1, 1, 5), len(labels))
-    return evaluate_logits(labels, np.outer(scores, [0, 1]))
-
-
-CAMERA_ONLY = [camera_results(10, 40, camera=3), camera_results(40, 10, camera=-3)]  # the pooled AUROC is 0.8
 
 
 @pytest.mark.parametrize(

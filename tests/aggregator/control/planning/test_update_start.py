@@ -14,8 +14,8 @@ from aggregator.resources.update import Outcome, StepName, UpdateReason
 from aggregator.resources.version import Phase, newest_ready
 from aggregator.store.updates import Update
 from tests.aggregator.control.consortium import Consortium, agent_settings
-from tests.aggregator.control.planning.test_timing import SEEDS, assert_promises
-from tests.aggregator.control.planning.test_updates import founded
+from tests.aggregator.control.planning.founding import founded
+from tests.aggregator.control.planning.promises import SEEDS, assert_promises
 from tests.aggregator.control.year import DAY, MONTHLY
 
 HOUR = timedelta(hours=1)

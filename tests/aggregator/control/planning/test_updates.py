@@ -14,7 +14,8 @@ from aggregator.control.planning.update_steps import MAX_STALL
 from aggregator.control.status.policy_status import with_policy_status
 from aggregator.store.updates import Stage
 from tests.aggregator.control.consortium import Consortium, agent_settings
-from tests.aggregator.control.planning.test_timing import SEEDS, assert_promises, status
+from tests.aggregator.control.planning.founding import founded
+from tests.aggregator.control.planning.promises import SEEDS, assert_promises, status
 from tests.aggregator.control.year import DAY, MONTHLY, WEEK, run_year
 
 MAX_CONNECTIONS = 12  # weekly ones, until a hospital's new images are in a served final model
@@ -114,13 +115,6 @@ def test_monthly_min_interval_bounds_the_cost_of_a_year(period, max_age):
     assert 10 <= year.models <= 13
     assert year.trainings <= 30
     assert year.age_days <= max_age
-
-
-def founded(hospitals: str = "abc", **spec: object) -> Consortium:
-    consortium = Consortium(dict.fromkeys("abcd", 30), **spec)
-    consortium.send_new_data(*hospitals)
-    consortium.run(2 * DAY)
-    return consortium
 
 
 def test_new_images_wait_for_the_min_interval_and_only_older_agents_train_meanwhile():

@@ -10,7 +10,7 @@ from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.status.metrics import ReconcileMetrics
 from aggregator.control.status.policy_status import with_policy_status
 from aggregator.resources.version import ModelVersion, Phase
-from tests.aggregator.control.planning.test_release_gate import gated
+from tests.aggregator.control.planning.gate_samples import gated
 from tests.aggregator.control.states import EAST, NORTH, SOUTH
 from tests.aggregator.samples import BASE, at, policy, version
 

@@ -13,16 +13,7 @@ from datavector.data.index.manifest import write_manifest
 from datavector.data.records import require_known_labels
 from datavector.errors import DataError, UnreadableData, UsageError
 from datavector.labels import Classes
-
-
-def create_manifest(folder: Path, text: str, *images: str, encoding: str = "utf-8") -> Path:
-    for name in images:
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).touch()
-    path = folder / "manifest.csv"
-    folder.mkdir(exist_ok=True)
-    path.write_bytes(text.encode(encoding))
-    return path
+from tests.datavector.data.index.manifests import create_manifest
 
 
 def labels_by_path(path: Path, options: ManifestOptions = ManifestOptions()) -> dict[str, str]:  # noqa: B008

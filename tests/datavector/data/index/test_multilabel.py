@@ -13,7 +13,7 @@ from datavector.data.records import assign_splits, collect_classes, count_classe
 from datavector.errors import DataError, UnreadableData, UsageError
 from datavector.labels import Classes, multilabel_classes
 from datavector.utils import names
-from tests.datavector.data.index.test_manifest import create_manifest
+from tests.datavector.data.index.manifests import create_manifest
 
 FINDINGS = ("effusion", "nodule")
 OPTIONS = ManifestOptions(classes=multilabel_classes(FINDINGS))

@@ -15,7 +15,7 @@ import pytest
 from datavector.data import ManifestOptions
 from datavector.data.index.loader import read_records
 from datavector.errors import UnreadableData
-from tests.datavector.data.index.test_manifest import create_manifest
+from tests.datavector.data.index.manifests import create_manifest
 
 SCHEMAS = "http://schemas.openxmlformats.org"
 ROWS = [["file", "patient", "label"], ["1.png", "P1", "x"], ["2.png", None, "x"], ["3.png", "P2", "y"]]

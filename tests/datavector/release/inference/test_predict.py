@@ -10,16 +10,16 @@ import subprocess
 import sys
 from pathlib import Path
 
-import onnx
 import pytest
 from PIL import Image
 
 from datavector.errors import ReleaseError
-from datavector.release import DESCRIPTION_FILE, MODEL_FILE
+from datavector.release import DESCRIPTION_FILE
 from datavector.release.checksums import hash_files
 from datavector.release.graph.parity_probes import generate_probes
 from datavector.release.inference.predict import predict
 from datavector.release.signature import write_signature
+from tests.datavector.release.inference.edited_releases import learn, notice_bright
 from tests.datavector.release.samples import CLASSES, INPUT
 
 ROOT = Path(__file__).parents[4]
@@ -46,16 +46,6 @@ def test_predict_returns_label_and_probability_of_every_class(tiny_release: Path
     assert len({result["probability"] for result in results}) == len(images)
 
 
-def learn(release: Path, *classes: dict[str, float]) -> Path:
-    """Set the thresholds of a release's classes, as federated evaluation does."""
-    description = json.loads((release / DESCRIPTION_FILE).read_text(encoding="utf-8"))
-    description["evaluation"]["byClass"] = [
-        {"points": {name: {"threshold": value} for name, value in points.items()}} for points in classes
-    ]
-    (release / DESCRIPTION_FILE).write_text(json.dumps(description), encoding="utf-8")
-    return release
-
-
 def test_above_field_is_null_for_classes_without_thresholds(release_copy: Path, images: list[Path]) -> None:
     assert next(predict(release_copy, images))["above"] is None
     learn(release_copy, {"screening": 0, "confirming": 2}, {"screening": 2}, {})
@@ -77,26 +67,6 @@ def test_calibrated_probability_is_given_only_for_validated_classes(release_copy
     probability = prediction["probabilities"][CLASSES[0]]
     expected = 1 / (1 + math.exp(1 - 0.5 * math.log(probability / (1 - probability))))
     assert prediction["calibrated"] == {CLASSES[0]: pytest.approx(expected), **dict.fromkeys(CLASSES[1:])}
-
-
-def notice_bright(release: Path, copy: Path, limit: int = 128) -> Path:
-    """Copy a release, and add an OOD output that flags bright images."""
-    shutil.copytree(release, copy)
-    model = onnx.load(copy / MODEL_FILE)
-    nodes = """told (uint8[b,h,w,3] images) => (float[b,1] unfamiliar)
-    <float middle = {LIMIT}, int64[2] shape = {-1, 1}> {
-        values = Cast <to = 1> (images)
-        axes = Constant <value_ints = [1, 2, 3]> ()
-        greys = ReduceMean <keepdims = 0> (values, axes)
-        brightness = Div (greys, middle)
-        unfamiliar = Reshape (brightness, shape)
-    }"""
-    graph = onnx.parser.parse_graph(nodes.replace("LIMIT", str(limit)))
-    model.graph.node.extend(graph.node)
-    model.graph.initializer.extend(graph.initializer)
-    model.graph.output.extend(graph.output)
-    onnx.save(model, copy / MODEL_FILE)
-    return copy
 
 
 def test_predict_flags_ood_image_only_if_model_has_detector(tiny_release: Path, tmp_path: Path) -> None:

@@ -3,23 +3,10 @@
 import json
 from dataclasses import replace
 
-import numpy as np
 import pytest
 
-from datavector.release import OOD_SCORE
-from datavector.release.inference.predict import Model
 from datavector.release.inference.result_text import class_table, format_result, summarize
-from datavector.release.inference.results import to_result
-from tests.datavector.release.samples import INPUT
-
-THRESHOLDS = {"sensitivity95": 0.125, "specificity90": 0.375, "screening": 0.125, "confirming": 0.375}
-MODEL = Model(None, ["a", "b", "c"], INPUT, "v-1", dict.fromkeys("abc", THRESHOLDS))
-
-
-def result_for(*probabilities, ood_score=0.5, **changes):
-    model = replace(MODEL, **changes)
-    outputs = {"probabilities": np.array([probabilities])} | ({OOD_SCORE: np.array([[ood_score]])} if ood_score else {})
-    return to_result(model.to_prediction(outputs), model)
+from tests.datavector.release.inference.sample_results import MODEL, THRESHOLDS, result_for
 
 
 def test_classes_are_sorted_and_have_a_decision_at_each_threshold():

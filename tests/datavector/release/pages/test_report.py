@@ -11,7 +11,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from dataclasses import replace
-from html import unescape
 from pathlib import Path
 from typing import Any
 
@@ -27,8 +26,9 @@ from datavector.release.pages.prediction_outcomes import outcomes
 from datavector.release.pages.report import report_page
 from datavector.release.pages.report_summary import headline
 from datavector.release.pooled_results import add_hospital_results, evaluate_reference_set
-from tests.aggregator.control.planning.test_release_gate import CAMERA_ONLY, camera_results
+from tests.aggregator.control.planning.gate_samples import CAMERA_ONLY, camera_results
 from tests.datavector.release.browser import CHROMIUM, Browser, browser
+from tests.datavector.release.pages.page_checks import CLIPPED_TABLES, CONTRAST, UNFOLD, XSS_PAYLOAD, text_of
 from tests.datavector.release.samples import lineage, tiny_base
 
 pytestmark = pytest.mark.slow
@@ -176,11 +176,6 @@ def large_release(unevaluated: dict[str, Any], hospitals: int, classes: int) -> 
         "similarity": {"hospitals": names, "norms": [1.0] * hospitals, "cosine": cosine.tolist()},
         "evaluation": add_hospital_results(evaluate_reference_set(None), results, frozenset(names)),
     }
-
-
-def text_of(page: str) -> str:
-    """Return the text of an HTML page, without its markup."""
-    return " ".join(unescape(re.sub(r"<(style|script)>.*?</\1>|<[^>]+>", " ", page, flags=re.DOTALL)).split())
 
 
 # --- Content --------------------------------------------------------------------------------------------------
@@ -606,8 +601,6 @@ def test_add_hospital_results_replaces_earlier_results(reference_only):
 
 # --- Robustness -----------------------------------------------------------------------------------------------
 
-XSS_PAYLOAD = "<script>alert('1')</script>\"&<img src=x onerror=alert(2)>"
-
 
 def test_report_escapes_html_in_names(evaluated):
     text = json.dumps(evaluated)
@@ -721,30 +714,6 @@ PREDICTIVE_VALUE_ROWS = "[...document.querySelectorAll('tr[data-ends]')].map(e =
 VISIBLE_HEADINGS = (
     "[...document.querySelectorAll('h2')].filter(e => e.checkVisibility() && e.offsetHeight).map(e => e.innerText)"
 )
-# The lowest contrast between any text and its background (WCAG 2.2, success criterion 1.4.3), and that text.
-CONTRAST = """
-(() => {
-  const rgba = text => (text.match(/[\\d.]+/g) || []).map(Number);
-  const over = (top, below) => [0, 1, 2].map(i => top[i] * (top[3] ?? 1) + below[i] * (1 - (top[3] ?? 1)));
-  const behind = e => {
-    if (!e) return [255, 255, 255];
-    const colour = rgba(getComputedStyle(e).backgroundColor);
-    return (colour[3] ?? 1) === 1 ? colour : over(colour, behind(e.parentElement));
-  };
-  const light = c => c.map(v => v / 255).map(v => v <= .04045 ? v / 12.92 : ((v + .055) / 1.055) ** 2.4)
-    .reduce((sum, v, i) => sum + v * [.2126, .7152, .0722][i], 0);
-  const found = [];
-  const walk = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
-  while (walk.nextNode()) {
-    const e = walk.currentNode.parentElement, style = getComputedStyle(e);
-    if (!walk.currentNode.data.trim() || !e.checkVisibility() || ['title', 'desc'].includes(e.localName)) continue;
-    const ground = behind(e), ink = over(rgba(e.closest('svg') ? style.fill : style.color), ground);
-    const [low, high] = [light(ground), light(ink)].sort((a, b) => a - b);
-    found.push([(high + .05) / (low + .05), walk.currentNode.data]);
-  }
-  return found.sort((a, b) => a[0] - b[0])[0];
-})()
-"""
 
 
 @needs_chromium
@@ -759,14 +728,6 @@ def test_report_renders_all_sections_without_console_errors_or_network_requests(
     with Image.open(io.BytesIO(chromium.screenshot())) as screenshot:
         assert screenshot.width == width
         assert len(screenshot.convert("RGB").getcolors(1 << 24) or []) > 50, "the page is not blank"
-
-
-UNFOLD = "document.querySelectorAll('details').forEach(e => { e.open = true });"
-# The labels of the tables that overflow their container.
-CLIPPED_TABLES = f"""
-{UNFOLD}
-[...document.querySelectorAll('.wide')].filter(e => e.scrollWidth > e.clientWidth).map(e => e.ariaLabel)
-"""
 
 
 @needs_chromium

@@ -3,11 +3,7 @@ import pytest
 
 from datavector.labels import UNKNOWN
 from datavector.simulation.report.bootstrap import METRICS, auroc, bootstrap, metrics
-
-
-def auroc_by_pairs(scores, is_positive):
-    differences = scores[is_positive][:, None] - scores[~is_positive][None]
-    return np.mean((differences > 0) + 0.5 * (differences == 0))
+from tests.datavector.simulation.report.reference_auroc import auroc_by_pairs
 
 
 def random_predictions(images=200, classes=3, seed=0):

@@ -1,0 +1,41 @@
+"""Gives a sample release thresholds, or an out-of-distribution detector."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import onnx
+
+from datavector.release import DESCRIPTION_FILE, MODEL_FILE
+
+
+def learn(release: Path, *classes: dict[str, float]) -> Path:
+    """Set the thresholds of a release's classes, as federated evaluation does."""
+    description = json.loads((release / DESCRIPTION_FILE).read_text(encoding="utf-8"))
+    description["evaluation"]["byClass"] = [
+        {"points": {name: {"threshold": value} for name, value in points.items()}} for points in classes
+    ]
+    (release / DESCRIPTION_FILE).write_text(json.dumps(description), encoding="utf-8")
+    return release
+
+
+def notice_bright(release: Path, copy: Path, limit: int = 128) -> Path:
+    """Copy a release, and add an OOD output that flags bright images."""
+    shutil.copytree(release, copy)
+    model = onnx.load(copy / MODEL_FILE)
+    nodes = """told (uint8[b,h,w,3] images) => (float[b,1] unfamiliar)
+    <float middle = {LIMIT}, int64[2] shape = {-1, 1}> {
+        values = Cast <to = 1> (images)
+        axes = Constant <value_ints = [1, 2, 3]> ()
+        greys = ReduceMean <keepdims = 0> (values, axes)
+        brightness = Div (greys, middle)
+        unfamiliar = Reshape (brightness, shape)
+    }"""
+    graph = onnx.parser.parse_graph(nodes.replace("LIMIT", str(limit)))
+    model.graph.node.extend(graph.node)
+    model.graph.initializer.extend(graph.initializer)
+    model.graph.output.extend(graph.output)
+    onnx.save(model, copy / MODEL_FILE)
+    return copy
