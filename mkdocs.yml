@@ -38,33 +38,51 @@ nav:
   - Overview: index.md
   - Installation: installation.md
   - Guides:
-      - Try the demo: quickstart.md
-      - Run on Kubernetes: run-on-kubernetes.md
-      - Tutorial: tutorial.md
-      - Simulate your images: simulate-your-images.md
-      - Join as a hospital: join-as-a-hospital.md
-      - Run the aggregator: run-the-aggregator.md
-      - Use a model: use-a-model.md
-  - Background:
-      - Architecture: architecture.md
-      - Benchmarks: benchmarks.md
+      - quickstart.md
+      - run-on-kubernetes.md
+      - tutorial.md
+      - simulate-your-images.md
+      - join-as-a-hospital.md
+      - run-the-aggregator.md
+      - use-a-model.md
+  - Concepts:
+      - architecture.md
+      - merging.md
+      - updates.md
+      - reading-results.md
+      - benchmarks.md
   - Hospitals:
-      - Operate the agent: hospital.md
-      - Patients' consent: consent.md
-      - Prepare the data: data.md
+      - install-the-agent.md
+      - hospital.md
+      - data.md
+      - multi-label-and-cases.md
+      - consent.md
+      - validation.md
+      - withdrawal.md
+      - hospital-controls.md
+      - guests.md
+      - air-gapped.md
   - Aggregator teams:
-      - Create a base model: base-model.md
-      - Configure the aggregator: aggregator.md
-      - Coordinate hospitals: consortium.md
-      - Operate on Kubernetes: kubernetes.md
+      - install-the-aggregator.md
+      - consortium.md
+      - base-model.md
+      - backbones.md
+      - aggregator.md
+      - kubernetes.md
+      - platforms.md
   - Model users:
-      - Inference: inference.md
-      - PACS integration: pacs.md
-      - Python API: python.md
+      - inference.md
+      - serving.md
+      - onnx.md
+      - triton.md
+      - pacs.md
+      - python.md
   - Operations:
-      - Monitoring: monitoring.md
-      - Troubleshooting: troubleshooting.md
-      - Upgrading: upgrading.md
+      - certificates.md
+      - backup-and-restore.md
+      - monitoring.md
+      - troubleshooting.md
+      - upgrading.md
   - Risk reviewers:
       - Privacy: privacy.md
       - Security: security.md
@@ -80,5 +98,6 @@ nav:
   - Contributors:
       - Contributing: contributing.md
       - Development: development.md
+      - Released versions: released.md
       - Run the benchmarks: bench.md
       - Report a vulnerability: security-policy.md

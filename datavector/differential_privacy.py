@@ -1,10 +1,25 @@
 """The Gaussian mechanism for sums over patients, with patient-level differential privacy.
 
-Each patient's values are clipped to an L2 norm of 1, and discrete Gaussian noise is added to their sum. docs/privacy.md
-has the proof.
+Each patient's values are clipped to an L2 norm of 1, and discrete Gaussian noise is added to their sum.
 
 Privacy loss is measured as mu, of Gaussian differential privacy (GDP, arXiv 1905.02383): the outputs with and without a
 patient are at least as hard to distinguish as N(0, 1) and N(mu, 1). Queries compose as sqrt(mu_1² + mu_2² + ...).
+
+This proves the guarantee of docs/guests.md. A patient's contribution depends only on that patient's
+manifest rows and images: each row is read, and each image processed, independently of all others.
+
+1. Sensitivity. Each patient contributes one vector, however many images they have. It is clipped to an L2 norm of
+   1 and rounded towards zero to multiples of 2^-20. The norm is checked in integers, so the sums with and without the
+   patient differ by at most 1, whatever weights and projection the aggregator sends.
+2. One query. Each number gets noise with standard deviation 1/mu. An attacker who knows all patients must still
+   distinguish two normal distributions at most mu standard deviations apart. The likelihood-ratio test is optimal
+   (Neyman-Pearson), and its AUROC is Φ(mu/√2).
+3. Composition. Queries compose as above, even if chosen adaptively (arXiv 1905.02383). Each of
+   four queries gets half of mu, which alone allows an AUROC of 0.603.
+4. Post-processing. Nothing computed from the sums, such as a model, reveals more than they do.
+
+The noise comes from the operating system's random generator, not from a seed. It is a discrete Gaussian on the same
+grid (arXiv 2004.00010), so rounding leaks nothing. Per number, it differs from a rounded Gaussian by less than 10^-12.
 """
 
 from __future__ import annotations

@@ -155,7 +155,7 @@ groups:
             The operator in namespace {{ $labels.namespace }} is paused until they are upgraded: nothing is merged, and
             withdrawn vectors are not erased. Install the CRDs of the operator's version (helm upgrade --install
             --take-ownership datavector-crds charts/crds --namespace default).
-          runbook: docs/kubernetes.md#upgrade-and-rollback
+          runbook: docs/upgrading.md#aggregator-in-kubernetes
       - alert: DataVectorReconcileFailing
         expr: >-
           sum by (namespace, job) (
@@ -227,7 +227,7 @@ groups:
             have not connected since the backup was made. If one of them withdrew after the backup, a revoked model is
             served; if one of them is denied, no model is. The condition ConsentConfirmed names them, and says what to
             do: `kubectl -n {{ $labels.namespace }} describe mergepolicy {{ $labels.policy }}`.
-          runbook: docs/kubernetes.md#changes-since-the-last-backup
+          runbook: docs/backup-and-restore.md#what-a-restore-loses
       - alert: DataVectorStoreHasNoRoom
         expr: max by (namespace, job) (datavector_policy_trouble{reason="DiskFull"}) == 1
         for: 5m
@@ -412,7 +412,7 @@ groups:
             the volume now would lose everything since, including withdrawals. The last Job's log says why: `kubectl -n
             {{ $labels.namespace }} logs -l app.kubernetes.io/name=datavector-backup --tail=20`; if there is no Job, see
             `kubectl -n {{ $labels.namespace }} describe cronjobs`.
-          runbook: docs/kubernetes.md#backup
+          runbook: docs/backup-and-restore.md#backup-in-kubernetes
 
   # At hospitals, and wherever else releases are fetched.
   - name: datavector-agent
@@ -438,7 +438,7 @@ groups:
             A hospital has withdrawn its data from a model, and for a minute the Triton server in namespace
             {{ $labels.namespace }} has not confirmed unloading it. The log of datavector release fetch, which keeps
             retrying, says why (MAY STILL SERVE). If this does not resolve soon, stop that Triton server.
-          runbook: docs/inference.md#triton-and-kserve
+          runbook: docs/triton.md
 
   - name: datavector-serving
     rules:
@@ -482,7 +482,7 @@ groups:
             The certificate of {{ $labels.job }} ({{ $labels.instance }}, namespace {{ $labels.namespace }}) expires in
             {{ $value | humanizeDuration }}. Put a new one into its Secret; if cert-manager should renew it, find out why
             it has not: `kubectl -n {{ $labels.namespace }} describe certificates`.
-          runbook: docs/security.md#certificates
+          runbook: docs/certificates.md#renewal
       - alert: DataVectorCertificateExpiresVerySoon
         expr: datavector_certificate_expiry_timestamp_seconds - time() < 2 * 86400
         labels: {severity: critical}
@@ -492,7 +492,7 @@ groups:
             The certificate of {{ $labels.job }} ({{ $labels.instance }}, namespace {{ $labels.namespace }}) expires in
             {{ $value | humanizeDuration }}. After that its TLS connections fail, and the operator cannot sign a
             release. Put a new one into its Secret now.
-          runbook: docs/security.md#certificates
+          runbook: docs/certificates.md#renewal
 
   # These need the kubelet's volume metrics, which not every volume type provides.
   - name: datavector-store

@@ -61,7 +61,7 @@ store:
   existingClaim: ""
 
 # Incremental backups of the store with `datavector backup`. If a target is set, an empty store is restored from it.
-# See docs/kubernetes.md.
+# See docs/backup-and-restore.md.
 backup:
   # Object store URL to back up to, such as s3://bucket/folder.
   to: ""

@@ -22,4 +22,8 @@ reweighted so that each class has the same share of S. And W is averaged with li
 The provisional head has the penalty 20. Its prior is zero if hospitals keep their heads, and otherwise the merged head.
 The final head's prior is the provisional head. Its penalty is 0.01, or 0.1 for timm CNNs or imputed dimensions. Without
 full fine-tuning it is 0.3, or 3 for cases.
+
+Hospitals project their features first. The most useful dimensions come first, so that a small hospital can send only
+those: the provisional head's, those of the hospitals' heads if these are uploaded, and then the reference set's
+principal components, one for every 8 of its images.
 """

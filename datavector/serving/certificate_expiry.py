@@ -47,7 +47,7 @@ class CertificateExpiry:
         """Return severity, title and advice for the certificates that have expired, and for those that soon will."""
         expired = [name for name, date in self.dates.items() if date <= now]
         expiring = [name for name, date in self.dates.items() if now < date <= now + WARNING_PERIOD]
-        advice = "Renew as in docs/consortium.md#certificates."
+        advice = "Renew as in docs/certificates.md#renewal."
         warnings = []
         if expired:
             consequence = "No hospital can connect." if AGGREGATOR in expired else "Such a hospital cannot connect."

@@ -26,7 +26,7 @@ from datavector.serving.model_pool import ModelPool, Outputs
 INPUT_NAME = "images"
 HEADER_LENGTH = "inference-header-content-length"  # the name of the HTTP header with the length of the JSON part
 EXTENSIONS = ["binary_tensor_data", "classification"]
-SEE_DOCS = "see `Inputs and outputs` in docs/inference.md"
+SEE_DOCS = "see `Inputs and outputs` in docs/onnx.md"
 
 Tensor = TypeVar("Tensor")
 

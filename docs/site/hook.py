@@ -17,6 +17,7 @@ SITE_PATHS = {  # by path in the repository
     "CONTRIBUTING.md": "contributing.md",
     "SECURITY.md": "security-policy.md",
     "bench/README.md": "bench.md",
+    "tests/released/README.md": "released.md",
     "charts/agent/README.md": "charts/agent.md",
     "charts/aggregator/README.md": "charts/aggregator.md",
     "charts/crds/README.md": "charts/crds.md",

@@ -16,14 +16,12 @@ from devcluster import ROOT
 from devcluster.pages import blocks, page, section, steps
 from tests.charts.rendering import AGGREGATOR, CHARTS, MIN_KUBE_VERSION, environment, find, render, run_helm
 
-PAGES = (
-    "docs/kubernetes.md",
-    "docs/upgrading.md",
-    "docs/hospital.md",
-    "docs/join-as-a-hospital.md",
-    "README.md",
-    *(f"charts/{chart}/README.md" for chart in ("agent", "aggregator", "crds")),
-)
+INSTALL = "docs/install-the-aggregator.md"
+PAGES = [  # the trial guide runs in `make e2e-demo`
+    str(path.relative_to(ROOT))
+    for path in sorted([*ROOT.glob("docs/*.md"), *ROOT.glob("charts/*/README.md")])
+    if "helm " in path.read_text() and path.name != "run-on-kubernetes.md"
+]
 RENDERING = {"install", "upgrade", "template"}
 
 SERVICE_NAME = "aggregator-receiver.datavector.svc"
@@ -32,11 +30,13 @@ SERVICE_NAME = "aggregator-receiver.datavector.svc"
 @pytest.mark.parametrize("name", PAGES)
 def test_documented_helm_commands_have_valid_flags_and_render(helm: Path, name: str, tmp_path: Path):
     text = page(name)
-    for file, content in (*steps(page("docs/kubernetes.md")), *steps(text)):  # aggregator.yaml is made there
+    for file, content in (*steps(page(INSTALL)), *steps(text)):  # aggregator.yaml is made there
         if file:
             (tmp_path / file).write_text(content)
     write_hospital_values(tmp_path)
-    backup_values = dict(blocks(section(page("docs/kubernetes.md"), "Backup")))["yaml"]  # which people add to it
+    backup_values = dict(blocks(section(page("docs/backup-and-restore.md"), "Backup in Kubernetes")))[
+        "yaml"
+    ]  # which people add to it
     with (tmp_path / "aggregator.yaml").open("a") as values_file:
         values_file.write(backup_values)
     for line in commands(text, "helm"):
@@ -59,7 +59,8 @@ def test_documented_helm_commands_have_valid_flags_and_render(helm: Path, name: 
 
 def test_documented_agent_upgrades_render(helm: Path, tmp_path: Path):
     write_hospital_values(tmp_path)
-    text = page("docs/hospital.md") + section(page("docs/upgrading.md"), "Agent in Kubernetes")
+    text = page("docs/install-the-agent.md") + page("docs/withdrawal.md")
+    text += section(page("docs/upgrading.md"), "Agent in Kubernetes")
     (install,) = (line for line in commands(text, "helm") if line.startswith("install"))
     install_flags = value_flags(shlex.split(install), tmp_path)
     upgrades = [line for line in commands(text, "helm") if line.startswith("upgrade")]
@@ -84,7 +85,7 @@ def test_steps_yields_files_and_commands_of_install_section():
     assert lines[0] == f"datavector certs init --server-name {SERVICE_NAME}"
     assert "--atomic" in lines[3]
 
-    production = section(page("docs/kubernetes.md"), "Install")
+    production = section(page(INSTALL), "With Helm")
     assert f"datavector certs init --server-name merge.example.org --server-name {SERVICE_NAME}\n" in production
     assert [name for name, _ in steps(production) if name] == ["aggregator.yaml"]
     assert not any(line.startswith("docker") for _, line in steps(production)), "images are built beforehand"
@@ -98,7 +99,7 @@ def test_documented_certificate_and_gateway_match_receiver_service(helm: Path):
     service = find(objects, "Service", "aggregator-receiver")
     port = service["spec"]["ports"][0]
     assert port["appProtocol"] == "tls"
-    ((_, gateway),) = blocks(section(page("docs/kubernetes.md"), "Gateways and ingress"))
+    ((_, gateway),) = blocks(section(page("docs/platforms.md"), "Gateways and ingress"))
     routes = list(yaml.safe_load_all(gateway))
     (backend,) = find(routes, "TLSRoute")["spec"]["rules"][0]["backendRefs"]
     assert (backend["name"], backend["port"]) == (service["metadata"]["name"], port["port"])

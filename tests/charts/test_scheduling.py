@@ -11,7 +11,7 @@ from tests.integration.processes import ROOT, until
 
 READY = {"conditions": [{"type": "Ready", "status": "True"}]}
 GPU = "nvidia.com/gpu"
-HOSPITAL_PAGE = (ROOT / "docs/hospital.md").read_text()
+WITHDRAWAL_PAGE = (ROOT / "docs/withdrawal.md").read_text()
 
 
 class SchedulingCluster(ControlPlane):
@@ -66,7 +66,7 @@ def test_pods_follow_a_new_node_pool_and_reach_a_tainted_gpu_node(helm, programs
         until(lambda: cluster.nodes_of("north") == ["gpu"], "the agent on its GPU", interval=0.3)
         (name,) = (pod["metadata"]["name"] for pod in cluster.get("pods")["items"] if pod["spec"]["nodeName"] == "gpu")
         run(f"helm template {agent} --show-only templates/tests/preflight.yaml | kubectl create --filename=-")
-        withdrawal = re.search(r"kubectl -n north get pod POD.*?create --filename=-", HOSPITAL_PAGE, re.DOTALL)[0]
+        withdrawal = re.search(r"kubectl -n north get pod POD.*?create --filename=-", WITHDRAWAL_PAGE, re.DOTALL)[0]
         run(withdrawal.replace(" -n north", "").replace("POD", name))
         until(lambda: all(cluster.nodes_of("north")), "a node for each Pod", interval=0.3)
         assert cluster.nodes_of("north") == ["gpu"] * 3

@@ -10,7 +10,7 @@ from devcluster.pages import blocks, page, section
 from tests.docs.documented_commands import parse_command
 
 IMAGE = " registry.example.org/datavector-agent:"  # and a version
-SECTIONS = section(page("docs/join-as-a-hospital.md"), "With Docker") + section(page("docs/hospital.md"), "Docker")
+SECTIONS = section(page("docs/install-the-agent.md"), "With Docker")
 
 
 def test_documented_docker_run_mounts_paths_from_settings():

@@ -139,6 +139,13 @@ def test_doc_links_in_source_and_charts_resolve():
     assert broken == []
 
 
+def test_pages_and_anchors_that_released_versions_name_still_exist():
+    """Installed agents, charts and alerts keep pointing to these. Never remove a line from the list."""
+    links = PAGE_MENTION.findall(Path(__file__).with_name("released_links.txt").read_text())
+    assert links
+    assert [(page, anchor) for page, anchor in links if anchor not in {"", *anchors(ROOT / page)}] == []
+
+
 def test_paths_in_development_page_exist():
     text = (DOCS / "development.md").read_text()
     paths = re.findall(rf"`((?:{'|'.join(SOURCE_FOLDERS)}|docs|examples|tests)/[a-z_][\w./]*)`", text)

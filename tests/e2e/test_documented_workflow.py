@@ -28,6 +28,7 @@ AGGREGATOR_NAMESPACE, HOSPITAL_NAMESPACE = "datavector", "north"  # the namespac
 TEST_REGISTRY = {"registry.example.org/": f"{AGENT.tag.partition('/')[0]}/"}
 TEST_HOSTS = {**TEST_REGISTRY, "merge.example.org": "aggregator-receiver.datavector.svc"}
 GUIDE = "docs/run-on-kubernetes.md"
+INSTALL = "docs/install-the-aggregator.md"
 IMAGE = "melanoma/00.png"
 BACKUP_CLAIM = "backup.existingClaim=copies"
 POLICY = "mergepolicies/brain-mri"
@@ -48,21 +49,17 @@ QUICK_TRAINING = (
 
 @pytest.mark.smoke
 def test_documented_aggregator_install_passes_helm_test(platform: Terminal, aggregator: Space):
-    """The guide's commands, with the values for production."""
     doc = page(
-        "docs/kubernetes.md",
+        INSTALL,
         {
             **TEST_HOSTS,
             "minHospitals: 2, quietPeriodSeconds: 10": "minHospitals: 1, quietPeriodSeconds: 0",
             "type: LoadBalancer": "type: ClusterIP",  # `--wait` would wait for an address
+            "--images reference": "--images reference --size 42 --epochs 1 --blocks 2",
         },
     )
-    guide = page(GUIDE, {"--name skin --flip both --size 56": "--size 42 --epochs 1 --blocks 2"})
-    draw_images(platform.folder / "data/reference", seed=9)
-    platform.follow(section(doc, "Helm chart"))
-    create_base, import_base, *_ = commands(section(guide, "Import a base model"))
-    for command in (*commands(section(guide, "Install the aggregator")), create_base, import_base):
-        platform.type(command)
+    draw_images(platform.folder / "reference", seed=9)
+    platform.follow(section(doc, "With Helm"))
     assert "Phase:          Succeeded" in platform.type(inline_command(doc, "helm test aggregator"))
     aggregator.until(lambda: "0 of 1 hospitals" in aggregator.kubectl("get", "mergepolicies"))
 
@@ -74,10 +71,12 @@ def test_installed_agent_trains_and_uploads_vector(
     images_folder = hospital.folder / "images"
     draw_images(images_folder, seed=0, images=25)  # enough for a test split
     data = f"data.hostPath={images_folder}" if north.cluster.is_local else "data.existingClaim=images"
-    doc = hospital_page(
-        {"--set data.hostPath=/srv/images": f"--set {data} {QUICK_TRAINING} --set training.retrain=false"}
+    values = f"--set {data} {QUICK_TRAINING} --set training.retrain=false"
+    doc = page(
+        "docs/install-the-agent.md",
+        {**TEST_REGISTRY, "--set gpu.count=1 --set data.hostPath=/srv/images": values},
     )
-    request, create_secret, install = (line for _, line in steps(section(doc, "Install")))
+    request, create_secret, install = commands(section(doc, "Certificate") + section(doc, "With Helm"))
     sign_request(platform, hospital, fingerprint=hospital.type(request).split()[-1])
     hospital.type(create_secret)
     if not north.cluster.is_local:
@@ -88,7 +87,7 @@ def test_installed_agent_trains_and_uploads_vector(
     aggregator.wait("mergepolicies/brain-mri", "jsonpath={.status.latestVersion}")
     north.until(lambda: "evaluation of" in north.kubectl("logs", "deployment/north"))
     for heading in ("Status and logs", "Ledger"):
-        part = section(doc, heading)
+        part = section(page("docs/hospital.md", {" --follow\n": "\n"}), heading)
         assert not_printed(part, "\n".join(hospital.follow(part).values())) == []
 
 
@@ -96,7 +95,7 @@ def test_installed_agent_trains_and_uploads_vector(
 def test_merge_job_builds_release_that_hospital_fetches(hospital: Terminal, aggregator: Space):
     version = aggregator.get("mergepolicies/brain-mri")["status"]["latestVersion"]
     aggregator.wait(f"modelversions/{version}", "condition=Ready")
-    fetch, copy_out = (line for line in page("docs/hospital.md").splitlines() if re.search(" /state[/ ]model", line))
+    fetch, copy_out = (line for line in page("docs/validation.md").splitlines() if re.search(" /state[/ ]model", line))
     fetched = hospital.type(fetch)
     assert version in fetched
     last_attempt = fetched.rpartition("fetching it again")[2]  # an evaluation may renew the release meanwhile
@@ -180,7 +179,7 @@ def test_lost_volume_is_restored_from_backup(platform: Terminal, aggregator: Spa
         "pvc aggregator-store --timeout=15m": "pvc aggregator-store --timeout=5m",
         "--values aggregator.yaml --wait": f"--values aggregator.yaml --set {BACKUP_CLAIM} --wait",
     }
-    doc = page("docs/kubernetes.md", {**TEST_HOSTS, **replacements})
+    doc = page("docs/backup-and-restore.md", replacements)
     aggregator.cluster.create(claim("copies"), namespace=AGGREGATOR_NAMESPACE)
     platform.type(
         f"helm upgrade aggregator charts/aggregator --namespace datavector --values aggregator.yaml "
@@ -190,7 +189,7 @@ def test_lost_volume_is_restored_from_backup(platform: Terminal, aggregator: Spa
     aggregator.wait("jobs/now", "condition=Complete")
     before = {version["metadata"]["name"]: version["spec"] for version in aggregator.items("modelversions")}
     old_uid = aggregator.get("pvc/aggregator-store")["metadata"]["uid"]
-    platform.follow(section(doc, "Restore"))
+    platform.follow(section(doc, "Restore in Kubernetes"))
     assert aggregator.get("pvc/aggregator-store")["metadata"]["uid"] != old_uid
     assert "/store is as it was at 20" in aggregator.kubectl(
         "logs", "deployment/aggregator-receiver", "--container=restore"
@@ -238,12 +237,12 @@ def test_emptied_volume_serves_again_from_a_backup_taken_during_a_merge(platform
 def test_restore_after_a_mistyped_target_holds_back_the_model_of_a_denied_hospital(
     platform: Terminal, aggregator: Space
 ):
-    doc = page("docs/kubernetes.md", {"south": "north", "hospital=east": "hospital=north"})
+    doc = page("docs/kubernetes.md", {"south": "north"}) + page("docs/withdrawal.md", {"=east": "=north"})
     served = aggregator.get(POLICY)["status"]["servedVersion"]
     back_up(aggregator, "before-withdrawal")
     platform.type(blocks(section(doc, "Deny list"))[0][1])
     aggregator.until(lambda: "north" in in_receiver(aggregator, "ls /store/denials"))
-    platform.type(blocks(section(doc, "Withdrawal"))[0][1])
+    platform.type(blocks(section(doc, "On a hospital's behalf"))[0][1])
     aggregator.wait("datavectors", "condition=Erased", "--all")
     platform.type(
         "helm uninstall aggregator --namespace datavector --wait"
@@ -253,7 +252,7 @@ def test_restore_after_a_mistyped_target_holds_back_the_model_of_a_denied_hospit
 
     aggregator.apply(claim("mistyped"))
     platform.type(f"helm install {RESTORABLE_AGGREGATOR} --set denied={{north}},backup.existingClaim=mistyped")
-    platform.type(next(line for line in commands(page(GUIDE)) if "base import" in line))
+    platform.type(next(line for line in commands(page(INSTALL)) if "base import" in line))
     platform.type(f"helm upgrade {RESTORABLE_AGGREGATOR} --set denied={{north}},{BACKUP_CLAIM}")
     assert "/store is as it was at 20" in aggregator.kubectl(
         "logs", "deployment/aggregator-receiver", "--container=restore"
@@ -274,9 +273,8 @@ def test_hospital_withdraws_rejoins_upgrades_and_uninstalls(
     platform: Terminal, hospital: Terminal, aggregator: Space, north: Space, serving_section: str
 ):
     names = [vector["metadata"]["name"] for vector in aggregator.items("datavectors")]
-    doc = hospital_page()
     version = json.loads(output_of(platform.follow(serving_section), "/predict"))["model"]["version"]
-    printed = hospital.follow(section(doc, "Withdrawal"))
+    printed = hospital.follow(page("docs/withdrawal.md"))
     predict_command = next(line for _, line in steps(serving_section) if "/predict" in line)
     aggregator.until(lambda: f'"version":"{version}"' not in platform.type(predict_command))
     assert f"withdrawn: {', '.join(names)}" in output_of(printed, "datavector withdraw")
@@ -285,17 +283,17 @@ def test_hospital_withdraws_rejoins_upgrades_and_uninstalls(
         aggregator.wait(f"datavectors/{name}", "jsonpath={.spec.consent}=Withdrawn")
     hospital.follow(section(page("docs/upgrading.md"), "Agent in Kubernetes"))
     hospital.type("kubectl -n north rollout status deployment/north")
-    hospital.follow(section(doc, "Uninstall"))
+    hospital.follow(section(page("docs/install-the-agent.md"), "Uninstall"))
     assert '"what": "withdrawal"' in (hospital.folder / "north-ledger.jsonl").read_text()
     assert "north-state" in north.kubectl("get", "pvc", "--output=name")
 
 
 def test_aggregator_data_survives_upgrade_and_uninstall(platform: Terminal, aggregator: Space):
-    doc = page("docs/kubernetes.md", TEST_HOSTS)
+    doc = page("docs/kubernetes.md")
     platform.type(inline_command(doc, "kubectl config set-context"))
     printed = platform.follow(section(page("docs/upgrading.md"), "Aggregator in Kubernetes"))
     assert "deployed" in output_of(printed, "helm history aggregator")
-    platform.follow(section(doc, "Certificate renewal"))
+    platform.follow(section(page("docs/certificates.md"), "Renewal in Kubernetes"))
     platform.follow(section(doc, "Uninstall"))
     kept = aggregator.kubectl("get", "pvc,modelversions,datavectors", "--output=name")
     for name in ("aggregator-store", "brain-mri-", "north-"):
@@ -317,12 +315,12 @@ def test_agent_reinstalls_after_its_namespace_is_deleted(platform: Terminal, agg
 def test_complete_removal_leaves_nothing_and_crds_reinstall(platform: Terminal, aggregator: Space):
     if not aggregator.cluster.is_disposable:
         pytest.skip("the cluster is not ours alone")
-    doc = page("docs/kubernetes.md", TEST_HOSTS)
+    doc = page("docs/kubernetes.md")
     platform.follow(section(doc, "Complete removal"))
     kinds = "crd,clusterrole,clusterrolebinding,validatingadmissionpolicy,validatingadmissionpolicybinding"
     assert "datavector" not in aggregator.cluster.kubectl("get", kinds, "--output=name")
     assert "datavector" not in platform.type("helm list --all-namespaces --all")
-    assert "STATUS: deployed" in platform.type(inline_command(doc, "helm install datavector-crds"))
+    assert "STATUS: deployed" in platform.type(inline_command(page(INSTALL), "helm install datavector-crds"))
 
 
 # --- Helpers
@@ -426,14 +424,10 @@ def serving_section(platform: Terminal) -> Iterator[str]:
     platform.close()
 
 
-def hospital_page(replacements: dict[str, str] | None = None) -> str:
-    return page("docs/hospital.md", {**TEST_REGISTRY, " --follow\n": "\n", **(replacements or {})})
-
-
 def sign_request(platform: Terminal, hospital: Terminal, *, fingerprint: str) -> None:
     """Sign a hospital's certificate request at the aggregator. Only public files are exchanged."""
     shutil.copy(hospital.folder / "certs" / "north.csr", platform.folder)
-    doc = page("docs/consortium.md", {**TEST_REGISTRY, "FINGERPRINT": fingerprint})
+    doc = page("docs/certificates.md", {**TEST_REGISTRY, "FINGERPRINT": fingerprint})
     ((_, command),) = blocks(section(doc, "Add a hospital"))
     platform.type(command)
     for name in ("north.crt", "north.yaml", "ca.crt"):

@@ -140,7 +140,7 @@ def assert_ledger_matches_uploads(consortium: Consortium, aggregator: Aggregator
 
 
 def assert_documented_client_matches_predict(consortium: Consortium, release: Path, folder: Path) -> None:
-    """Run the Python client of docs/inference.md, with only its paths changed."""
+    """Run the Python client of docs/onnx.md, with only its paths changed."""
     image = folder / "on its side.png"
     orientation = Image.Exif()
     orientation[ExifTags.Base.Orientation] = 6
@@ -148,7 +148,7 @@ def assert_documented_client_matches_predict(consortium: Consortium, release: Pa
         upright.save(image, exif=orientation)
     code = re.search(
         r"```python\n(import json\nimport os\nimport warnings\n\nimport numpy.*?)```",
-        (ROOT / "docs/inference.md").read_text(),
+        (ROOT / "docs/onnx.md").read_text(),
         re.DOTALL,
     )
     assert code

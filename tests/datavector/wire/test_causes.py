@@ -22,4 +22,4 @@ def test_sentence_is_reduced_to_a_cause(text, cause):
 @pytest.mark.parametrize("cause", Cause)
 def test_every_cause_passes_and_is_named_in_the_manual(cause):
     assert read_cause(cause) == cause
-    assert f"`{cause}`" in (Path(__file__).parents[3] / "docs/privacy.md").read_text()
+    assert f"`{cause}`" in (Path(__file__).parents[3] / "docs/reference.md").read_text()

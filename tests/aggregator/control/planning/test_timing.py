@@ -1,4 +1,4 @@
-"""The promises of docs/architecture.md#timing, on histories in which trainings take time.
+"""The promises of docs/reference.md#timing, on histories in which trainings take time.
 
 HISTORIES=1000 runs more of the random ones.
 """
