@@ -21,7 +21,7 @@ from agent.training import finetune
 from agent.training.finetune import TrainingInputs
 from agent.training.preflight import check_base_model
 from agent.transport.disclosure_ledger import EntryKind
-from aggregator.receiver import guest_statistics
+from aggregator.receiver import guest_queries
 from aggregator.store.private_statistics import GuestStore
 from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.factory import build_model
@@ -212,7 +212,7 @@ def test_federated_evaluation_waits_for_gpu_and_runs_in_float32(gpu, north, monk
 def test_guest_waits_for_gpu_and_spends_one_dp_query(gpu, north, hospital, receiver, monkeypatch):
     # This base model has no reference set, from which the aggregator would compute the clipping.
     GuestStore(receiver.store.root).save_clipping(receiver.release().spec.backbone_id, ClippingFrame(np.zeros(2), 5.0))
-    monkeypatch.setattr(guest_statistics, "FINAL_BACKBONE_AGE", timedelta(days=-1))
+    monkeypatch.setattr(guest_queries, "FINAL_BACKBONE_AGE", timedelta(days=-1))
     guest = hospital("west", dp_max_auroc=0.7)
     gpu.failures = 2 * FAILURES_PER_INFERENCE
     guest.poll(trains=False)

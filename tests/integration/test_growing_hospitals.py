@@ -10,7 +10,7 @@ import pytest
 from agent.state_folder import BACKUP_FILES, StateFolder
 from aggregator.store.inbox import View
 from devcluster.ports import free_port
-from tests.integration.two_years import TwoYears, until
+from tests.integration.two_years import TwoYears
 
 pytestmark = pytest.mark.slow
 
@@ -34,7 +34,7 @@ def story(tmp_path):
 
 
 def wait_for_status(story, text):
-    until(lambda: text in View.read(story.store).policies[0].status.waiting_for, text)
+    story.until(lambda: text in View.read(story.store).policies[0].status.waiting_for, text)
 
 
 def test_declined_work_is_named_and_offered_again(story):

@@ -33,6 +33,8 @@ def test_every_field_is_translated():
         alone=True,
         notices=[Notice(subject="skin-1")],
         evaluated=["skin-1"],
+        provisional=True,
+        untrained=["nevus"],
         next_update=NextUpdate(number=2),
     )
     assert {field.name for field, _ in message.ListFields()} == set(PollResponse.DESCRIPTOR.fields_by_name)
@@ -48,6 +50,8 @@ def test_every_field_is_translated():
         awaits_cohort=True,
         notices=(Notice(subject="skin-1"),),
         evaluated=frozenset({"skin-1"}),
+        is_provisional=True,
+        untrained=frozenset({"nevus"}),
         next_update=NextUpdate(number=2),
         revoked=("skin-0",),
         withdrawn_vectors=frozenset({("sha256:base", "vector")}),
