@@ -92,7 +92,7 @@ e2e-node: $(READY)
 e2e-smoke: $(READY)     ## the beginning of e2e-node: install, upload, Job and serve
 	$(BIN)/pytest tests/e2e -m smoke
 
-e2e-demo: $(READY)      ## make demo-cluster, the rest of its guide, and make demo-cluster-down
+e2e-demo: $(READY)      ## make demo-cluster, the rest of its guide, and make demo-cluster-down; replaces a demo on kind
 	@$(BIN)/python -m devcluster.choice node
 	$(BIN)/pytest tests/e2e/demo_cluster.py
 
