@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import count
 from typing import NamedTuple
 
 from datavector.release.inference.predict import Model
@@ -23,6 +24,7 @@ OTHER_PROBABILITY_TITLES = {
     "local_head_probability": "local head",
     "prevalence_adjusted_probability": "prevalence-adjusted",
 }
+MAX_OPEN_LABELS = 20
 
 
 class Summary(NamedTuple):
@@ -46,7 +48,8 @@ def summarize(result: ClassificationResult, critical: str = "") -> Summary:
     if is_multilabel and not _labels(result, "positive"):
         sentences.append(f"The highest probability is for {result['classes'][0]['label']}.")
     if open_labels := _labels(result, "indeterminate", "no_decision"):
-        sentences.append(f"Not ruled out: {format_list(open_labels)}.")
+        open_labels.sort(key=lambda label: label != critical)  # so that it is never cut off
+        sentences.append(f"Not ruled out: {format_list(open_labels, MAX_OPEN_LABELS)}.")
     if result["ood_check"] == "unavailable":
         sentences.append(NO_DETECTOR)
     if ood_images := [image["file"] for image in result.get("images", ()) if image["ood_check"] == "failed"]:
@@ -98,9 +101,19 @@ def class_table(result: Classified) -> list[list[str]]:
     shown = {title: values for title, values in columns.items() if any(value is not None for value in values)}
     rows = [["class", "decision", *shown]]
     for index, entry in enumerate(entries):
-        cells = ("unknown" if values[index] is None else f"{values[index]:.3f}" for values in shown.values())
+        digits = _digits(entry)
+        cells = ("unknown" if values[index] is None else f"{values[index]:.{digits}f}" for values in shown.values())
         rows.append([entry["label"], _describe_decision(entry), *cells])
     return rows
+
+
+def _digits(entry: ClassResult) -> int:
+    """Return 3, or more if a probability just below its threshold would seem to reach it."""
+    probability = entry["probability"]
+    threshold = _positive_from(entry)
+    if threshold is None or probability >= threshold:
+        return 3
+    return next(digits for digits in count(3) if round(probability, digits) < round(threshold, digits))
 
 
 def _positive_from(entry: ClassResult) -> float | None:

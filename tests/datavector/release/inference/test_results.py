@@ -84,3 +84,13 @@ def test_missing_decision_has_a_reason_and_no_null(changes, reason):
 )
 def test_conclusion_claims_no_more_than_the_decisions(probabilities, changes, title):
     assert summarize(result_for(*probabilities, **changes)).title == title
+
+
+def test_probability_just_below_its_threshold_is_not_rounded_up_to_it():
+    assert ["b", "indeterminate", "0.3748", "0.3750"] in class_table(result_for(0.6, 0.3748, 0.0252))
+
+
+def test_open_critical_finding_is_named_among_many():
+    labels = [f"f{number}" for number in range(30)]
+    result = result_for(*[0.2] * 30, labels=labels, is_multilabel=True, thresholds=dict.fromkeys(labels, THRESHOLDS))
+    assert "Not ruled out: f29, f0, f1, f2, f3, f4, f5," in summarize(result, "f29").text
