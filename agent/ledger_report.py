@@ -31,7 +31,7 @@ from datavector.wire.guest_statistics import from_guest_message
 from datavector.wire.names import EvaluationReport
 from datavector.wire.v1.exchange_pb2 import Counts, FeatureSums, GuestSums, Rest, VectorInfo
 
-# Fields of a EvaluationReport that reveal no patient. `about` describes the dataset; `guest` holds DP statistics.
+# Fields of an EvaluationReport that reveal no patient. `about` describes the dataset; `guest` holds DP statistics.
 _NON_DISCLOSING_FIELDS = {"version", "refusal", "about", "guest"}
 _TITLES: dict[str, str] = {
     EntryKind.EVALUATION: "evaluation",

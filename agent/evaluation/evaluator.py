@@ -86,7 +86,7 @@ class EvaluationDeclined(UsageError):
 
 
 @dataclass(frozen=True)
-class Evaluator:
+class ReleaseEvaluator:
     """Evaluates releases and uploads the results. Hospitals that require differential privacy use `GuestEvaluator`.
 
     Attributes:

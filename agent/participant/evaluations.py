@@ -29,7 +29,7 @@ from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 
 if TYPE_CHECKING:
-    from agent.evaluation.evaluator import Evaluator
+    from agent.evaluation.evaluator import ReleaseEvaluator
     from agent.evaluation.guest_evaluator import GuestEvaluator
 
 logger = logging.getLogger(__name__)
@@ -50,7 +50,7 @@ def evaluate_release(agent: Agent, phase: Participating, poll: PollReply, guard:
     return True
 
 
-def _must_skip(agent: Agent, evaluator: Evaluator | GuestEvaluator, poll: PollReply) -> bool:
+def _must_skip(agent: Agent, evaluator: ReleaseEvaluator | GuestEvaluator, poll: PollReply) -> bool:
     """Whether the release is not evaluated now. If so, log once why."""
     if poll.version in Identity.read(agent.state).former_evaluations:
         reason = f"{poll.version} was evaluated under this hospital's earlier name"
@@ -80,9 +80,11 @@ def fit_missing_local_heads(agent: Agent, inputs: TrainingInputs, guard: Consent
             agent.status.update(version, f"{version} gets no local head: {error}", logging.WARNING)
 
 
-def create_evaluator(agent: Agent, inputs: TrainingInputs, vector_info: VectorInfo) -> Evaluator | GuestEvaluator:
+def create_evaluator(
+    agent: Agent, inputs: TrainingInputs, vector_info: VectorInfo
+) -> ReleaseEvaluator | GuestEvaluator:
     """Create the object that evaluates releases on the images of `inputs`."""
-    from agent.evaluation.evaluator import Evaluator
+    from agent.evaluation.evaluator import ReleaseEvaluator
     from agent.evaluation.guest_evaluator import GuestEvaluator
     from agent.evaluation.local_heads import LocalHeads
     from datavector.training.device import choose_device
@@ -103,7 +105,7 @@ def create_evaluator(agent: Agent, inputs: TrainingInputs, vector_info: VectorIn
         )
     # A hospital that has trained since has noted this in its history.
     has_lost_history = not vector_info.sha256 and inputs.policy.HasField("last_vector")
-    return Evaluator(
+    return ReleaseEvaluator(
         settings=settings.privacy,
         max_per_day=settings.evaluation.max_per_day,
         client=agent.client,

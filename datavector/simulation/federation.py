@@ -256,12 +256,14 @@ class Federation:
         provisional = aggregator.releases[-1]
         provisional_notes = [*notes, *_untrained_notes(aggregator.store, provisional)]
         state = aggregator.state
-        evaluators = [*provisional.hospitals] if self.settings.evaluation.enabled else []
+        evaluating_hospitals = [*provisional.hospitals] if self.settings.evaluation.enabled else []
         if not control:
-            evaluators = [name for name in evaluators if self.accepts(aggregator, name, provisional)]
+            evaluating_hospitals = [
+                name for name in evaluating_hospitals if self.accepts(aggregator, name, provisional)
+            ]
         requests = state.training_plan.requests(aggregator.now)
-        retraining = [name for name in evaluators if name in requests]
-        for name in evaluators:
+        retraining = [name for name in evaluating_hospitals if name in requests]
+        for name in evaluating_hospitals:
             self.send_statistics(aggregator, name, provisional)
         aggregator.run_until_idle()
         final = aggregator.releases[-1]

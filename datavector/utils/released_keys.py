@@ -12,8 +12,8 @@ ReleasedKeys = Mapping[str, Mapping[str, str]]
 def swap_keys(content: Any, keys: ReleasedKeys) -> Any:
     """Return `content` with each name in place of its released key, and the other way round.
 
-    Swapping twice restores the content, with its order and all unknown keys. Paths are applied in turn, and those that
-    lead nowhere are skipped.
+    Paths are applied in turn, and those that lead nowhere are skipped. Unless a path has a swapped key itself, swapping
+    twice restores the content, with its order and all unknown keys.
     """
     for path, released_by_name in keys.items():
         swaps = {**released_by_name, **{key: name for name, key in released_by_name.items()}}

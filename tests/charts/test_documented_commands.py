@@ -34,9 +34,7 @@ def test_documented_helm_commands_have_valid_flags_and_render(helm: Path, name: 
         if file:
             (tmp_path / file).write_text(content)
     write_hospital_values(tmp_path)
-    backup_values = dict(blocks(section(page("docs/backup-and-restore.md"), "Backup in Kubernetes")))[
-        "yaml"
-    ]  # which people add to it
+    backup_values = dict(blocks(section(page("docs/backup-and-restore.md"), "Backup in Kubernetes")))["yaml"]
     with (tmp_path / "aggregator.yaml").open("a") as values_file:
         values_file.write(backup_values)
     for line in commands(text, "helm"):

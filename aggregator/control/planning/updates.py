@@ -62,10 +62,8 @@ def _advance(state: PolicyState, now: datetime) -> Update | None:
             return _begin(state, now) if is_next_due else None
         case Stage.MERGING:
             return _close(update, state, now)
-        case _ if (
-            state.collected_backbone != update.first_backbone
-        ):  # a first vector was quarantined or lost: merge the rest
-            return merging
+        case _ if state.collected_backbone != update.first_backbone:
+            return merging  # a first vector was quarantined or lost: merge the rest
         case Stage.COLLECTING:
             have_all_answered = admission.stage is Stage.MERGING
             return merging if have_all_answered or current_step(state, now) is None else None

@@ -256,9 +256,7 @@ def _advance_pending(version: ModelVersion, state: PolicyState, now: datetime) -
     ready = version.with_phase(
         Phase.READY,
         now=now,
-        message=head.note
-        if version.spec.feature_statistics
-        else "",  # says whose feature statistics were excluded, and why
+        message=head.note if version.spec.feature_statistics else "",  # whose statistics were excluded, and why
         ready_at=now,
         head=head,
         evaluation=parse_evaluation(report["evaluation"]),

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-from agent.evaluation.evaluator import Evaluator
+from agent.evaluation.evaluator import ReleaseEvaluator
 from agent.settings import PrivacySettings
 from agent.transport.disclosure_ledger import Entry, read_ledger
 from datavector.artifacts.safetensors_io import FLOAT
@@ -48,7 +48,7 @@ def evaluate(aggregator: AggregatorWithVector, train_set: DecodedImages, tmp_pat
     ) -> str:
         images = {"train": training, "val": validation}
         records = [replace(record, split=split) for split, part in images.items() for record in part.records]
-        evaluator = Evaluator(
+        evaluator = ReleaseEvaluator(
             settings=PrivacySettings(**{"min_class_size": 3, **settings}),
             max_per_day=max_per_day,
             client=aggregator.client,

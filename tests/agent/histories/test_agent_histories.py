@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from agent.evaluation.evaluator import Evaluator
+from agent.evaluation.evaluator import ReleaseEvaluator
 from agent.metrics import Metrics
 from agent.participant import Loop, Participant
 from agent.runtime import Agent, connect, lock_state_folder
@@ -230,7 +230,7 @@ def serving(start_receiver, tmp_path, monkeypatch):
     monkeypatch.setattr("tests.peers.serving.Receiver", ScriptedReceiver)
     monkeypatch.setattr("agent.training.image_watch.DAY", 0)
     monkeypatch.setattr(Ledger, "recent", lambda *_: [])  # as if a day passed between tasks
-    monkeypatch.setattr(Evaluator, "_write_local_report", lambda *_: None)  # it would take most of the time
+    monkeypatch.setattr(ReleaseEvaluator, "_write_local_report", lambda *_: None)  # it would take most of the time
     base = small_base(tmp_path / "base", CLASSES, SIZE)
     (base.path / BASE_GRAPH_FILE).touch()  # no Job runs here
     serving = start_receiver(base, poll_seconds=60)

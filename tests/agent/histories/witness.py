@@ -39,7 +39,7 @@ class Witness:
             (ImageDataset, "decode", self._decode),
             (datavector.training.train, "train", self._train),
             (finetune, "_write_vector", self._write_vector),
-            (evaluator.Evaluator, "evaluate", self._evaluate),
+            (evaluator.ReleaseEvaluator, "evaluate", self._evaluate),
             (guest_evaluator.GuestEvaluator, "evaluate", self._evaluate),
             (Client, "submit_evaluation", self._submit_evaluation),
             (guard, "erase_caches_and_reports", self._erase),
