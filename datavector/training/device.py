@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import os
 import re
 import warnings
 from collections.abc import Iterator
@@ -95,7 +96,8 @@ def choose_device(setting: DeviceName) -> torch.device:
     if setting == "auto":
         if problem:
             _warn_about_fallback(problem)
-        return gpu or CPU
+        is_hidden = os.environ.get("CUDA_VISIBLE_DEVICES") == ""  # torch has no such switch for Apple's GPU
+        return gpu if gpu and not is_hidden else CPU
     if problem:
         raise UsageError(f"training.device is {setting}, but {problem}", remedy=DRIVER_REMEDY)
     if gpu is None or gpu.type != setting:

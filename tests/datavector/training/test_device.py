@@ -116,6 +116,9 @@ def test_mps_is_selected_and_trains_in_one_process_in_float32(monkeypatch: pytes
     mps = torch.device("mps")
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda **_: mps)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    assert choose_device("auto").type == "cpu"
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES")
     assert choose_device("auto") == choose_device("mps") == mps
     assert training_dtype(mps, base) is torch.float32
     with pytest.raises(UsageError, match="cannot train in float16"):
