@@ -10,7 +10,7 @@ LOCK   := images/requirements.txt
 OUT    ?= demo-out
 CORES  := $(shell getconf _NPROCESSORS_ONLN)
 # One for each 2.5 GB of memory: WSL2, for example, has all processors but half the memory.
-MAX_WORKERS ?= $(shell $(PYTHON) -c 'from datavector.utils.cpu_memory import available_memory; print(max(1, int(available_memory() / 2.5e9)))')
+MAX_WORKERS ?= $(shell $(BIN)/python -c 'from datavector.utils.cpu_memory import available_memory; print(max(1, int(available_memory() / 2.5e9)))')
 TESTS   = pytest --numprocesses=$(shell expr $(CORES) + 1) --maxprocesses=$(MAX_WORKERS) --dist=worksteal --basetemp=.tests-$@ $(if $(CI),--durations=25)
 QUICK  := -m "not slow and not kubernetes"
 CORE   := tests/agent/training/test_finetune.py tests/datavector/training/test_full_fine_tuning.py \
@@ -93,7 +93,7 @@ e2e-smoke: $(READY)     ## the beginning of e2e-node: install, upload, Job and s
 	$(BIN)/pytest tests/e2e -m smoke
 
 e2e-demo: $(READY)      ## make demo-cluster, the rest of its guide, and make demo-cluster-down; replaces a demo on kind
-	@$(BIN)/python -m devcluster.choice node
+	@KUBECONFIG= $(BIN)/python -m devcluster.choice node
 	$(BIN)/pytest tests/e2e/demo_cluster.py
 
 check: docs             ## style, types, architecture, generated files, charts, the manual
@@ -141,7 +141,7 @@ lock:                   ## the newest versions that pyproject.toml allows, with 
 
 INSTALL_LOG := .cache/install.log
 define install
-	@$(PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15) and "Python 3.11 to 3.14 is needed: make demo PYTHON=python3.12")'
+	@$(PYTHON) -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15) and "Python 3.11 to 3.14 is needed: give make one, as in PYTHON=python3.13")'
 	@echo "Installing into $(VENV), which can take some minutes (details in $(INSTALL_LOG))"
 	@mkdir -p $(dir $(INSTALL_LOG))
 	@PYTHON=$(PYTHON) sh images/install.sh $(VENV) --editable '$(1)' $(2) \
@@ -149,7 +149,7 @@ define install
 	@touch $@
 endef
 
-$(USABLE): pyproject.toml $(LOCK) images/install.sh
+$(USABLE): pyproject.toml $(LOCK) images/install.sh $(wildcard images/excludes.txt)
 	@rm -rf $(VENV)
 	$(call install,.[demo])
 

@@ -53,5 +53,11 @@ def require_cluster(*, with_node: bool) -> None:
             install()
 
 
+def main() -> None:
+    require_cluster(with_node=sys.argv[1:] != ["api"])
+    if e2e_choice() is ClusterChoice.KUBECONFIG:
+        print(f"The tests install CRDs into the cluster of {os.environ['KUBECONFIG']}. CLUSTER=kind makes a new one.")
+
+
 if __name__ == "__main__":
-    run(lambda: require_cluster(with_node=sys.argv[1:] != ["api"]))
+    run(main)

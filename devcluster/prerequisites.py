@@ -46,7 +46,9 @@ def require_kind() -> None:
         raise NoCluster("this `docker` command is Podman, which is not supported", remedy="install Docker")
     require_programs("docker", "kind", "kubectl", "helm")
     if not docker_runs():
-        raise NoCluster("`docker info` fails", remedy="start Docker, and allow your user to use it")
+        raise NoCluster(
+            "`docker info` fails", remedy="run it to see why: Docker must be running, and open to your user"
+        )
     if not _output("docker", "buildx", "version"):
         raise NoCluster("`docker buildx version` fails", remedy="install Docker's buildx plugin")
     resources = re.match(r"(\d+) (\d+)", _output("docker", "info", "--format={{.NCPU}} {{.MemTotal}}"))

@@ -15,7 +15,7 @@ from datavector.demo.steps import print_text
 from datavector.errors import DataVectorError, Interrupted
 from datavector.utils.fs import locked
 from devcluster import setup_commands
-from devcluster.choice import ClusterChoice, demo_choice
+from devcluster.choice import demo_choice
 from devcluster.cluster_demo import guide, reuse, workspace
 from devcluster.cluster_demo.providers import PROVIDERS
 from devcluster.programs import cache
@@ -78,11 +78,6 @@ def down() -> None:
     print_text("No demo cluster is left.")
 
 
-def make_command(action: str) -> str:
-    target = "demo-cluster" if action == "up" else f"demo-cluster-{action}"
-    return f"make {target} CLUSTER=here" if demo_choice() is ClusterChoice.HERE else f"make {target}"
-
-
 def main() -> None:
     actions = {"up": up, "empty": empty, "down": down}
     parser = argparse.ArgumentParser(prog="python -m devcluster.cluster_demo", description=__doc__)
@@ -92,9 +87,10 @@ def main() -> None:
     setup_commands.logger.setLevel(logging.INFO)
     setup_commands.logger.propagate = False
     busy = DataVectorError("another `make demo-cluster` is running", remedy="wait for it, or stop it with Ctrl-C")
-    start_again = (
-        f"`{make_command(name)}` starts again, and keeps the node if that works; `make demo-cluster-down` removes it"
-    )
+    target = "demo-cluster" if name == "up" else f"demo-cluster-{name}"
+    start_again = f"repeat `make {target}` with the same arguments"
+    if name != "down":
+        start_again += ", which keeps a working node; `make demo-cluster-down` removes it"
     try:
         with locked(cache() / "demo.lock", busy):
             actions[name]()

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from datavector.utils.fs import locked
+from devcluster.local.node import RUN
 from devcluster.programs import NoCluster, cache
 
 
@@ -17,7 +18,7 @@ from devcluster.programs import NoCluster, cache
 def node_folder(busy_error: Exception | None = None) -> Iterator[Path]:
     """Lock the node, and yield an empty working folder. Without `busy_error`, wait for the lock."""
     folder = cache() / "running"
-    with locked(folder.with_suffix(".lock"), busy_error):
+    with locked(RUN.with_suffix(".lock"), busy_error):  # one for the machine, as the node is
         shutil.rmtree(folder, ignore_errors=True)  # left by a killed run
         folder.mkdir()
         try:
@@ -29,9 +30,8 @@ def node_folder(busy_error: Exception | None = None) -> Iterator[Path]:
 @contextmanager
 def as_demo_owner() -> Iterator[None]:
     """Make this process the one that `demo_owner` returns."""
-    (cache() / "demo-owner.pid").write_text(
-        str(os.getpid()), encoding="utf-8"
-    )  # first, so that a held lock never has a stale ID
+    # The ID comes first, so that a held lock never has a stale one.
+    (cache() / "demo-owner.pid").write_text(str(os.getpid()), encoding="utf-8")
     with locked(cache() / "demo-owner.lock"):
         yield
 

@@ -39,4 +39,5 @@ def _archive(space):
     kubectl = [space.cluster.program, f"--kubeconfig={space.cluster.kubeconfig}", f"--namespace={space.name}"]
     command = [*kubectl, "exec", "deployment/aggregator-receiver", "--", "sh", "-c", ARCHIVE]
     result = subprocess.run(command, capture_output=True)
+    assert not result.returncode or b"tar: " in result.stderr, result.stderr
     return b"" if result.returncode else result.stdout

@@ -379,7 +379,7 @@ def aggregator(cluster: Cluster) -> Iterator[Space]:
         "get", "namespace", AGGREGATOR_NAMESPACE, HOSPITAL_NAMESPACE, "--ignore-not-found", "--output=name"
     ).split()
     if existing:
-        pytest.skip(f"the cluster has {' and '.join(existing)} already, and these are not ours to remove")
+        pytest.fail(f"the cluster has {' and '.join(existing)} already, and these are not ours to remove")
     yield Space(cluster, AGGREGATOR_NAMESPACE)
     if cluster.is_disposable:
         return  # the whole cluster is deleted

@@ -74,13 +74,14 @@ def test_policies_allow_exactly_the_documented_connections(cluster, helm, make_s
 
 
 def require_enforcement(pods, space):
-    """Skip the test unless a policy that denies everything separates two Pods."""
+    """Go on only if a policy that denies everything separates two Pods."""
     assert pods.settle_on(pods.all_pairs()) == pods.all_pairs()
     spec = {"podSelector": {}, "policyTypes": ["Ingress", "Egress"]}
     space.apply(
         {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "deny"}, "spec": spec}
     )
     if pods.settle_on(set()):
+        assert not space.cluster.is_disposable, "kind enforces no policies"
         pytest.skip("this cluster's network plugin enforces no policies")
     space.delete("networkpolicies/deny")
 
