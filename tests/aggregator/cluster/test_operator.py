@@ -51,7 +51,7 @@ def test_uploads_become_ready_version_and_withdrawal_falls_back_to_earlier_versi
     space.until_condition(f"datavectors/{east['metadata']['name']}", "Erased", why=operator.tail)
 
 
-def test_evaluation_evaluations_are_recorded_and_trigger_a_version_with_refitted_head(
+def test_evaluations_are_recorded_and_trigger_a_version_with_refitted_head(
     space, store, start_operator, start_kubelet, arrive, small_base, authority
 ):
     start_kubelet(volumes={CLAIM: store.root})
@@ -67,6 +67,11 @@ def test_evaluation_evaluations_are_recorded_and_trigger_a_version_with_refitted
     evaluation = space.get(f"modelversions/{first}")["status"]["evaluation"]
     assert set(evaluation["hospitals"]) == {"north", "south"}
     assert verify_release(store.release(first), authority / "ca.crt").ok, "it is signed, and signed again"
+
+    north = f"datavectors/{space.items('datavectors')[0]['metadata']['name']}"
+    space.patch(north, {"spec": {"consent": "Withdrawn"}})
+    space.until_condition(north, "Erased", why=operator.tail)
+    assert set(space.get(f"modelversions/{first}")["status"]["evaluation"]["hospitals"]) == {"south"}
 
 
 def test_retrained_vector_builds_next_generation_and_is_erased_when_its_start_is_revoked(
