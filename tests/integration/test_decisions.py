@@ -16,7 +16,7 @@ from datavector.commands.main import command_line
 from datavector.evaluation.patient_counts import PatientEvaluation, evaluate_logits
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.labels import multilabel_classes
-from datavector.release.lineage import read_description
+from datavector.release.lineage import read_description, with_released_keys
 from datavector.release.write import update_evaluation, update_reports
 from tests.agent.evaluation.sample_settings import make_settings
 from tests.datavector.release.inference.edited_releases import notice_bright
@@ -69,7 +69,7 @@ def test_pages_count_the_decisions_of_predict(tiny_release, tmp_path, labels, ca
         )
         hospitals[name] = PatientEvaluation(counts, patient_ids=PatientIds.ALL)
     description = read_description(release) | {"hasOodDetector": True, "about": {"critical": labels[-1].upper()}}
-    (release / "release.json").write_text(json.dumps(description))
+    (release / "release.json").write_text(json.dumps(with_released_keys(description)))
     update_evaluation(release, hospitals, frozenset())
     after = evaluate(release, settings, **options)
     assert after.decision_summary()[0] == "warn", "the labels are unrelated to the images"
