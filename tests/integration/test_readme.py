@@ -31,8 +31,8 @@ def test_documented_policies_and_config_files_are_valid(page: Path, tmp_path: Pa
         if language == "yaml":
             kinds = {document.get("kind") for document in yaml.safe_load_all(text)}  # also for Prometheus or Kubernetes
             assert "MergePolicy" not in kinds or load_policies(file)
-        elif text.startswith("[data]"):  # a part of agent.toml
-            assert Data(**tomllib.loads(text)["data"])
+        elif text.startswith(("[data]", "[data.")):  # a part of agent.toml
+            assert Data(**{"path": "images"} | tomllib.loads(text)["data"])
         elif text.startswith("labels"):  # about.toml
             assert read_about(file).stated()
         elif language == "toml":
