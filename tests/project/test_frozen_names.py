@@ -9,7 +9,7 @@ import pytest
 from agent.data import training_history
 from agent.transport import disclosure_ledger, offline_spool
 from aggregator.receiver import offline
-from aggregator.store import inbox, private_statistics
+from aggregator.store import inbox, private_statistics, updates
 from datavector import errors
 from datavector.artifacts import base_model, reference_images, training_recipe
 from datavector.evaluation import patient_counts, roc
@@ -141,3 +141,8 @@ def test_documented_imports_keep_their_names_and_parameters(path):
 def test_case_keeps_its_documented_attributes():
     case = pkgutil.resolve_name("datavector.release.case:Case")
     assert {*dir(case), *field_names(case)} >= {"images", "pictures", "seen"}
+
+
+def test_records_of_updates_and_agents_keep_their_stored_keys():
+    keys = {field.alias for record in (updates.Update, updates.AgentStatus) for field in record.model_fields.values()}
+    assert keys >= {"firstBody", "visited", "visitRefusal"}
