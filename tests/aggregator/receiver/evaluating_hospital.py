@@ -11,7 +11,7 @@ from agent.transport.client import Client
 from agent.transport.upload import upload
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FLOAT
-from datavector.evaluation.patient_counts import PatientEvaluation
+from datavector.evaluation.patient_counts import PatientEvaluation, evaluate_logits
 from datavector.wire.evaluation_reports import to_statistics_message, write_evaluation
 from datavector.wire.names import EvaluationReport, PollResponse
 from tests.aggregator.images import evaluate_locally, synthetic_images
@@ -40,6 +40,13 @@ class Hospital:
         write_evaluation(report, PatientEvaluation(results))
         if len(projection):
             report.sums.CopyFrom(to_statistics_message(statistics))
+        return report
+
+    def plausible_report(self, offer: PollResponse, *, images: int = IMAGES) -> EvaluationReport:
+        """The same with correct predictions. A random model can be worse than chance, and its results left out."""
+        labels = np.arange(2 * images) % 2
+        report = EvaluationReport(version=offer.version, sums=self.report(offer, images=images).sums)
+        write_evaluation(report, PatientEvaluation(evaluate_logits(labels, np.eye(2)[labels])))
         return report
 
     def evaluate_release(self) -> str:

@@ -130,12 +130,12 @@ def test_version_is_offered_until_evaluated_and_statistics_are_requested_once(re
 def test_repeated_evaluation_report_changes_nothing(receiver, hospital, first_version):
     north = hospital("north")
     offer = north.client.poll()
-    north.tell(north.report(offer))
+    north.tell(north.plausible_report(offer))
     stored = (
         receiver.store.feature_statistics(first_version.spec.backbone_id),
         receiver.store.load_evaluations(first_version.name)["north"].counts.patients,
     )
-    assert north.tell(north.report(offer, images=20)) == "nothing new"
+    assert north.tell(north.plausible_report(offer, images=20)) == "nothing new"
     assert stored == (
         receiver.store.feature_statistics(first_version.spec.backbone_id),
         receiver.store.load_evaluations(first_version.name)["north"].counts.patients,
@@ -342,12 +342,12 @@ def test_gated_version_is_served_only_after_passing_gate_or_approval(receiver, h
 def test_evaluated_version_stays_served_until_successor_is_evaluated(receiver, hospital, first_version, small_base):
     receiver.registry.set_policies([policy_for_base(small_base, trigger={"together": 1, "quietPeriodSeconds": 0})])
     north = hospital("north")
-    north.evaluate_release()
+    north.tell(north.plausible_report(north.client.poll()))
     hospital("west").send()
     second_version = receiver.release()
     assert north.client.describe_release().version == first_version.name
     assert "it waits for a hospital to evaluate it" in north.client.describe().policies[0].waiting_for
-    north.evaluate_release()
+    north.tell(north.plausible_report(north.client.poll()))
     receiver.reconcile()
     assert north.client.describe_release().version == second_version.name
 
