@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from datavector.utils.fs import atomic_write, locked
+from datavector.utils.fs import locked, write_json
 from devcluster.client import Cluster
 from devcluster.images import IMAGES
 from devcluster.programs import cache
@@ -50,8 +50,7 @@ def load_images(name: str, kubeconfig: Path) -> None:
         with progress(f"loading image {number} of {len(IMAGES)}, {int(size) / 1e9:.1f} GB at about 1 GB a minute"):
             run("kind", "load", "docker-image", f"--name={name}", image.tag, environment=environment)
         loaded[image.tag] = image_id
-        with atomic_write(record) as file:
-            file.write(json.dumps(loaded).encode())
+        write_json(record, loaded)
 
 
 @contextmanager
