@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 from datavector.demo.steps import print_text
+from datavector.utils.fs import sha256_file
 from devcluster.choice import demo_choice
 from devcluster.cluster_demo import workspace
 from devcluster.setup_commands import progress, succeeds
@@ -20,7 +21,8 @@ def mark_reusable() -> None:
 
 def empty_existing_cluster() -> bool:
     """Remove what the guide has installed. Return False if there is no suitable, working cluster."""
-    is_suitable = MARKER.exists() and MARKER.read_text(encoding="utf-8") == _options() and workspace.DATA.exists()
+    is_complete = all(path.exists() for path in (MARKER, workspace.DATA, workspace.KUBECONFIG))
+    is_suitable = is_complete and MARKER.read_text(encoding="utf-8") == _options()
     if not (is_suitable and _kubectl("wait", "--for=condition=Ready", "nodes", "--all", "--timeout=10s")):
         return False
     print_text("Keeping the node of the last run, and removing what was installed in it")
@@ -36,7 +38,9 @@ def empty_existing_cluster() -> bool:
 def _options() -> str:
     """Describe what cannot change in an existing cluster."""
     versions = [os.environ.get(name, "") for name in ("KIND_NODE_IMAGE", "KUBERNETES_VERSION")]
-    return "\n".join([demo_choice(), str(workspace.DATA), *versions])
+    # After `activate`, a login to another cluster rewrites the kubeconfig. That cluster must never be emptied.
+    kubeconfig_digest = sha256_file(workspace.KUBECONFIG)
+    return "\n".join([demo_choice(), kubeconfig_digest, str(workspace.DATA), *versions])
 
 
 def _kubectl(*arguments: str) -> bool:

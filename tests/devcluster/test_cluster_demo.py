@@ -6,7 +6,7 @@ import pytest
 
 from datavector.errors import UsageError
 from devcluster.choice import ClusterChoice, demo_choice, e2e_choice, require_cluster
-from devcluster.cluster_demo import guide, workspace
+from devcluster.cluster_demo import guide, reuse, workspace
 from devcluster.cluster_demo.providers import KindProvider
 from devcluster.images import build_with_docker
 from devcluster.kind import load_images
@@ -136,3 +136,15 @@ def test_demo_types_all_steps_of_the_guide_up_to_the_prediction():
     typed = [step for heading in guide.SECTIONS for step in steps(section(text, heading))]
     assert typed == [*steps(text)][: len(typed)]
     assert typed[-1][1].endswith("/api/v1/predict")
+
+
+@pytest.mark.parametrize("kubeconfig", ["the demo's", "another cluster's"])
+def test_retry_empties_only_the_cluster_that_the_demo_created(kubeconfig, use_programs, tmp_path, monkeypatch):
+    use_programs(kubectl=f"echo >> {tmp_path}/called")
+    for name, path in {"DATA": tmp_path, "PROGRAMS": tmp_path, "KUBECONFIG": tmp_path / "kubeconfig"}.items():
+        monkeypatch.setattr(workspace, name, path)
+    monkeypatch.setattr(reuse, "MARKER", tmp_path / "marker")
+    workspace.KUBECONFIG.write_text("the demo's")
+    reuse.mark_reusable()
+    workspace.KUBECONFIG.write_text(kubeconfig)
+    assert reuse.empty_existing_cluster() == (tmp_path / "called").exists() == (kubeconfig == "the demo's")
