@@ -126,6 +126,7 @@ def report_page(release: ReleaseInfo) -> str:
         flows=patient_flows(classes, shown_hospitals),
         class_rows=class_rows,
         without_thresholds=[label for label, results in by_class if not results["points"] or results.get("pointsOf")],
+        contradicting=[name for name, metrics in evaluated.items() if metrics.get("contradicted")],
         at_hospitals=at_hospitals,
         outlier=find_false_positive_outlier(class_rows, at_hospitals),
         curves=plots(classes, evaluation.get("scores", []), {outcome.label for outcome in listed_outcomes}),
@@ -276,6 +277,7 @@ def _confusion_and_reliability(classes: Sequence[str], evaluation: Evaluation) -
                 "low": index / len(bins),
                 "high": (index + 1) / len(bins),
                 "images": int(images),
+                "correct": int(correct),
                 "accuracy": correct / images,
                 "confidence": confidence / images,
             }

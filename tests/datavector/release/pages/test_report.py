@@ -264,6 +264,21 @@ def test_summary_is_green_only_with_patient_ids(reference_only, patient_ids, sty
     assert (provisional.kind, "This model is provisional" in provisional.text) == ("warn", True)
 
 
+def test_rates_at_thresholds_name_the_hospital_that_they_leave_out(reference_only):
+    results = HOSPITAL_RESULTS | {"south": PatientEvaluation(binary_results((1, 19), (19, 1)))}
+    evaluation = add_hospital_results(reference_only["evaluation"], results, frozenset(HOSPITALS))
+    text = text_of(report_page(reference_only | {"evaluation": evaluation}))
+    assert "melanoma, without south threshold score" in text
+    assert "melanoma, without south Prevalence" in text
+    assert "at all hospitals together, without south." in text
+
+
+def test_reliability_table_gives_no_percentage_of_one_patient(reference_only):
+    evaluation = evaluate_reference_set(binary_results((5, 1), (0, 5)))
+    text = text_of(report_page(reference_only | {"evaluation": evaluation}))
+    assert re.search(r"mean confidence accuracy [\d.]+ % 0 of 1 [\d.]+ % 100 % \(72 to 100\) 10 of 10", text)
+
+
 def test_report_contains_no_figures_measured_on_other_models(evaluated):
     assert not re.search(
         r"0\.004|0\.022|up to 0\.02|real lesions", model_card(evaluated) + text_of(report_page(evaluated))
@@ -485,7 +500,7 @@ def test_report_of_version_0_6_release_uses_legacy_threshold_names(clinics):
 def test_report_shows_calibration_error_and_expected_patient_counts(evaluated):
     text = text_of(report_page(evaluated))
     assert "Expected calibration error: 13.9 %" in text
-    assert "57.1 % 20 80.0 %" in text
+    assert "57.1 % 80 % (58 to 92) 16 of 20" in text
     assert "groups of 20 or more" in text
     assert "nevus 20 26 not confirmed : fewer than 3 hospitals have enough patients with it and without it 1.89" in text
 
