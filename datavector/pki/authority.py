@@ -158,8 +158,7 @@ def issue(
     """
     if role in (HOSPITAL, READER):
         validate_name(name, role)
-    authority = load_certificates(folder / "ca.crt")[0]
-    authority_key = load_key(folder / "ca.key")
+    authority, authority_key = _load_authority(folder)
     identity = Identity(_trust_domain(folder / "ca.crt", authority), role, name)
     stem = name or role
     path = folder / f"{stem}.crt"
@@ -184,6 +183,19 @@ def issue(
         )
     )
     return _write_certificate(path, builder.sign(authority_key, hashes.SHA256()), key)
+
+
+def _load_authority(folder: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
+    """Load the CA's certificate and key. During a rotation, `ca.crt` also has another CA's certificate."""
+    certificates = load_certificates(folder / "ca.crt")
+    key = load_key(folder / "ca.key")
+    for certificate in certificates:
+        if certificate.public_key() == key.public_key():
+            return certificate, key
+    raise CertificateError(
+        f"{folder / 'ca.key'} is not the key of any certificate in {folder / 'ca.crt'}",
+        remedy="use the two files of one CA",
+    )
 
 
 def _trust_domain(path: Path, authority: x509.Certificate) -> str:

@@ -197,8 +197,8 @@ def expiry_timestamp(certificate: Path) -> float:
     except CertificateError:
         return math.nan
     expiries = [link.not_valid_after_utc for link in chain]
-    if issuer_expiries := [issuer.not_valid_after_utc for issuer in authorities if issuer.subject == chain[-1].issuer]:
-        expiries.append(max(issuer_expiries))  # a renewed CA keeps its name
+    if issuers := [authority for authority in authorities if _is_directly_issued_by(chain[-1], authority)]:
+        expiries.append(max(issuer.not_valid_after_utc for issuer in issuers))  # a renewed CA keeps its key
     return min(expiries).timestamp()
 
 

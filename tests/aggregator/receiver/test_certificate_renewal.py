@@ -127,6 +127,20 @@ def test_hospitals_of_both_cas_are_accepted_during_ca_rotation(receiver, mount, 
     assert authenticated_as(receiver, old_ca, trusting=ca_bundle) == authenticated_as(receiver, new_ca) == "north"
 
 
+def test_ca_is_rotated_in_its_own_folder(receiver, mount, old_ca, new_ca, ca_bundle):
+    """The steps of docs/certificates.md. The hospital connects after each."""
+    for step in (
+        lambda: shutil.copy(ca_bundle / "ca.crt", old_ca),
+        lambda: shutil.copy(new_ca / "ca.key", old_ca),
+        lambda: issue_aggregator(old_ca, server_names=["localhost"]),
+        lambda: issue_hospital(old_ca, "north"),
+        lambda: shutil.copy(new_ca / "ca.crt", old_ca),
+    ):
+        step()
+        mount.update(old_ca)
+        assert authenticated_as(receiver, old_ca) == "north"
+
+
 def invalid_files(kind: str, old_ca: Path, new_ca: Path, folder: Path) -> dict[str, Path]:
     """Return an unusable certificate (crt) or key for the Secret."""
     if kind == "half":

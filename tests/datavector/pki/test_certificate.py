@@ -153,3 +153,22 @@ def test_signing_certificate_expires_with_its_ca(tmp_path, monkeypatch):
     init_authority(tmp_path)
     days = (expiry_timestamp(issue_releases(tmp_path, days=100)) - time.time()) / 86_400
     assert round(days) == 10
+
+
+def test_new_ca_in_the_bundle_does_not_hide_the_old_ones_expiry(tmp_path, monkeypatch):
+    new_ca = init_authority(tmp_path / "new")
+    monkeypatch.setattr("datavector.pki.authority.CA_VALIDITY_DAYS", 10)
+    bundle = init_authority(tmp_path)
+    certificate = issue_releases(tmp_path, days=100)
+    before = expiry_timestamp(certificate)
+    bundle.write_bytes(bundle.read_bytes() + new_ca.read_bytes())
+    assert expiry_timestamp(certificate) == before
+
+
+def test_key_of_another_ca_replaces_no_certificate(tmp_path):
+    init_authority(tmp_path)
+    before = issue_hospital(tmp_path, "north").read_bytes()
+    init_authority(tmp_path / "other").with_suffix(".key").replace(tmp_path / "ca.key")
+    with pytest.raises(CertificateError, match="is not the key of any certificate in"):
+        issue_hospital(tmp_path, "north")
+    assert (tmp_path / "north.crt").read_bytes() == before
