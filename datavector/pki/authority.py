@@ -194,7 +194,7 @@ def _load_authority(folder: Path) -> tuple[x509.Certificate, ec.EllipticCurvePri
             return certificate, key
     raise CertificateError(
         f"{folder / 'ca.key'} is not the key of any certificate in {folder / 'ca.crt'}",
-        remedy="use the two files of one CA",
+        remedy="append the certificate of that key's CA, or restore the right key",
     )
 
 
