@@ -9,7 +9,7 @@ import json
 import logging
 import shutil
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from threading import Event
 
+from agent.downloads.release_download import ReleaseDownload, Verify, staging_folder
 from agent.downloads.triton import Triton
 from agent.runtime import Agent, connect, open_agent, policy_name, require_connection
 from agent.settings import AgentSettings
@@ -44,8 +45,8 @@ from datavector.release import (
 from datavector.release.checksums import compare_checksums
 from datavector.release.inference.prevalence import Prevalence
 from datavector.release.lineage import read_description
-from datavector.utils.console import print_line, progress
-from datavector.utils.fs import claim_folder, fsync, replace_symlink, write_json
+from datavector.utils.console import print_line
+from datavector.utils.fs import claim_folder, replace_symlink, write_json
 from datavector.utils.log import configure_logging
 from datavector.utils.prometheus import serve_metrics
 from datavector.wire.v1.exchange_pb2 import DescribeReleaseReply
@@ -59,9 +60,6 @@ MAX_DOWNLOAD_ATTEMPTS = 5
 SIGNING_SECONDS = 1.0  # longer than the aggregator takes to sign a release again after updating its reports
 MODELS = "models"  # Triton's model repository in a watched folder
 REVOKED = "is revoked: a hospital has withdrawn its data, or the aggregator no longer has a record of it"
-
-Verify = Callable[[Path], None]
-"""Raises DataVectorError if a release folder fails verification."""
 
 
 def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newest: bool = False) -> None:
@@ -225,8 +223,10 @@ def watch_releases(
 def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, newest: bool) -> bool:
     """Remove `current` if its release is revoked, and move it to a newer release if there is one.
 
+    A release also changes under the same name, as when an evaluation moves its thresholds.
+
     Returns:
-        Whether a new release was installed, in which case the next poll is due immediately.
+        Whether a release was installed or updated, in which case the next poll is due immediately.
     """
     current = output / CURRENT_LINK
     _remove_revoked(agent, agent.client, current, triton)
@@ -241,18 +241,28 @@ def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, 
     logger.debug("installed release: %s; offered: %s", installed or "none", offered or "none")
     _record_confirmation(agent, output)
     _delete_releases_except(output, installed, offered)
-    if release is None or offered == installed:
+    if release is None:
         return False
+    download = ReleaseDownload(release, safe_join(output, offered))
+    if offered == installed:
+        if download.is_installed():
+            return False
+        download.reuse_installed_files()
     try:
         with _polling_revocations(agent, current, triton):
-            _download(agent, release, safe_join(output, release.version), verify)
+            download.fetch(agent.client, verify)
     except Interrupted:
         raise
     except DataVectorError as error:  # may be a race: the reports change whenever a hospital evaluates the release
-        raise TryAgain(f"{release.version} is not taken: {error.message}", remedy=error.remedy) from error
-    replace_symlink(current, release.version)
-    _delete_releases_except(output, release.version)
-    logger.info("%s: %s", current, release.version)
+        raise TryAgain(f"{offered} is not taken: {error.message}", remedy=error.remedy) from error
+    if offered != installed:
+        download.replace_folder()
+        replace_symlink(current, offered)
+        logger.info("%s: %s", current, offered)
+    elif current.is_symlink():  # not revoked meanwhile
+        download.update_folder()
+        logger.info("%s: %s is updated", current, offered)
+    _delete_releases_except(output, _linked_version(current))
     return True
 
 
@@ -369,17 +379,12 @@ def _linked_version(current: Path) -> str:
 
 def _delete_releases_except(output: Path, *versions: str) -> None:
     """Delete all complete and partial releases in `output`, except those of `versions`."""
-    partial_names = [_staging_folder(output / version).name for version in versions if version]
+    partial_names = [staging_folder(output / version).name for version in versions if version]
     protected = {MODELS, "lost+found", *versions, *partial_names}
     for path in output.iterdir():
         if path.is_dir() and not path.is_symlink() and path.name not in protected:
             local_model_path(path).unlink(missing_ok=True)
             shutil.rmtree(path)
-
-
-def _staging_folder(output: Path) -> Path:
-    """Return the folder into which the release for `output` is downloaded."""
-    return output.with_name(f".{output.name}.partial")
 
 
 def _download_served(agent: Agent, fetched: Iterable[str], output: Path, verify: Verify, *, newest: bool) -> str:
@@ -391,7 +396,9 @@ def _download_served(agent: Agent, fetched: Iterable[str], output: Path, verify:
     release = _describe(agent, fetched, newest=newest)
     for attempt in range(1, MAX_DOWNLOAD_ATTEMPTS + 1):
         try:
-            _download(agent, release, output, verify)
+            download = ReleaseDownload(release, output)
+            download.fetch(agent.client, verify)
+            download.replace_folder()
             break
         except (ArtifactError, ProtocolError):
             agent.stop.wait(SIGNING_SECONDS)
@@ -401,28 +408,6 @@ def _download_served(agent: Agent, fetched: Iterable[str], output: Path, verify:
                 raise
             logger.warning("the aggregator has just updated this release; fetching it again")
     return release.version
-
-
-def _download(agent: Agent, release: DescribeReleaseReply, output: Path, verify: Verify) -> None:
-    """Download a release to a staging folder, resuming if possible, verify it, and move it to `output`."""
-    staging = _staging_folder(output)
-    old = output.with_name(f".{output.name}.old")
-    targets = {safe_join(staging, file.name): file for file in release.files}
-    with progress(f"release {release.version}") as on_progress:
-        # Small files first: the reports may be rewritten while the model is still downloading.
-        for target in sorted(targets, key=lambda path: targets[path].size):
-            agent.client.fetch(targets[target], target, release=release.version, on_progress=on_progress)
-    for path in staging.rglob("*"):
-        if path.is_file() and path not in targets:  # left by an interrupted download of another version
-            path.unlink()
-    verify(staging)
-    shutil.rmtree(old, ignore_errors=True)
-    local_model_path(output).unlink(missing_ok=True)
-    if output.exists():
-        output.rename(old)
-    staging.rename(output)
-    fsync(output.parent)
-    shutil.rmtree(old, ignore_errors=True)
 
 
 def _require_replaceable(output: Path) -> None:

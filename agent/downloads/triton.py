@@ -88,6 +88,14 @@ class TritonCopy:
         """False if copying was interrupted. The model file is written last."""
         return self.model_file.is_file()
 
+    def update_description(self, release: Path) -> None:
+        """Copy `release.json` if it has changed, as its thresholds do with each evaluation."""
+        content = (release / DESCRIPTION_FILE).read_bytes()
+        path = self.folder / DESCRIPTION_FILE
+        if not path.is_file() or path.read_bytes() != content:
+            with atomic_write(path) as file:
+                file.write(content)
+
     def install_config(self) -> None:
         """Make this release's configuration the model's. Identical files are not rewritten, to avoid a reload."""
         for file in (TRITON_CONFIG_FILE, LABELS_FILE):
@@ -197,6 +205,7 @@ class Triton:
                 copy.erase()
         existing = [copy for copy in self._copies() if copy.release == release.name]
         copy = existing[0] if existing else self._add_to_repository(release)
+        copy.update_description(release)
         state, reason = self._state(copy)
         was_loading = copy == self._loading
         self._loading = None
@@ -242,8 +251,7 @@ class Triton:
         if any(path.parent not in managed_folders for path in model.glob("[0-9]*/[!.]*")):
             raise TryAgain(f"{model} is somebody else's model", remedy="move it, or give it another name")
         copy = TritonCopy(model / str(max(_version_numbers(model), default=0) + 1), release.name)
-        with atomic_write(copy.folder / DESCRIPTION_FILE) as file:  # first, to mark the folder as managed
-            file.write((release / DESCRIPTION_FILE).read_bytes())
+        copy.update_description(release)  # first, to mark the folder as managed
         for name in (TRITON_CONFIG_FILE, LABELS_FILE):
             shutil.copyfile(release / name, copy.folder / name)
         description = parse_description((release / DESCRIPTION_FILE).read_bytes())

@@ -19,19 +19,23 @@ import pytest
 
 from agent.downloads import releases
 from agent.downloads.releases import _export_class_counts
-from agent.runtime import Agent
+from agent.runtime import Agent, open_agent
 from agent.settings import AgentSettings, PrivacySettings, Tls
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
 from agent.transport.upload import upload
+from aggregator.settings import Signing
 from datavector.artifacts.base_model import BaseModel
 from datavector.commands.inference import verify
-from datavector.errors import InternalError, NotFound, NotReady, ReleaseError, Unreachable, UsageError
-from datavector.release import LABELS_FILE, MODEL_FILE
+from datavector.errors import InternalError, NotFound, NotReady, ReleaseError, TryAgain, Unreachable, UsageError
+from datavector.pki.authority import init_authority, issue_releases
+from datavector.release import DESCRIPTION_FILE, LABELS_FILE, MODEL_FILE
 from datavector.release.checksums import write_checksums
+from datavector.release.inference.predict import Model
 from datavector.release.inference.prevalence import Prevalence
 from datavector.release.verify import verify_release
 from datavector.wire.v1.exchange_pb2 import FileInfo
+from tests.aggregator.receiver.evaluating_hospital import Hospital
 from tests.peers.model_server import FakeTriton
 from tests.peers.serving import Serving, announce, policy_for_base, write_random_vector
 
@@ -296,6 +300,84 @@ def test_refetch_keeps_policy_and_warns_of_revoked_release(
     with pytest.raises(NotReady, match="policy 'small' has no Ready version"):
         fetch(settings_for(aggregator.address), tmp_path / "model")
     assert f"STOP USING {tmp_path / 'model'}: {version} is revoked" in capsys.readouterr().out
+
+
+@pytest.fixture
+def poll_watch(aggregator, upload_vectors, settings_for, authority, tmp_path):
+    """A function that polls once for the folder `serving`, which already has the served release."""
+    upload_vectors("north", "south")
+    aggregator.release()
+    output = tmp_path / "serving"
+    output.mkdir()
+    (output / ".datavector-watch").touch()
+    with open_agent(settings_for(aggregator.address), patience_seconds=0, reading=True) as agent:
+
+        def poll(ca=authority / "ca.crt"):
+            return releases._poll(agent, output, partial(releases.verify_and_log, ca=ca), None, newest=False)
+
+        assert poll()
+        yield poll
+
+
+@pytest.fixture
+def evaluate_served(aggregator, connect, small_base, tmp_path):
+    def evaluate():
+        north = Hospital(connect(aggregator.address, "north"), small_base, tmp_path, seed=1)
+        report = north.plausible_report(north.client.poll())
+        report.ClearField("sums")  # feature statistics would lead to a new version
+        north.tell(report)
+        aggregator.reconcile()
+
+    return evaluate
+
+
+def test_watch_takes_new_thresholds_without_downloading_the_model(
+    aggregator, poll_watch, evaluate_served, authority, tmp_path
+):
+    current, ca = tmp_path / "serving" / "current", authority / "ca.crt"
+    before, inode = Model.open(current, ca), (current / MODEL_FILE).stat().st_ino
+    evaluate_served()
+    assert [poll_watch(), poll_watch()] == [True, False]
+    after = Model.open(current, ca)
+    assert after.thresholds == Model.open(aggregator.store.release("small"), ca).thresholds != before.thresholds
+    assert (after.version, (current / MODEL_FILE).stat().st_ino) == (before.version, inode)
+    assert verify_release(current, ca).ok
+    assert {path.name for path in current.parent.iterdir()} == {".datavector-watch", "current", after.version}
+
+
+def test_watch_keeps_its_release_if_the_update_is_not_signed(aggregator, poll_watch, authority, tmp_path):
+    release = aggregator.store.release("small")
+    with (release / DESCRIPTION_FILE).open("a") as file:
+        file.write("\n")
+    write_checksums(release)
+    with pytest.raises(TryAgain, match="does not verify"):
+        poll_watch()
+    assert verify_release(tmp_path / "serving" / "current", authority / "ca.crt").ok
+
+
+def test_watch_removes_release_that_is_revoked_during_its_update(
+    aggregator, poll_watch, evaluate_served, connect, tmp_path, monkeypatch
+):
+    def revoke(_release, ca):
+        connect(aggregator.address, "south").withdraw()
+        aggregator.reconcile()
+        wait_for(lambda: not (tmp_path / "serving" / "current").is_symlink(), "the revoked release is gone")
+
+    evaluate_served()
+    monkeypatch.setattr(releases, "verify_and_log", revoke)
+    poll_watch()
+    assert [path.name for path in (tmp_path / "serving").iterdir()] == [".datavector-watch"]
+
+
+def test_signature_of_a_new_ca_reaches_the_watched_folder(aggregator, poll_watch, tmp_path):
+    new_ca = init_authority(tmp_path / "new-ca")
+    signer = issue_releases(new_ca.parent)
+    aggregator.store.signing = Signing(certificate=signer, key=signer.with_suffix(".key"))
+    aggregator.publish()
+    assert poll_watch(new_ca)
+    assert verify_release(tmp_path / "serving" / "current", new_ca).ok
+    aggregator.publish()
+    assert not poll_watch(new_ca)
 
 
 def test_watch_survives_aggregator_errors_and_logs_them_once(aggregator, settings_for, tmp_path, monkeypatch, capfd):

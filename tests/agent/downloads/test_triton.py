@@ -316,3 +316,13 @@ def test_triton_address_is_normalized_to_url_or_rejected(models, address: str, u
 def test_triton_header_must_be_key_equals_value(models):
     with pytest.raises(UsageError, match="is not KEY=VALUE"):
         Triton("localhost:1", "key: value", models, print, Metrics().serving_revoked)
+
+
+def test_repository_gets_a_releases_new_description(fake_triton, models, make_release):
+    harness = Harness(models, fake_triton.port)
+    release = make_release(FIRST)
+    harness.reconcile_until_stable(release)
+    evaluated = f'{{"version": "{FIRST}", "evaluation": {{}}}}'
+    (release / "release.json").write_text(evaluated)
+    harness.reconcile_until_stable(release)
+    assert [path.read_text() for path in models.rglob("release.json")] == [evaluated]
