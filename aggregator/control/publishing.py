@@ -59,6 +59,8 @@ def publish_releases(versions: Collection[ModelVersion], store: Store) -> None:
         if is_released and not _is_finalised(store.release(version.name), store.signing):
             try:
                 sign_release(version, store)
+                if store.signing:
+                    logger.info("%s is now signed with %s", version.name, store.signing.certificate)
             except (DataVectorError, OSError) as error:  # the symlinks must be updated regardless
                 logger.error("%s is not signed: %s", version.name, error)
     served = {} if RestoreState.read(store).on_hold else served_by_policy(versions)
