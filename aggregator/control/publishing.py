@@ -9,13 +9,12 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from aggregator.resources.version import ModelVersion, Phase, served_by_policy
-from aggregator.settings import Signing
 from aggregator.store.files import Store
 from aggregator.store.restore_hold import RestoreState
 from datavector.errors import DataVectorError, ReleaseError
 from datavector.release import CHECKSUMS_FILE, SIGNATURE_FILE
 from datavector.release.checksums import read_checksums
-from datavector.release.signature import has_other_signer, write_signature
+from datavector.release.signature import write_signature
 from datavector.release.write import MUTABLE_FILES, update_reports
 from datavector.utils.fs import sha256_file
 
@@ -50,33 +49,29 @@ def sign_release(version: ModelVersion, store: Store, about: Mapping[str, str] |
 def publish_releases(versions: Collection[ModelVersion], store: Store) -> None:
     """Point the symlink `releases/<policy>` at each policy's served version, and remove it if there is none.
 
-    Releases that were built before the signing key was configured are signed first, and so are those that a backup or a
+    Releases that were built before a signing key was configured are signed first, and so are those that a backup or a
     snapshot caught in the middle of an update. During the hold after a restore, all symlinks are removed.
     """
     complete = store.releases()
     for version in versions:
         is_released = version.status.phase is Phase.READY and version.name in complete
-        if is_released and not _is_finalised(store.release(version.name), store.signing):
+        if is_released and not _is_finalised(store.release(version.name), signed=store.signing is not None):
             try:
                 sign_release(version, store)
-                if store.signing:
-                    logger.info("%s is now signed with %s", version.name, store.signing.certificate)
             except (DataVectorError, OSError) as error:  # the symlinks must be updated regardless
                 logger.error("%s is not signed: %s", version.name, error)
     served = {} if RestoreState.read(store).on_hold else served_by_policy(versions)
     store.link_releases({policy: version.name for policy, version in served.items()})
 
 
-def _is_finalised(release: Path, signing: Signing | None) -> bool:
-    """Whether a release's pages match its checksums, and the current signer, if any, has signed these."""
+def _is_finalised(release: Path, *, signed: bool) -> bool:
+    """Whether a release's pages match its checksums and, if `signed`, its signature is of these checksums."""
     try:
         checksums = read_checksums(release)
         if any(sha256_file(release / name) != checksums[name] for name in MUTABLE_FILES & checksums.keys()):
             return False
-        if signing is None:
+        if not signed:
             return True
-        if has_other_signer(release, certificate=signing.certificate, key=signing.key):
-            return False
         statement = b64decode(json.loads((release / SIGNATURE_FILE).read_bytes())["dsseEnvelope"]["payload"])
     except (ReleaseError, OSError, ValueError, KeyError, TypeError):
         return False

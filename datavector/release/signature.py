@@ -47,7 +47,14 @@ def write_signature(folder: Path, files: Mapping[str, str], *, certificate: Path
     Raises:
         CertificateError: the key is not ECDSA, or the certificate is not for signing releases.
     """
-    chain, private_key = _load_signer(certificate, key)
+    chain, private_key = load_chain_and_key(certificate, key)
+    if not isinstance(private_key, ec.EllipticCurvePrivateKey):
+        raise CertificateError(f"{key} is not an ECDSA key", remedy="make one: `datavector certs issue --releases`")
+    if parse_identity(chain[0]).role != RELEASES:
+        raise CertificateError(
+            f"{certificate} is not for signing releases (it is for {parse_identity(chain[0]).uri})",
+            remedy="use the one that `datavector certs issue --releases` makes, with its key",
+        )
     payload = json.dumps(_statement(folder.name, files)).encode()
     signature = private_key.sign(_signed_bytes(payload), ec.ECDSA(_HASHES[private_key.curve.key_size]))
     certificates = [{"rawBytes": _base64(link.public_bytes(Encoding.DER))} for link in chain]
@@ -98,28 +105,6 @@ def read_signature(folder: Path, ca: Path) -> dict[str, str]:
         return {resource["name"]: resource["digest"] for resource in resources if resource["algorithm"] == "sha256"}
     except (InvalidSignature, ValueError, KeyError, TypeError) as error:
         raise _signature_error(path, "was altered, or signs something else") from error
-
-
-def has_other_signer(folder: Path, *, certificate: Path, key: Path) -> bool:
-    """Whether a release is signed with another certificate than this one. False if this one cannot sign now."""
-    try:
-        signed_with, _, _ = _parse(json.loads((folder / SIGNATURE_FILE).read_bytes()))
-        chain, _ = _load_signer(certificate, key)
-    except (CertificateError, OSError, ValueError, KeyError, TypeError, IndexError):
-        return False
-    return signed_with != chain
-
-
-def _load_signer(certificate: Path, key: Path) -> tuple[list[x509.Certificate], ec.EllipticCurvePrivateKey]:
-    chain, private_key = load_chain_and_key(certificate, key)
-    if not isinstance(private_key, ec.EllipticCurvePrivateKey):
-        raise CertificateError(f"{key} is not an ECDSA key", remedy="make one: `datavector certs issue --releases`")
-    if parse_identity(chain[0]).role != RELEASES:
-        raise CertificateError(
-            f"{certificate} is not for signing releases (it is for {parse_identity(chain[0]).uri})",
-            remedy="use the one that `datavector certs issue --releases` makes, with its key",
-        )
-    return chain, private_key
 
 
 def _require_signer(chain: list[x509.Certificate], authorities: list[x509.Certificate], path: Path, ca: Path) -> None:

@@ -373,6 +373,8 @@ def test_signature_of_a_new_ca_reaches_the_watched_folder(aggregator, poll_watch
     new_ca = init_authority(tmp_path / "new-ca")
     signer = issue_releases(new_ca.parent)
     aggregator.store.signing = Signing(certificate=signer, key=signer.with_suffix(".key"))
+    (aggregator.store.release("small") / "model.sig").unlink()
+    assert not poll_watch(), "the signed copy stays"
     aggregator.publish()
     assert poll_watch(new_ca)
     assert verify_release(tmp_path / "serving" / "current", new_ca).ok
