@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from agent.transport.client import Client, safe_join
+from agent.transport.client import Client, is_up_to_date, safe_join
 from datavector.release import CHECKSUMS_FILE, DESCRIPTION_FILE, SIGNATURE_FILE, local_model_path
 from datavector.utils.console import progress
-from datavector.utils.fs import fsync, link_or_copy, sha256_file
+from datavector.utils.fs import fsync, link_or_copy
 from datavector.wire.v1.exchange_pb2 import DescribeReleaseReply, FileInfo
 
 # One of these changes whenever a release does. They are replaced last and in this order, because a server reloads when
@@ -83,5 +83,4 @@ class ReleaseDownload:
         shutil.rmtree(self._staging)
 
     def _has(self, file: FileInfo) -> bool:
-        path = safe_join(self.folder, file.name)
-        return path.is_file() and sha256_file(path) == file.sha256
+        return is_up_to_date(safe_join(self.folder, file.name), file)

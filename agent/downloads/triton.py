@@ -90,19 +90,12 @@ class TritonCopy:
 
     def update_description(self, release: Path) -> None:
         """Copy `release.json` if it has changed, as its thresholds do with each evaluation."""
-        content = (release / DESCRIPTION_FILE).read_bytes()
-        path = self.folder / DESCRIPTION_FILE
-        if not path.is_file() or path.read_bytes() != content:
-            with atomic_write(path) as file:
-                file.write(content)
+        _copy_if_changed(release / DESCRIPTION_FILE, self.folder / DESCRIPTION_FILE)
 
     def install_config(self) -> None:
         """Make this release's configuration the model's. Identical files are not rewritten, to avoid a reload."""
         for file in (TRITON_CONFIG_FILE, LABELS_FILE):
-            target = self.folder.parent / file
-            content = (self.folder / file).read_bytes()
-            if not target.is_file() or target.read_bytes() != content:
-                target.write_bytes(content)
+            _copy_if_changed(self.folder / file, self.folder.parent / file)
 
     def erase(self) -> None:
         """Delete this copy, and the model's folder if no other version is left in it."""
@@ -368,3 +361,10 @@ def _parse_header(header: str) -> dict[str, str]:
         raise UsageError("--triton-header is not KEY=VALUE", remedy="write it as in Triton's --http-restricted-api")
     key, _, value = header.partition("=")
     return {key: value} if key else {}
+
+
+def _copy_if_changed(source: Path, target: Path) -> None:
+    content = source.read_bytes()
+    if not target.is_file() or target.read_bytes() != content:
+        with atomic_write(target) as file:
+            file.write(content)

@@ -157,7 +157,7 @@ class Client(Connection):
             ArtifactError: the checksum differs from the announced one. The next attempt starts from scratch.
             DiskFull: no space is left. The partial download is kept.
         """
-        if target.is_file() and target.stat().st_size == info.size and sha256_file(target) == info.sha256:
+        if is_up_to_date(target, info):
             logger.debug("%s is already up to date", target)
             return target
         request = FetchRequest(base_digest=base_digest, visit=weights_of, release=release, file=info.name)
@@ -377,6 +377,11 @@ class Client(Connection):
 
 def _to_messages(vectors: Iterable[tuple[str, str]]) -> list[SentVector]:
     return [SentVector(base_digest=base, sha256=sha256) for base, sha256 in vectors]
+
+
+def is_up_to_date(path: Path, info: FileInfo) -> bool:
+    """Whether `path` is the file that the aggregator announced."""
+    return path.is_file() and path.stat().st_size == info.size and sha256_file(path) == info.sha256
 
 
 def safe_join(folder: Path, name: str) -> Path:
