@@ -279,6 +279,11 @@ def test_reliability_table_gives_no_percentage_of_one_patient(reference_only):
     assert re.search(r"mean confidence accuracy [\d.]+ % 0 of 1 [\d.]+ % 100 % \(72 to 100\) 10 of 10", text)
 
 
+def test_reliability_table_gives_no_interval_over_the_findings_of_the_same_patients(unevaluated):
+    text = text_of(report_page(as_multilabel(unevaluated)))
+    assert re.search(r"mean confidence accuracy( [\d.]+ % \d+ % \d+ of \d+){5}", text)
+
+
 def test_report_contains_no_figures_measured_on_other_models(evaluated):
     assert not re.search(
         r"0\.004|0\.022|up to 0\.02|real lesions", model_card(evaluated) + text_of(report_page(evaluated))
