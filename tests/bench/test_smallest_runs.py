@@ -20,7 +20,7 @@ from tests.files.graph_cache import write_graph_cached
 pytestmark = pytest.mark.slow
 
 RUNS = "{data} knee-0 --output {data}/results --size 42 --epochs 1"
-RECORDED = "{data}/skin-sites-224 --recipe 224px-5-epochs-200-steps"
+RECORDED = "{data}/skin-sites-224 --recipe 224px-12-epochs-200-steps"
 TINY = {"architecture": "dinov2_small", "size": 42}
 # By benchmark: its arguments, the constants to reduce, and parts of its tables.
 SMALLEST = {
@@ -35,7 +35,7 @@ SMALLEST = {
     "safeguards.guards": (RUNS, {}, "distances", "sign-flip"),
     "models.heatmaps": ("{release} --images 2", {}, "Random weights"),
     "privacy.histograms": (RUNS, {"DRAWS": 2}, "AUROC error"),
-    "models.intervals": (f"{RECORDED} --draws 2", {}, "Coverage"),
+    "models.intervals": ("{data}/skin-sites-224 --draws 2", {}, "Coverage"),
     "speed.job": (f"{RUNS} --hospitals 3", {}, "Peak memory"),
     "speed.merge": (
         "",
@@ -48,7 +48,7 @@ SMALLEST = {
     "speed.operator": ("20", {"POLICIES": 4, "LATE_VECTORS": 1, "REST_SECONDS": 1, "IDLE_SECONDS": 1}, "requests each"),
     "privacy.attacks": (f"{RUNS} --hospitals north --attacks pool", {}, "north"),
     "models.recipes": (f"{RUNS} --recipes default", {}, "default"),
-    "recorded": (RECORDED + " --chart {data}/chart.png", {}, "Verdict"),
+    "recorded": ("{data}/skin-sites-224 --chart {data}/chart.png", {}, "Verdict"),
     "privacy.release_leak": (f"{RUNS} --hospitals north --recipes default", {}, "+0.000"),
     "safeguards.result_screening": (f"{RECORDED} --draws 1", {}, "Honest left out"),
     "speed.runtimes": ("{release} {image}", {"SIZES": [(60, 40)]}, "largest difference"),
