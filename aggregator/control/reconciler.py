@@ -352,7 +352,8 @@ class Reconciler:
         self, policy: MergePolicy, snapshot: Snapshot, errors: ErrorsByScope, now: datetime
     ) -> MergePolicy:
         """Return the policy with a status that says what it is waiting for, or which error blocks it."""
-        for scope in (policy.name, update_scope(policy.name), STATUS_SCOPE, STORE_SCOPE):
+        # The store comes first: if it vanishes during a round, that causes the other errors.
+        for scope in (STORE_SCOPE, policy.name, update_scope(policy.name), STATUS_SCOPE):
             if scope in errors:
                 stopped = with_policy_error(policy, errors[scope], now)
                 if isinstance(errors.get(STORE_SCOPE), ObjectsLost):  # the versions of the last view are still served

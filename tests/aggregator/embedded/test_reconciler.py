@@ -135,6 +135,20 @@ async def test_lost_files_are_detected_and_version_is_rebuilt_after_reupload(sto
         assert verify_release(store.release(running.in_phase(Phase.READY)[0].name)).ok
 
 
+def test_store_that_vanishes_during_a_round_is_reported_as_the_cause(store, registry, arrive, small_base):
+    class UnmountingJobRunner(InProcessJobRunner):
+        def start(self, *_):
+            store.root.rename(store.root.with_name("aside"))
+            raise FileNotFoundError(store.root)
+
+    registry.set_policies([policy(base="small", quiet=0)])
+    arrive(small_base, "north", "south")
+    Reconciler(store, registry, UnmountingJobRunner(store.root)).reconcile()
+    (stopped,) = registry.policies()
+    assert stopped.condition("Ready").reason == "StoreMissing"
+    assert stopped.condition("ModelAvailable").reason == "StoreMissing"
+
+
 async def test_version_beyond_history_limit_is_erased_after_next_merge(store, registry, arrive, small_base):
     registry.set_policies([policy(base="small", quiet=0, history=1, together=1)])
     arrive(small_base, "north", "south")
