@@ -39,7 +39,7 @@ DICOMDIR_UID = b"1.2.840.10008.1.3.10"  # UID in the header of a DICOMDIR, which
 INFO_TAGS = [
     "PatientID", "StudyInstanceUID", "SeriesInstanceUID", "AccessionNumber", "NumberOfFrames", "Rows", "Columns",
     "SOPClassUID", "Modality", "ImageType", "SeriesDescription", "InstanceNumber", "PatientBirthDate", "PatientSex",
-    "StudyDate", "Manufacturer", "SpecificCharacterSet",
+    "StudyDate", "Manufacturer", "ImageLaterality", "Laterality", "SpecificCharacterSet",
 ]  # fmt: skip
 PLANE_TAGS = ("ImagePositionPatient", "ImageOrientationPatient")
 PLACEHOLDER_PATIENT_ID = re.compile(  # a PatientID that anonymisers write into all files
@@ -114,6 +114,7 @@ class DicomInfo:
             multi-frame file without per-frame geometry.
         merged_uid: not a UID, but the level ("study" or "series") at which each slice had a separate UID that
             `datavector.data.index.dicom_headers.merge_split_series` replaced by a shared one; else "".
+        side: the ImageLaterality, or else the series' Laterality: L, R, B (both) or U (unpaired).
     """
 
     patient: str
@@ -133,6 +134,7 @@ class DicomInfo:
     date: str = ""
     planes: tuple[Plane | None, ...] = ()
     merged_uid: str = ""
+    side: str = ""
 
     @property
     def frame_order(self) -> tuple[int, ...]:
@@ -202,6 +204,7 @@ def read_dicom_info(path: Path) -> DicomInfo:
         position=plane.position if plane else 0,
         date=intern(text["StudyDate"].strip()),
         planes=planes or ((plane,) if frames == 1 else ()),
+        side=(text["ImageLaterality"].strip() or text["Laterality"].strip()).upper(),
     )
 
 
