@@ -17,6 +17,7 @@ from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, Process, 
 
 POLICY = {"baseModelRef": "tiny", "trigger": {"minHospitals": 2, "quietPeriodSeconds": 0}}
 EPOCHS = {"east": 8}  # enough to stop east during training; the others train for 4
+EVALUATOR = "evaluator"  # the hospital that only evaluates
 USAGE_EXIT_CODE = 2  # for an unknown or missing flag
 
 
@@ -83,6 +84,8 @@ class Deployment:
         }
         if name == "guest":
             settings |= {"visits": {"guarantee": 0.9}, "data": {"path": self.shared / "data/guest/manifest.csv"}}
+        if name == EVALUATOR:
+            settings["training"] = {"enabled": False}
         write_toml(config, settings)
         return self.start(checkout, *command, "--config", config, log=f"{name}-{command[0]}")
 

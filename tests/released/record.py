@@ -7,7 +7,7 @@ import pytest
 
 from tests.released.conftest import check_out
 from tests.released.deployment import Deployment
-from tests.released.recording import SIMULATION, pack, populate
+from tests.released.recording import SIMULATION, add_evaluator, pack, populate
 
 
 @pytest.mark.parametrize("name", os.environ["RECORD"].split())
@@ -17,5 +17,6 @@ def test_record(name, tmp_path, tmp_path_factory):
         checkout = check_out(commit, tmp_path_factory.mktemp("code"))
         deployment = Deployment(tmp_path, tmp_path, running)
         populate(checkout, deployment, variant)
+        add_evaluator(checkout, deployment)
         deployment.start(checkout, *SIMULATION, "--rows", "merged", log="simulate").succeed()
     pack(tmp_path, name)

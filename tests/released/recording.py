@@ -1,6 +1,7 @@
 """What a release has written with its default recipe: recorded once, and opened by every later version.
 
 North and south have a final model. West has withdrawn, east was stopped during training, and centre has not started.
+Since 9c8c35c, a further hospital has only evaluated that model.
 
     base/, data/                  the base model, and synthetic images
     site/store/, backup/          the aggregator's store, and its backup if the release has that command
@@ -26,11 +27,11 @@ from datavector.pki.authority import init_authority, issue_aggregator, issue_hos
 from datavector.serving.status_overview import record_heartbeat
 from tests.harness.forking import start
 from tests.integration.processes import ENVIRONMENT, until
-from tests.released.deployment import EPOCHS, Deployment, stored_resources
+from tests.released.deployment import EPOCHS, EVALUATOR, Deployment, stored_resources
 from tests.released.tiny_networks import DINOV2, architecture_of
 
 RECORDINGS = Path(__file__).with_name("recordings")
-HOSPITALS = ("north", "south", "west", "east", "centre", "guest")
+HOSPITALS = ("north", "south", "west", "east", "centre", "guest", EVALUATOR)
 COLOURS = {"keratosis": (190, 110, 70), "nevus": (90, 130, 170)}
 VARIANTS = {"": (), "multilabel": ("--labels", "several"), "cases": ("--pictures", "2"), "guest": ()}
 SIMULATION = (
@@ -86,6 +87,14 @@ def _run_consortium(checkout: Path, deployment: Deployment, members: list[str]) 
     for agent in agents:
         assert agent.terminate() == 0, agent.output
     deployment.run_hospital(checkout, "south", aggregator.address, "release", "fetch", "--output", "release").succeed()
+    assert aggregator.process.terminate() == 0, aggregator.process.output
+
+
+def add_evaluator(checkout: Path, deployment: Deployment) -> None:
+    """Let a hospital that does not train evaluate the served model."""
+    aggregator = deployment.start_aggregator(checkout)
+    deployment.run_hospital(checkout, EVALUATOR, aggregator.address, "agent", "--once").succeed()
+    assert (deployment.folder / EVALUATOR / "state/evaluation.html").is_file()
     assert aggregator.process.terminate() == 0, aggregator.process.output
 
 
