@@ -12,8 +12,8 @@ Without `file`, a row labels all images of a patient or study, identified as in 
     patient,date,label
     4711,2026-01-31,melanoma
 
-In this package, `locate_files` resolves the names, `multilabel` parses findings, and `subgroups` reads sex, age and
-device.
+In this package, `row_filter` applies `data.filter`, `locate_files` resolves the names, `multilabel` parses findings,
+and `subgroups` reads sex, age and device.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from unicodedata import normalize
 from datavector.data.index.dicom_headers import read_headers
 from datavector.data.index.group_columns import choose_patient_column
 from datavector.data.index.label_spelling import require_legible
-from datavector.data.index.locate_files import RowTarget, narrow_to_studies, resolve_ids, resolve_paths
+from datavector.data.index.locate_files import RowTarget, narrow_to_studies, resolve_ids, resolve_paths, target_files
 from datavector.data.index.multilabel import (
     MARKS,
     NO_FINDING_ALIASES,
@@ -52,8 +52,10 @@ from datavector.data.index.multilabel import (
     is_finding_column,
 )
 from datavector.data.index.patient_ids import find_patient_ids
-from datavector.data.index.spreadsheet import SNIFF_ROWS, Sheet, read_sheets
+from datavector.data.index.row_filter import FRAME_NUMBER, READER_COLUMNS, collect_refusals, column_filters, filter_rows
+from datavector.data.index.spreadsheet import SNIFF_ROWS, Sheet, cell_text, read_sheets
 from datavector.data.index.study_dates import narrow_to_dates
+from datavector.data.index.study_lookup import SCIENTIFIC_NOTATION
 from datavector.data.index.subgroups import Subgroups, label_column_candidates, make_subgroup_reader
 from datavector.data.input_errors import (
     CONFLICTING_IMAGE_ROWS,
@@ -73,17 +75,15 @@ from datavector.data.input_errors import (
 )
 from datavector.data.io.dicom import DicomInfo, hash_identifier
 from datavector.data.io.formats import IMAGE_EXTENSIONS, VOLUME_EXTENSIONS, supported_extensions
-from datavector.data.records import OTHER_LABELS_KEY, SERIES_FILTER_KEY, SPLIT_ALIASES, ImageRecord, ManifestOptions
+from datavector.data.records import OTHER_LABELS_KEY, SPLIT_ALIASES, ImageRecord, ManifestOptions
 from datavector.errors import DataError, UnreadableData, UsageError
 from datavector.labels import LABEL_SEPARATOR
 from datavector.utils.console import format_count, format_list
 from datavector.utils.fs import atomic_write
 from datavector.utils.names import (
-    MISSING_VALUES,
     normalize_label,
     normalize_name,
     normalize_patient_id,
-    without_zero_decimals,
 )
 
 logger = logging.getLogger(__name__)
@@ -99,7 +99,7 @@ COLUMN_ALIASES: Mapping[str, tuple[str, ...]] = {  # each standard column, and t
         "patientennummer", "group",  # last, because it may also name a ward: see `choose_patient_column`
     ),
     "frame": ("frame",),
-    "reader": ("reader", "rad_id"),
+    "reader": READER_COLUMNS,
     "study": ("study", "study_instance_uid", "studyinstanceuid", "study_uid", "accession_number", "accessionnumber",
         "study_id",
     ),
@@ -130,8 +130,6 @@ LAYOUTS_TO_CONVERT = (  # public datasets without one row per image: a telltale 
     ),
 )
 MAX_NOT_EXPORTED_FRACTION = 0.2  # if more of the listed patients have no files, a drive may be unmounted
-# 1,23E+05: how spreadsheets shorten long numbers.
-SCIENTIFIC_NOTATION = re.compile(r"\d([.,]\d+)?E\+\d+", re.IGNORECASE)
 LONG_NUMBER = re.compile(r"\d{16,}")  # spreadsheets keep 15 digits of such a number, and zero the rest
 PATIENT_FOLDER = re.compile(r"(?<![^/\\])patient(?!s[\W\d_]) ?[\w-]+(?=[/\\])", re.IGNORECASE)  # as in CheXpert's paths
 MIN_NAMED_PATIENT_FOLDERS = 10  # fewer folders without a number may be `patient_photos` and `patient_scans`
@@ -175,36 +173,39 @@ def read_manifest(path: Path, options: ManifestOptions, add_note: AddNote = logg
     Args:
         add_note: receives messages about skipped rows and unknown findings.
     """
-    location, header, numbered_rows, hidden_rows, columns, label_format = _find_manifest_sheet(path, options, add_note)
+    sheet = _find_manifest_sheet(path, options, add_note)
+    location, header, numbered_rows, refused_rows, hidden_rows, columns, label_format = sheet
     root = options.root or path.parent
     read_subgroups = make_subgroup_reader(location, header, options.subgroup_columns)
     collector = LabelCollector(label_format)
     names: Sequence[str] = [row[columns["file"] or columns["study"]] for _, row in numbered_rows]
-    targets: Sequence[RowTarget | Problem]
+    refused_names = [row[columns["file"] or columns["study"]] for _, row in refused_rows]
     try:
         if columns["file"]:
-            targets = resolve_paths(names, root, add_note, is_relocated=bool(options.root), classes=options.classes)
+            resolved = resolve_paths(
+                names, refused_names, root, add_note, is_relocated=bool(options.root), classes=options.classes
+            )
         else:
-            targets = resolve_ids(names, root, add_note, options.classes)
+            resolved = resolve_ids(names, refused_names, root, add_note, options.classes)
     except OSError as error:
         raise UnreadableData(
             f"a folder of the manifest's images cannot be listed ({error.strerror})",
             remedy="give the user that runs DataVector permission to read it",
         ) from error
+    targets = resolved.targets
     headers: Mapping[Path, DicomInfo] = {}
     if options.classes.is_case_level or not columns["file"]:
-        headers = read_headers(
-            {path for target in targets if isinstance(target, RowTarget) for path, _ in target.image_refs}
-        )
+        headers = read_headers(target_files(targets))
+    refusals = collect_refusals(numbered_rows, refused_rows, resolved, columns, headers)
     if options.classes.is_case_level and columns["file"]:
-        targets = narrow_to_studies(targets, [_cell_text(row, columns["case"]) for _, row in numbered_rows], headers)
+        targets = narrow_to_studies(targets, [cell_text(row, columns["case"]) for _, row in numbered_rows], headers)
     if not columns["file"]:
         targets = narrow_to_dates(
-            names, targets, [_cell_text(row, columns["date"]) for _, row in numbered_rows], headers, add_note
+            names, targets, [cell_text(row, columns["date"]) for _, row in numbered_rows], headers, add_note
         )
         numbered_rows, names, targets = _drop_not_exported(numbered_rows, names, targets, add_note)
     patients = _patient_ids([row for _, row in numbered_rows], names, targets, columns)
-    studies = [_cell_text(row, columns["case"]) for _, row in numbered_rows]
+    studies = [cell_text(row, columns["case"]) for _, row in numbered_rows]
     rounded_ids = _find_rounded_ids(patients if columns["file"] else [*patients, *names]) | _find_rounded_ids(studies)
     problems: defaultdict[Problem, list[int]] = defaultdict(list)
     for (row_number, row), name, target, patient, study in zip(
@@ -220,13 +221,14 @@ def read_manifest(path: Path, options: ManifestOptions, add_note: AddNote = logg
             and isinstance(target, RowTarget)
             and not isinstance(records_or_problem, Problem)
         ):
-            fallback_study = name if target.is_group else _cell_text(row, columns["lesion"])
+            fallback_study = name if target.is_group else cell_text(row, columns["lesion"])
             records_or_problem = [
                 _with_study(record, fallback_study, study, headers.get(record.path)) for record in records_or_problem
             ]
         if not isinstance(records_or_problem, Problem):
             reader = row.get(columns["reader"], "") if options.classes.is_multilabel else ""
-            if all(collector.add(row_number, record, row, reader) for record in records_or_problem):
+            records = refusals.apply(row_number, records_or_problem)
+            if all(collector.add(row_number, record, row, reader) for record in records):
                 continue
             records_or_problem = (
                 CONFLICTING_STUDY_ROWS if isinstance(target, RowTarget) and target.is_group else CONFLICTING_IMAGE_ROWS
@@ -242,6 +244,7 @@ def read_manifest(path: Path, options: ManifestOptions, add_note: AddNote = logg
         else:
             reported[problem] = row_numbers
     raise_row_problems(location, reported)
+    refusals.report(location, add_note, has_images_left=bool(labelled_rows))
     _add_patient_notes([] if options.classes.is_case_level else targets, patients, add_note)
     return labelled_rows
 
@@ -282,9 +285,9 @@ def _patient_ids(
     Neither path nor name is used if the DICOM headers identify the patients of all such rows:
     `datavector.data.index.loader` then fills them in.
     """
-    patients = [_cell_text(row, columns["group"]) for row in rows]
+    patients = [cell_text(row, columns["group"]) for row in rows]
     if columns["lesion"]:
-        lesions = [_cell_text(row, columns["lesion"]) for row in rows]
+        lesions = [cell_text(row, columns["lesion"]) for row in rows]
         patient_by_lesion = {
             lesion: patient for lesion, patient in zip(lesions, patients, strict=True) if lesion and patient
         }
@@ -322,13 +325,13 @@ def _row_records(
     """Return a row's unlabelled records, or its problem."""
     if isinstance(target, Problem):
         return target
-    split = _cell_text(row, columns["split"])
-    frame = _cell_text(row, columns["frame"])
+    split = cell_text(row, columns["split"])
+    frame = cell_text(row, columns["frame"])
     if split and split.lower() not in SPLIT_ALIASES:
         return INVALID_SPLIT
     if frame and target.is_group:
         return FRAME_WITHOUT_FILE
-    if frame and not re.fullmatch(r"0*[1-9][0-9]{0,8}", frame):
+    if frame and not FRAME_NUMBER.fullmatch(frame):
         return INVALID_FRAME
     split = SPLIT_ALIASES[split.lower()] if split else ""
     selected_frame = int(frame or 0)
@@ -359,12 +362,6 @@ def _add_patient_notes(targets: Sequence[RowTarget | Problem], patients: Sequenc
         )
 
 
-def _cell_text(row: Row, column: str) -> str:
-    """Return a cell's text; "" if the column does not exist, or the cell holds a missing-value word such as "n/a"."""
-    value = row.get(column, "")
-    return "" if value.lower() in MISSING_VALUES else without_zero_decimals(value)
-
-
 def _find_rounded_ids(identifiers: Iterable[str]) -> Set[str]:
     """Find IDs that a spreadsheet has rounded: `1,23E+05`, or 15 digits followed by zeros in all long IDs."""
     counts = Counter(identifiers)
@@ -381,6 +378,7 @@ class ManifestSheet(NamedTuple):
 
     Attributes:
         location: the file and sheet name, for messages.
+        rows, refused_rows: the rows that pass `data.filter`, and the refusals.
         hidden_rows: the numbers of the rows that are hidden in the spreadsheet.
         columns: maps each standard column to its name in the header.
     """
@@ -388,6 +386,7 @@ class ManifestSheet(NamedTuple):
     location: str
     header: Sequence[str]
     rows: NumberedRows
+    refused_rows: NumberedRows
     hidden_rows: Set[int]
     columns: Mapping[str, str]
     label_format: LabelFormat
@@ -449,7 +448,10 @@ def _parse_sheet(location: str, sheet: Sheet, options: ManifestOptions, add_note
             f"{location} has several columns called {conflicts[0]!r}, with different values",
             remedy="give the correct one a unique name",
         )
-    numbered_rows = _filter_rows(location, header, numbered_rows, options, add_note)
+    filters = column_filters(options, header)
+    if missing := [column for column in filters if normalize_name(column) not in map(normalize_name, header)]:
+        raise _missing_column_error(location, missing[0], header, options)
+    numbered_rows, refused_rows = filter_rows(location, numbered_rows, filters, columns["reader"], add_note)
     if not numbered_rows:
         raise _NotAManifest(f"{location} lists no image", remedy="add a row file,label for each image")
     label_format: LabelFormat | None
@@ -460,35 +462,7 @@ def _parse_sheet(location: str, sheet: Sheet, options: ManifestOptions, add_note
         label_format = SingleLabelFormat(columns["label"], classes, options)
     if label_format is None:
         raise _missing_column_error(location, "label", header, options)
-    return ManifestSheet(location, header, numbered_rows, sheet.hidden_rows, columns, label_format)
-
-
-def _filter_rows(
-    location: str, header: Sequence[str], numbered_rows: NumberedRows, options: ManifestOptions, add_note: AddNote
-) -> NumberedRows:
-    """Keep the rows that match `ManifestOptions.filters`."""
-    header_names = {normalize_name(name): name for name in reversed(header)}
-    for column, value in options.filters.items():
-        if normalize_name(column) not in header_names:
-            # Matched against DICOM headers instead.
-            if options.classes.is_case_level and normalize_name(column) == normalize_name(SERIES_FILTER_KEY):
-                continue
-            raise _missing_column_error(location, column, header, options)
-        name = header_names[normalize_name(column)]
-        accepted = {normalize_label(part) for part in value.split(LABEL_SEPARATOR)}
-        matching = [(row_number, row) for row_number, row in numbered_rows if normalize_label(row[name]) in accepted]
-        if numbered_rows and not matching:
-            raise DataError(
-                f"{location} has no row whose {column!r} is {value!r}",
-                remedy="write a value of that column in data.filter, or several with | between them",
-            )
-        if len(matching) < len(numbered_rows):
-            add_note(
-                f"{format_count(len(numbered_rows) - len(matching), 'row')} left out, whose {column!r} is not "
-                f"{value!r}."
-            )
-        numbered_rows = matching
-    return numbered_rows
+    return ManifestSheet(location, header, numbered_rows, refused_rows, sheet.hidden_rows, columns, label_format)
 
 
 def _split_header(sheet: Sheet, options: ManifestOptions) -> tuple[list[str], NumberedRows, Set[str]]:
@@ -602,7 +576,7 @@ def _patient_columns(
             available[normalize_name(name)] for name in COLUMN_ALIASES["group"] if normalize_name(name) in available
         ]
         patient = choose_patient_column(
-            {name: [_cell_text(row, name) for _, row in numbered_rows] for name in names}, add_note
+            {name: [cell_text(row, name) for _, row in numbered_rows] for name in names}, add_note
         )
     return {"group": patient, "lesion": "" if patient == default_column else default_column}
 

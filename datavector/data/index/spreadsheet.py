@@ -12,7 +12,7 @@ import posixpath
 import re
 import zipfile
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence, Set
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from functools import cache
 from itertools import chain, groupby, islice
 from pathlib import Path
@@ -21,6 +21,7 @@ from typing import NamedTuple
 from datavector.data.records import MAX_LABELS_IN_MESSAGE
 from datavector.errors import UnreadableData
 from datavector.utils.fs import read_text_and_guess
+from datavector.utils.names import MISSING_VALUES, without_zero_decimals
 
 MAX_MANIFEST_BYTES = 128_000_000
 MAX_ROWS = 1_000_000
@@ -77,6 +78,12 @@ def require_manifest_size(path: Path) -> None:
             f"{path} has {size / 1e6:,.0f} MB, and a manifest may have {MAX_MANIFEST_BYTES / 1e6:.0f}",
             remedy="leave out the columns that are not needed, or give it in parts",
         )
+
+
+def cell_text(row: Mapping[str, str], column: str) -> str:
+    """Return a cell's text; "" if the column does not exist, or the cell holds a missing-value word such as "n/a"."""
+    value = row.get(column, "")
+    return "" if value.lower() in MISSING_VALUES else without_zero_decimals(value)
 
 
 def read_sheets(path: Path) -> Iterator[Sheet]:

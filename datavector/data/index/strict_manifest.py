@@ -14,6 +14,7 @@ import io
 import os
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,8 @@ from datavector.data.index.dicom_headers import list_usable_images, read_headers
 from datavector.data.index.group_columns import separate_studies
 from datavector.data.index.image_folder import list_candidate_files
 from datavector.data.index.label_spelling import Spellings
+from datavector.data.index.locate_files import FileLocator, RowTarget
+from datavector.data.index.row_filter import READER_COLUMNS, Refusals
 from datavector.data.index.spreadsheet import require_manifest_size
 from datavector.data.records import (
     AMBIGUOUS_PATIENT_SUFFIX,
@@ -34,7 +37,7 @@ from datavector.data.records import (
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import LABEL_SEPARATOR
 from datavector.utils.console import format_count, format_list
-from datavector.utils.names import MISSING_VALUES, without_zero_decimals
+from datavector.utils.names import MISSING_VALUES, normalize_name, without_zero_decimals
 
 REQUIRED_COLUMNS = ("file", "label", "patient")
 OPTIONAL_COLUMNS = ("split", "frame", "study")
@@ -55,26 +58,33 @@ def read_strict_manifest(path: Path, options: ManifestOptions, add_note: Callabl
         UnreadableData, DataError: the manifest or one of its rows is ambiguous. The message has the row numbers.
     """
     names, rows = _read_csv(path, options)
-    records = list[ImageRecord]()
+    root = options.root or path.parent
+    filters = _column_filters(options)
+    reader_columns = {normalize_name(options.columns.get("reader", name)) for name in READER_COLUMNS}
+    records_by_row = dict[int, list[ImageRecord]]()
+    refused_rows = dict[int, Mapping[str, str]]()
     problems = dict[str, list[str]]()
     skipped_count = 0
     for number, row in enumerate(rows, 2):
-        if any(
-            row[column].strip() not in accepted.split(LABEL_SEPARATOR)
-            for column, accepted in _column_filters(options).items()
-        ):
-            skipped_count += 1
-            continue
         cells = {standard_name: row.get(header_name, "").strip() for standard_name, header_name in names.items()}
         cells = {
             standard_name: "" if value.lower() in MISSING_VALUES else value for standard_name, value in cells.items()
         }
+        if failed_columns := {
+            normalize_name(column)
+            for column, accepted in filters.items()
+            if row[column].strip() not in accepted.split(LABEL_SEPARATOR)
+        }:
+            skipped_count += 1
+            if failed_columns - reader_columns:
+                refused_rows[number] = cells
+            continue
         try:
-            row_records = _row_records(cells, (options.root or path.parent) / cells["file"], options)
+            row_records = _row_records(cells, root / cells["file"], options)
         except ValueError as error:
             problems.setdefault(str(error), []).append(str(number))
             continue
-        records += row_records
+        records_by_row[number] = row_records
         if not row_records:
             skipped_count += 1
     for problem, row_numbers in problems.items():
@@ -82,6 +92,9 @@ def read_strict_manifest(path: Path, options: ManifestOptions, add_note: Callabl
             f"{path}, row {format_list(row_numbers, MAX_ROWS_IN_MESSAGE)}: {problem}",
             remedy="correct the manifest; the header is row 1",
         )
+    refusals = _collect_refusals(path, records_by_row, refused_rows, FileLocator(root, options.classes))
+    records = [record for number, images in records_by_row.items() for record in refusals.apply(number, images)]
+    refusals.report(str(path), add_note, has_images_left=bool(records))
     if not records:
         raise DataError(f"{path} has no usable row", remedy="give a manifest with images outside the test split")
     if skipped_count:
@@ -98,6 +111,43 @@ def read_strict_manifest(path: Path, options: ManifestOptions, add_note: Callabl
         ]
         require_series(records, series)
     return sorted(records)
+
+
+def _collect_refusals(
+    path: Path,
+    records_by_row: Mapping[int, Sequence[ImageRecord]],
+    refused_rows: Mapping[int, Mapping[str, str]],
+    locator: FileLocator,
+) -> Refusals:
+    """Find the images that each refusal covers. One without a file covers all of its patient's.
+
+    Raises:
+        DataError: a refusal covers another patient's image. Excluding it would let one patient influence another.
+    """
+    files_by_patient = defaultdict[str, set[Path]](set)
+    for record in chain.from_iterable(records_by_row.values()):
+        files_by_patient[record.group].add(record.path)
+    patients = {number: without_zero_decimals(cells["patient"]) for number, cells in refused_rows.items()}
+    names = [cells["file"] for cells in refused_rows.values()]
+    targets = locator.locate_refusals(names, set().union(*files_by_patient.values()))
+    refusals = Refusals()
+    for (number, cells), target in zip(refused_rows.items(), targets, strict=True):
+        patient_files = files_by_patient[patients[number]]
+        covered = target
+        if not cells["file"]:
+            covered = RowTarget([(file, 0) for file in patient_files], is_group=True)
+        elif patients[number] and not locator.find(cells["file"]):  # a missing file is not another patient's namesake
+            covered = target._replace(image_refs=[ref for ref in target.image_refs if ref[0] in patient_files])
+        refusals.add(number, covered, cells["frame"])
+    for number, records in records_by_row.items():
+        for record in records:
+            if other_rows := [row for row in refusals.rows_against(record) if patients[row] != record.group]:
+                raise DataError(
+                    f"{path}, row {other_rows[0]} fails data.filter, and row {number} lists the same image for "
+                    "another patient",
+                    remedy="give both rows the same patient, or correct their files; the header is row 1",
+                )
+    return refusals
 
 
 def _read_csv(path: Path, options: ManifestOptions) -> tuple[Mapping[str, str], Sequence[RawRow]]:

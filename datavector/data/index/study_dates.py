@@ -40,9 +40,8 @@ def narrow_to_dates(
         date_cells: the text in each row's date column.
     """
     study_dates = [_patient_study_dates(name, target, headers) for name, target in zip(names, targets, strict=True)]
-    parts_per_row = [re.findall(r"\d+", date)[:3] for date in date_cells]
     row_dates = max(
-        ([_to_dicom_date(date_parts, order) for date_parts in parts_per_row] for order in DATE_ORDERS),
+        ([_to_dicom_date(cell, order) for cell in date_cells] for order in DATE_ORDERS),
         key=lambda parsed: sum(date in dates for date, dates in zip(parsed, study_dates, strict=True)),
     )
     patients_with_study_dates = {name for name, dates in zip(names, study_dates, strict=True) if dates}
@@ -69,6 +68,39 @@ def narrow_to_dates(
     return narrowed
 
 
+def plausible_date_orders(
+    names: Sequence[str], targets: Sequence[RowTarget | Problem], date_cells: Sequence[str], headers: Headers
+) -> list[str]:
+    """Return the date orders that fit the accepted rows best; none if their dates are not those of studies."""
+    dated_rows = [
+        (name, cell, dates)
+        for name, target, cell in zip(names, targets, date_cells, strict=True)
+        if cell and (dates := _patient_study_dates(name, target, headers))
+    ]
+    matches = {
+        order: [name for name, cell, dates in dated_rows if _to_dicom_date(cell, order) in dates]
+        for order in DATE_ORDERS
+    }
+    best = max(matches.values(), key=len)
+    if 2 * len(set(best)) < len({name for name, _, _ in dated_rows}):
+        return []
+    return [order for order in DATE_ORDERS if len(matches[order]) == len(best)]
+
+
+def narrow_refusal_to_date(
+    name: str, target: RowTarget, date_cell: str, orders: Sequence[str], headers: Headers
+) -> RowTarget:
+    """Narrow a patient's refusal to the images of its day, and those without a date.
+
+    If no study is of that day, the date may be that of a consent form, and all images stay refused.
+    """
+    days = {_to_dicom_date(date_cell, order) for order in orders}
+    if days.isdisjoint(_patient_study_dates(name, target, headers)):
+        return target
+    day_by_image = {ref: headers[ref[0]].date if ref[0] in headers else "" for ref in target.image_refs}
+    return RowTarget([ref for ref, day in day_by_image.items() if day in days or not day], is_group=True)
+
+
 def _patient_study_dates(name: str, target: RowTarget | Problem, headers: Headers) -> set[str]:
     """Return the dates of a patient's studies; an empty set if `name` is a study or folder."""
     target_headers = (
@@ -85,12 +117,13 @@ def _studies(target: RowTarget, headers: Headers) -> set[str]:
     return {headers[path].study for path, _ in target.image_refs if path in headers}
 
 
-def _to_dicom_date(numbers: Sequence[str], order: str) -> str:
-    """Build a DICOM date, such as 20260131, from numbers in an order such as "dmy".
+def _to_dicom_date(cell: str, order: str) -> str:
+    """Build a DICOM date, such as 20260131, from a cell with numbers in an order such as "dmy".
 
     The result is "" if a part is missing, or the year has neither 2 nor 4 digits. Eight digits are taken as YYYYMMDD,
     whatever the order. Values are not validated: an impossible date matches no study.
     """
+    numbers: list[str] = re.findall(r"\d+", cell)[:3]
     if numbers and len(numbers[0]) == DICOM_DATE_LENGTH:
         return numbers[0]
     year, month, day = (dict(zip(order, numbers, strict=False)).get(part, "") for part in "ymd")

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from unicodedata import normalize
 
@@ -13,9 +14,12 @@ from datavector.data.io.dicom import hash_identifier
 from datavector.data.records import ImageRef
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.console import format_count
+from datavector.utils.names import normalize_patient_id
 
 FOLDER = "folder"
 ID_KINDS = ("patient", "study", "accession", FOLDER)
+# 1,23E+05: how spreadsheets shorten long numbers.
+SCIENTIFIC_NOTATION = re.compile(r"\d(?:[.,](\d+))?E\+\d+", re.IGNORECASE)
 
 
 def find_studies(
@@ -23,6 +27,7 @@ def find_studies(
     root: Path,
     add_note: Callable[[str], None] = lambda _: None,
     classes: Classes = UNNAMED_CLASSES,
+    refused_names: Sequence[str] = (),
 ) -> list[Sequence[ImageRef]]:
     """Return the sorted images below `root` for each name; an empty sequence if it matches nothing.
 
@@ -32,6 +37,8 @@ def find_studies(
 
     Args:
         add_note: receives messages about images that no name matches.
+        refused_names: further names, whose images follow in the result. They have no say in the kind. One without an
+            exact match gets all images that it may mean.
     """
     files = list_candidate_files(root, classes)
     headers = read_headers(files)
@@ -73,7 +80,30 @@ def find_studies(
         )
     if anonymous_count:
         add_note(f"{format_count(anonymous_count, 'image')} left out whose header names no patient.")
-    return refs_per_name
+    refs_by_spelling = defaultdict[str, list[ImageRef]](list)
+    for name in set(names) if refused_names else ():
+        refs_by_spelling[normalize_patient_id(name)] += look_up(id_kind, name)
+
+    def guess(name: str) -> Sequence[ImageRef]:
+        spellings = [normalize_patient_id(name), *_numbers_rounded_to(name, refs_by_spelling)] if name else []
+        # A plain number may be a patient who was not exported, and by chance another's accession number or folder.
+        other_kinds = () if name.isdecimal() else ID_KINDS
+        return [
+            *(image_ref for spelling in spellings for image_ref in refs_by_spelling.get(spelling, ())),
+            *(image_ref for kind in other_kinds for image_ref in look_up(kind, name)),
+        ]
+
+    return [*refs_per_name, *(look_up(id_kind, name) or guess(name) for name in refused_names)]
+
+
+def _numbers_rounded_to(text: str, names: Iterable[str]) -> list[str]:
+    """Return the names that a spreadsheet may have shortened to `text`, such as 123456 to 1,23E+05."""
+    match = SCIENTIFIC_NOTATION.fullmatch(text)
+    if not match:
+        return []
+    rounded = float(text.replace(",", "."))
+    tolerance = float(f"0.{'0' * len(match[1] or '')}5e{text.partition('+')[2]}")
+    return [name for name in names if name.isdecimal() and abs(float(name) - rounded) <= tolerance]
 
 
 def _normalize_folder(folder: str) -> str:

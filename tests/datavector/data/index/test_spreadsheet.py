@@ -128,6 +128,13 @@ def test_two_row_header_with_merged_cells_is_read(path: Path) -> None:
     assert [(record.label, record.group) for record in read_records(path)] == [("x", "P1"), ("y", "P2")]
 
 
+def test_hidden_row_that_fails_the_filter_excludes_its_image(path: Path) -> None:
+    rows = [["file", "label", "consent"], ["1.png", "x", "yes"], ["2.png", "y", "yes"], ["1.png", None, "no"]]
+    write_xlsx(path, rows, hidden=[4])
+    (record,) = read_records(path, ManifestOptions(filters={"consent": "yes"}))
+    assert record.path.name == "2.png"
+
+
 def test_hidden_rows_are_rejected_unless_filter_excludes_them(path: Path) -> None:
     rows = [[*row, sure] for row, sure in zip(ROWS, ["sure", "yes", "yes", "no"], strict=True)]
     write_xlsx(path, [["title"], *rows], hidden=[1, 5])
