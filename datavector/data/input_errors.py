@@ -31,6 +31,10 @@ REQUEST_MEASURED_MODEL = (
     "ask the aggregator's operator for a base model of raw intensities; "
     "a check with --pixel-type raw --percentiles 1 99 previews its input"
 )
+LABEL_ONE_SIDE = (
+    "use one row per image: `datavector check FOLDER --write-manifest images.csv` lists each file with its side; "
+    "label or delete each row, and for a case-level model give each side its own value in a column study"
+)
 EMPTY_FILE_CELL = Problem("no file is named", "name it, or remove the row")
 EMPTY_ID_CELL = Problem("no patient or study is named", "name it, or remove the row")
 FILE_NOT_FOUND = Problem(
@@ -74,7 +78,7 @@ INVALID_SPLIT = Problem("the split is unknown", "write train, val or test, or le
 INVALID_FRAME = Problem("the frame is not a positive integer", "number the file's frames from 1, or leave it empty")
 CONFLICTING_STUDY_ROWS = Problem(
     "it contradicts an earlier row for this patient or study",
-    "keep one of the rows, or list the images in a column file",
+    f"correct the wrong row; if both are right, as for the left and the right side, {LABEL_ONE_SIDE}",
 )
 CONFLICTING_IMAGE_ROWS = Problem("it contradicts an earlier row for this image", "keep one of the rows")
 NORMAL_WITH_FINDING = Problem(

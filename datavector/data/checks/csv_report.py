@@ -29,7 +29,7 @@ from datavector.utils.csv_text import write_table
 from datavector.utils.names import short_id
 
 REPORT_COLUMNS = (
-    "file", "label", "patient", "split", "frame", "found", "image", "header_patient", "series", "slice",
+    "file", "label", "patient", "split", "frame", "found", "image", "header_patient", "series", "slice", "side",
 )  # fmt: skip
 
 
@@ -78,7 +78,7 @@ def _case_rows(result: CheckResult, source: Path, classes: Classes) -> Iterator[
     remarks_by_image = _collect_remarks(result)
     records = result.records or _unlabelled_cases(source, classes)
     ambiguous_patients = find_reused_patient_numbers(records)
-    headers = read_headers(record.path for record in records)
+    headers = read_headers(path for record in records for path, _ in record.image_refs)
     in_folders = source.is_dir() and not (source / MANIFEST_FILE).is_file()
     cases_per_folder = Counter(
         folder for record in records for folder in {parent for path, _ in record.image_refs for parent in path.parents}
@@ -103,6 +103,7 @@ def _case_rows(result: CheckResult, source: Path, classes: Classes) -> Iterator[
                 **_file_cells(record.path, headers),
                 "file": path.absolute(),
                 "slice": "",
+                "side": headers[path].side if path in headers else "",
             }
 
 
@@ -192,6 +193,7 @@ def _file_cells(path: Path, headers: Mapping[Path, DicomInfo]) -> dict[str, obje
             "header_patient": header.patient,
             "series": header.description,
             "slice": header.instance_number,
+            "side": header.side,
         }
     return cells
 

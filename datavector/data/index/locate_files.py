@@ -68,10 +68,12 @@ class ResolvedRows(NamedTuple):
     Attributes:
         targets: the images or the problem of each accepted row.
         refused: the images that each refusal may mean (see `row_filter`). Those of no accepted row may be missing.
+        folder_headers: the DICOM headers in the folders that accepted rows name as their `file`.
     """
 
     targets: Sequence[RowTarget | Problem]
     refused: Sequence[RowTarget]
+    folder_headers: Mapping[Path, DicomInfo]
 
 
 def target_files(targets: Iterable[RowTarget | Problem]) -> set[Path]:
@@ -112,7 +114,7 @@ def resolve_ids(
         RowTarget(image_refs, is_group=True) if image_refs else diagnose(name)
         for name, image_refs in zip(names, refs_per_name, strict=True)
     ]
-    return ResolvedRows(targets, [RowTarget(image_refs, is_group=True) for image_refs in all_refs[len(names) :]])
+    return ResolvedRows(targets, [RowTarget(image_refs, is_group=True) for image_refs in all_refs[len(names) :]], {})
 
 
 def resolve_paths(
@@ -138,7 +140,8 @@ def resolve_paths(
         if not is_image(path.name, classes) and path.is_dir()
     }
     folder_files = list(chain.from_iterable(folders.values()))
-    refs_by_file = list_usable_images(folder_files, read_headers(folder_files), classes, add_note)
+    headers = read_headers(folder_files)
+    refs_by_file = list_usable_images(folder_files, headers, classes, add_note)
 
     folder_targets = {
         folder: RowTarget([image_ref for file in files for image_ref in refs_by_file.get(file, ())], is_group=True)
@@ -162,7 +165,7 @@ def resolve_paths(
         problem = _diagnose_missing_files([names[index] for index in missing], root, is_at_end=is_at_end)
         for index in missing:
             targets[index] = problem
-    return ResolvedRows(targets, locator.locate_refusals(refused_names, target_files(targets)))
+    return ResolvedRows(targets, locator.locate_refusals(refused_names, target_files(targets)), headers)
 
 
 def narrow_to_studies(

@@ -32,6 +32,7 @@ from pathlib import Path
 from typing import NamedTuple
 from unicodedata import normalize
 
+from datavector.data.index.body_sides import shows_both_sides, warn_of_both_sides
 from datavector.data.index.dicom_headers import read_headers
 from datavector.data.index.group_columns import choose_patient_column
 from datavector.data.index.label_spelling import require_legible
@@ -193,7 +194,7 @@ def read_manifest(path: Path, options: ManifestOptions, add_note: AddNote = logg
             remedy="give the user that runs DataVector permission to read it",
         ) from error
     targets = resolved.targets
-    headers: Mapping[Path, DicomInfo] = {}
+    headers = resolved.folder_headers
     if options.classes.is_case_level or not columns["file"]:
         headers = read_headers(target_files(targets))
     refusals = collect_refusals(numbered_rows, refused_rows, resolved, columns, headers)
@@ -208,6 +209,7 @@ def read_manifest(path: Path, options: ManifestOptions, add_note: AddNote = logg
     studies = [cell_text(row, columns["case"]) for _, row in numbered_rows]
     rounded_ids = _find_rounded_ids(patients if columns["file"] else [*patients, *names]) | _find_rounded_ids(studies)
     problems: defaultdict[Problem, list[int]] = defaultdict(list)
+    two_sided_rows = []
     for (row_number, row), name, target, patient, study in zip(
         numbered_rows, names, targets, patients, studies, strict=True
     ):
@@ -228,6 +230,8 @@ def read_manifest(path: Path, options: ManifestOptions, add_note: AddNote = logg
         if not isinstance(records_or_problem, Problem):
             reader = row.get(columns["reader"], "") if options.classes.is_multilabel else ""
             records = refusals.apply(row_number, records_or_problem)
+            if shows_both_sides(records, headers):
+                two_sided_rows.append((row_number, row))
             if all(collector.add(row_number, record, row, reader) for record in records):
                 continue
             records_or_problem = (
@@ -246,6 +250,7 @@ def read_manifest(path: Path, options: ManifestOptions, add_note: AddNote = logg
     raise_row_problems(location, reported)
     refusals.report(location, add_note, has_images_left=bool(labelled_rows))
     _add_patient_notes([] if options.classes.is_case_level else targets, patients, add_note)
+    warn_of_both_sides(two_sided_rows, add_note, is_case_level=options.classes.is_case_level)
     return labelled_rows
 
 
