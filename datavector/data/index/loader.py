@@ -23,6 +23,7 @@ from datavector.data.index.label_spelling import Spellings
 from datavector.data.index.manifest import read_manifest
 from datavector.data.index.multilabel import AddNote, label_folders
 from datavector.data.index.patient_ids import assign_patients
+from datavector.data.index.row_filter import column_filters
 from datavector.data.io.dicom import DicomInfo
 from datavector.data.records import (
     MANIFEST_EXTENSIONS,
@@ -98,12 +99,12 @@ def is_image_folder(source: Path) -> bool:
 
 def _reject_column_filters(folder: Path, options: ManifestOptions) -> None:
     """Raise DataError for a filter that needs a manifest. It may stand for consent, so it is never ignored."""
-    header_keys = {normalize_name(SERIES_FILTER_KEY)} if options.classes.is_case_level else set()
-    if columns := [repr(name) for name in options.filters if normalize_name(name) not in header_keys]:
+    if columns := [repr(name) for name in column_filters(options)]:
         raise DataError(
             f"data.filter on {format_list(columns)} cannot be applied, because {folder} has no {MANIFEST_FILE}",
             remedy="check that the drive is mounted and the export has ended; if the manifest has another name, give "
-            "its path in place of the folder's",
+            "its path in place of the folder's; to check or evaluate a folder that the filter is not meant for, use a "
+            "settings file without the filter",
         )
 
 

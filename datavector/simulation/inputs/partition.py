@@ -15,6 +15,8 @@ from agent.settings import AgentSettings
 from datavector.artifacts.reference_images import MIN_REFERENCE_IMAGES
 from datavector.data import ImageDataset, ImageRecord, ManifestOptions
 from datavector.data.index.label_spelling import Spellings
+from datavector.data.index.loader import is_image_folder
+from datavector.data.index.row_filter import column_filters
 from datavector.data.records import MIN_TEST_PATIENTS_PER_CLASS, OTHER_LABELS_KEY, count_classes, patient_keys
 from datavector.errors import DataError, UsageError
 from datavector.labels import Classes
@@ -158,6 +160,11 @@ def _read(source: Path, options: ManifestOptions) -> ImageDataset:
 
 def _read_shared(source: Path, hospital_column: str | None, options: ManifestOptions) -> list[ImageRecord]:
     """Read the test set or the aggregator's images, with their hospital column if they have one."""
+    # The filters are meant for the hospitals' manifests. A shared folder is often a public data set.
+    if is_image_folder(source) and (dropped := column_filters(options)):
+        print_line(f"{source}: data.filter on {format_list([*map(repr, dropped)])} is not applied without a manifest.")
+        filters = {name: value for name, value in options.filters.items() if name not in dropped}
+        options = replace(options, filters=filters)
     try:
         return [*_read(source, replace(options, subgroup_columns=(hospital_column or HOSPITAL_COLUMN,)))]
     except UsageError:  # it need not name hospitals; any other error comes again

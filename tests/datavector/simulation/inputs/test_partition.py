@@ -45,6 +45,27 @@ def test_hospitals_are_named_after_distinguishing_part_of_folder_path(images):
     assert not partition.aggregator
 
 
+@pytest.mark.parametrize("role", ["test", "aggregator"])
+@pytest.mark.parametrize("has_manifest", [False, True])
+def test_shared_images_are_filtered_only_with_a_manifest(images, tmp_path, capsys, role, has_manifest):
+    north, south, shared = (
+        write_manifest(tmp_path / f"{name}.csv", images / name, lambda number, _: "yes" if number else "no", "consent")
+        for name in ("North", "south", "test")
+    )
+    sources = Sources([north, south], **{role: shared if has_manifest else images / "test/scans"})
+    settings = load_agent_settings(None, {"data.test": "0.4"})
+    partition = read_partition(sources, ManifestOptions(filters={"consent": "yes"}), settings)
+    assert [*map(len, partition.hospitals.values())] == [44, 44]
+    assert len(getattr(partition, role)) == (44 if has_manifest else 45)
+    assert capsys.readouterr().out.count("'consent' is not applied") == (0 if has_manifest else 1)
+
+
+def test_filter_refuses_a_hospital_without_a_manifest(images):
+    sources = Sources([images / "North/scans", images / "south/scans"])
+    with pytest.raises(DataError, match=r"cannot be applied.*settings file without the filter"):
+        read_partition(sources, ManifestOptions(filters={"consent": "yes"}), AGENT_SETTINGS)
+
+
 def test_fifth_of_patients_is_held_out_without_a_test_source(images):
     partition = read_partition(
         Sources([images / "North/scans", images / "south/scans"]), ManifestOptions(), AGENT_SETTINGS
