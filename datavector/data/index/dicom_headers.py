@@ -6,8 +6,10 @@ A header's `kind` names its non-diagnostic type, such as a scout or localizer, a
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import replace
 from functools import lru_cache
 from itertools import pairwise
@@ -51,7 +53,7 @@ def read_headers(files: Iterable[Path]) -> dict[Path, DicomInfo]:
     if paths:
         with progress("reading DICOM headers") as show, ThreadPoolExecutor() as pool:
             while len(headers) < len(paths):
-                headers += pool.map(_try_read_header, paths[len(headers) : len(headers) + HEADER_BATCH_SIZE])
+                headers += pool.map(_header_reader.get(), paths[len(headers) : len(headers) + HEADER_BATCH_SIZE])
                 show(len(headers), len(paths))
     return merge_split_series({path: header for path, header in zip(paths, headers, strict=True) if header})
 
@@ -137,23 +139,42 @@ def describe_merged_series(headers: Mapping[Path, DicomInfo]) -> list[str]:
     ]
 
 
-def _try_read_header(path: Path) -> DicomInfo | None:
+def read_header_if_dicom(path: Path) -> DicomInfo | None:
+    """Read a header; None if it is damaged or not DICOM. Raise OSError if the file cannot be read."""
+    status = path.stat()
     try:
-        status = path.stat()
-    except OSError:  # decoding the file reports this later
-        return None
-    return _read_header_cached(path, status.st_size, status.st_mtime_ns)
-
-
-@lru_cache(MAX_CACHED_HEADERS)
-def _read_header_cached(path: Path, _size: int, _mtime_ns: int) -> DicomInfo | None:
-    """Read a header; None if it is damaged or not DICOM. The size and time are only part of the cache key."""
-    try:
-        return read_dicom_info(path) if is_dicom(path) else None
+        return _read_header_cached(path, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
     except UnreadableData as error:
         if isinstance(error.__cause__, ImportError):
             raise
+        if error.is_transient and error.__cause__:
+            raise error.__cause__ from None
         return None
+
+
+@lru_cache(MAX_CACHED_HEADERS)
+def _read_header_cached(path: Path, *_size_and_times: int) -> DicomInfo | None:
+    return read_dicom_info(path) if is_dicom(path) else None
+
+
+def _try_read_header(path: Path) -> DicomInfo | None:
+    try:
+        return read_header_if_dicom(path)
+    except OSError:  # decoding the file reports this later
+        return None
+
+
+_header_reader = ContextVar[Callable[[Path], DicomInfo | None]]("header_reader", default=_try_read_header)
+
+
+@contextmanager
+def reading_headers_with(reader: Callable[[Path], DicomInfo | None]) -> Iterator[None]:
+    """Within the block, `read_headers` gets each header from `reader`, which many threads call at once."""
+    token = _header_reader.set(reader)
+    try:
+        yield
+    finally:
+        _header_reader.reset(token)
 
 
 def clear_header_cache() -> None:

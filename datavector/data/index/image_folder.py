@@ -132,7 +132,7 @@ def _scan_folder(root: Path, classes: Classes) -> FolderContents:
     for folders, path, names in tree:
         is_in_class_folder = len(folders) > (1 if splits else 0) and (not splits or folders[0] in splits)
         for name in names:
-            if is_in_class_folder and (is_image(name, classes) or (lacks_extension(name) and is_dicom(path / name))):
+            if is_in_class_folder and (is_image(name, classes) or _may_be_dicom(path / name)):
                 images.append((path / name, folders))
             else:
                 ignored_counts[extension(name)] += 1
@@ -145,6 +145,14 @@ def _scan_folder(root: Path, classes: Classes) -> FolderContents:
         folders not in nonempty_folders and folders not in parent_folders for folders, _, _ in tree
     )
     return FolderContents(splits, images, ignored_counts, tuple(sorted(stray_folders)), is_export, empty_folder_count)
+
+
+def _may_be_dicom(path: Path) -> bool:
+    """Whether a file without an extension is DICOM, or cannot be read: then it counts as corrupt, not as absent."""
+    try:
+        return lacks_extension(path.name) and is_dicom(path)
+    except OSError as error:
+        return not isinstance(error, FileNotFoundError)
 
 
 def _require_layout(root: Path, contents: FolderContents, classes: Classes) -> None:
@@ -234,7 +242,7 @@ def _list_entries(folder: Path) -> dict[str, bool]:
 
 
 def walk(
-    folder: Path, folders: tuple[str, ...] = (), ancestors: frozenset[tuple[int, int]] = frozenset()
+    folder: Path, folders: tuple[str, ...] = (), ancestors: frozenset[Path] = frozenset()
 ) -> Iterator[tuple[tuple[str, ...], Path, list[str]]]:
     """Yield a folder and all folders below it, each as (folder names from the start, path, file names).
 
@@ -242,13 +250,12 @@ def walk(
 
     Args:
         folders: used by the recursion: the names that lead to `folder`.
-        ancestors: used by the recursion: the device and inode of each folder above.
+        ancestors: used by the recursion: the resolved path of each folder above. A share can repeat inode numbers.
     """
-    status = folder.stat()
-    inode = (status.st_dev, status.st_ino)
-    if inode in ancestors:
+    resolved = folder.resolve()
+    if resolved in ancestors:
         return
     names = _list_entries(folder)
     yield folders, folder, [name for name, is_folder in names.items() if not is_folder]
     for name in (name for name, is_folder in names.items() if is_folder):
-        yield from walk(folder / name, (*folders, name), ancestors | {inode})
+        yield from walk(folder / name, (*folders, name), ancestors | {resolved})

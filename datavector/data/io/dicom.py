@@ -20,7 +20,7 @@ from io import BytesIO
 from math import isfinite
 from pathlib import Path
 from sys import intern
-from typing import Any, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -39,9 +39,10 @@ DICOMDIR_UID = b"1.2.840.10008.1.3.10"  # UID in the header of a DICOMDIR, which
 INFO_TAGS = [
     "PatientID", "StudyInstanceUID", "SeriesInstanceUID", "AccessionNumber", "NumberOfFrames", "Rows", "Columns",
     "SOPClassUID", "Modality", "ImageType", "SeriesDescription", "InstanceNumber", "PatientBirthDate", "PatientSex",
-    "StudyDate", "Manufacturer", "ImageLaterality", "Laterality", "SpecificCharacterSet",
+    "StudyDate", "Manufacturer", "ImageLaterality", "Laterality", "SeriesNumber", "SpecificCharacterSet",
 ]  # fmt: skip
 PLANE_TAGS = ("ImagePositionPatient", "ImageOrientationPatient")
+PIXEL_TAGS = ("PixelData", "FloatPixelData", "DoubleFloatPixelData")
 PLACEHOLDER_PATIENT_ID = re.compile(  # a PatientID that anonymisers write into all files
     r"(?:anonym[a-z]*|anon|(?:anonym[a-z]* )?patient|patient ?id|de-?identified|unknown|unnamed|no ?name|none|null|nil|"
     r"n/?a|removed|redacted|deleted|hidden|masked|blank|test|dummy|default|[0x*_.?-]{2,})",
@@ -68,6 +69,8 @@ NON_IMAGE_KIND = "waveform or other object"
 DATAVECTOR_MANUFACTURER = "DataVector"  # the Manufacturer of the objects that `datavector.pacs` adds to studies
 PREDICTION_KIND = "model prediction"
 PALETTE = "PALETTE COLOR"
+PALETTE_TAGS = [first + colour for first in (0x00281101, 0x00281201, 0x00281221) for colour in range(3)]
+SIGNATURE_BYTES = 512
 HEADER_PREFIX_BYTES = 1 << 16  # nearly all headers fit into this
 MAX_BINARY_ATTRIBUTE_BYTES = 64  # longer values are vendors' scanner settings, useless for telling images apart
 ESCAPE = b"\x1b"  # switches to another character set, whose bytes may look like ASCII
@@ -115,6 +118,7 @@ class DicomInfo:
         merged_uid: not a UID, but the level ("study" or "series") at which each slice had a separate UID that
             `datavector.data.index.dicom_headers.merge_split_series` replaced by a shared one; else "".
         side: the ImageLaterality, or else the series' Laterality: L, R, B (both) or U (unpaired).
+        series_number: the SeriesNumber.
     """
 
     patient: str
@@ -135,6 +139,7 @@ class DicomInfo:
     planes: tuple[Plane | None, ...] = ()
     merged_uid: str = ""
     side: str = ""
+    series_number: str = ""
 
     @property
     def frame_order(self) -> tuple[int, ...]:
@@ -151,12 +156,13 @@ class DicomInfo:
 
 
 def is_dicom(path: Path) -> bool:
-    """Return whether a file's content is DICOM. A DICOMDIR does not count, because it has no images."""
-    try:
-        with path.open("rb") as file:
-            prefix = file.read(512)
-    except OSError:  # the error is reported when the file is decoded
-        return False
+    """Return whether a file's content is DICOM. Raise OSError if it cannot be read, which is not the same as False."""
+    with path.open("rb") as file:
+        return has_signature(file.read(SIGNATURE_BYTES))
+
+
+def has_signature(prefix: bytes) -> bool:
+    """Return whether a file's first SIGNATURE_BYTES are DICOM. A DICOMDIR does not count, because it has no images."""
     return (prefix[128:132] == b"DICM" or _starts_without_preamble(prefix)) and DICOMDIR_UID not in prefix
 
 
@@ -205,6 +211,7 @@ def read_dicom_info(path: Path) -> DicomInfo:
         date=intern(text["StudyDate"].strip()),
         planes=planes or ((plane,) if frames == 1 else ()),
         side=(text["ImageLaterality"].strip() or text["Laterality"].strip()).upper(),
+        series_number=intern(text["SeriesNumber"].strip()),
     )
 
 
@@ -361,8 +368,7 @@ def read_values(path: Path, frame: int, reserve: Callable[[int], None], header: 
             remedy="remove it, or use a base model of colour images",
         )
     values = _apply_modality_lut(header, stored)
-    is_hounsfield = header.get("Modality") == "CT" or header.get("RescaleType") == "HU"
-    if header.PhotometricInterpretation == "MONOCHROME1" and not is_hounsfield:
+    if header.PhotometricInterpretation == "MONOCHROME1" and not _is_hounsfield(header):
         values *= -1
         values += np.float32(_value_range(header).sum())
     fill_non_finite(values)
@@ -395,14 +401,14 @@ def read_header(path: Path) -> Any:
     return _dcmread_checked(path, stop_before_pixels=True)
 
 
+def read_without_pixels(file: BinaryIO) -> Any:
+    """Parse an open file, but skip its long values, of which pydicom then notes the position and the length."""
+    return _pydicom().dcmread(file, force=True, defer_size=1 << 20)
+
+
 def _read_frame(path: Path, frame: int, reserve: Callable[[int], None], header: Any) -> tuple[Any, NDArray[Any]]:
     """Return the header with this frame's attributes, and the stored values: shape (height, width[, 3])."""
-    if header:  # copy it, because the next frame needs the original
-        elements = header._dict
-        header = copy(header)
-        header._dict = dict(elements)
-    else:
-        header = read_header(path)
+    header = header or read_header(path)
     if not (frames := _frame_count(header)):
         raise file_error(
             path,
@@ -412,7 +418,7 @@ def _read_frame(path: Path, frame: int, reserve: Callable[[int], None], header: 
         )
     raise_file_problems(path, check_frame_number(frames, frame))
     index = max(frame, 1) - 1
-    _apply_functional_groups(header, index)
+    header = frame_header(header, index)
     reserve(int(header.Rows) * int(header.Columns))
     from pydicom.pixels.utils import pixel_array
 
@@ -476,7 +482,7 @@ def _decode_12bit_jpeg(header: Any, path_or_dataset: Any, index: int) -> NDArray
 
 def _ensure_transfer_syntax(path: Path, dataset: Any) -> Any:
     """Check that a parsed file has pixel data, and infer its transfer syntax if that is missing."""
-    if not any(name in dataset for name in ("PixelData", "FloatPixelData", "DoubleFloatPixelData")):
+    if not any(name in dataset for name in PIXEL_TAGS):
         raise file_error(
             path,
             DataErrorCode.DICOM_NO_PIXEL_DATA,
@@ -519,13 +525,17 @@ def _dcmread_checked(path: Path, **options: Any) -> Any:
         ) from error
 
 
-def _apply_functional_groups(header: Any, index: int) -> None:
-    """Copy a frame's rescale, window and spacing attributes to the top level, where single-frame files have them."""
+def frame_header(header: Any, index: int) -> Any:
+    """Return a copy with a frame's rescale, window and spacing at the top level, where single-frame files have them."""
+    elements = header._dict
+    header = copy(header)
+    header._dict = dict(elements)
     shared, per_frame = (header.get(f"{kind}FunctionalGroupsSequence") or [] for kind in ("Shared", "PerFrame"))
     for groups in (*shared[:1], *per_frame[index : index + 1]):
         for name in ("PixelValueTransformationSequence", "FrameVOILUTSequence", "PixelMeasuresSequence"):
             for item in groups.get(name) or []:
                 header.update(item)
+    return header
 
 
 @cache
@@ -604,6 +614,41 @@ def _apply_modality_lut(header: Any, stored: NDArray[Any]) -> FloatArray:
         padding_range = np.array([end for end in padding if isinstance(end, int)]).astype(stored.dtype)
         values[(stored >= padding_range.min()) & (stored <= padding_range.max())] = np.nan
     return values
+
+
+def describe_rendering(header: Any) -> tuple[object, object]:
+    """Return all that `read_values` takes from a frame's header, and what `read_8bit_image` takes beyond that.
+
+    Both are built-in values, which are the same however the file spells its numbers.
+    """
+    interpretation = str(header.get("PhotometricInterpretation"))
+    palette = (
+        [np.asarray(header[tag].value).tobytes() for tag in PALETTE_TAGS if tag in header]
+        if interpretation == PALETTE
+        else []
+    )
+    values = (
+        [interpretation, interpretation == "MONOCHROME1" and _is_hounsfield(header), _is_big_endian(header)],
+        [
+            header.get(name) or 0
+            for name in ("BitsAllocated", "BitsStored", "PixelRepresentation", "PlanarConfiguration")
+        ],
+        [header.get(name) for name in ("PixelPaddingValue", "PixelPaddingRangeLimit")],
+        _describe_lut(header, "ModalityLUTSequence") or _rescale_parameters(header),
+        _size_with_square_pixels(header),
+        palette,
+    )
+    window = [_element_numbers(header, name)[:1] for name in ("WindowCenter", "WindowWidth")]
+    return values, (window, str(header.get("VOILUTFunction") or "LINEAR"), _describe_lut(header, "VOILUTSequence"))
+
+
+def _describe_lut(header: Any, name: str) -> object:
+    table = _first_lut(header, name, signed=False)
+    return table and (int(table.first), int(table.bits), table.entries.tobytes())
+
+
+def _is_hounsfield(header: Any) -> bool:
+    return bool(header.get("Modality") == "CT" or header.get("RescaleType") == "HU")
 
 
 def _rescale_parameters(header: Any) -> tuple[float, float]:

@@ -100,6 +100,16 @@ def slice_size(path: Path) -> tuple[int, int]:
     return width, height
 
 
+def locate_voxels(path: Path) -> tuple[object, object, tuple[int, int]]:
+    """Return the shape, all else that decoding takes from the header, and the voxels' offset and length in bytes."""
+    volume = _open(path)
+    voxels = volume.dataobj
+    shape = [*map(int, volume.shape)]
+    orientation, _ = _orientation_and_slice_axis(volume)
+    rendering = voxels.dtype.str, float(voxels.slope), float(voxels.inter), orientation.tolist(), _spacing(volume)
+    return shape, rendering, (int(voxels.offset), math.prod(shape) * voxels.dtype.itemsize)
+
+
 def _orientation_and_slice_axis(volume: Any) -> tuple[Any, int]:
     """Return the transform to RAS+ axes (right, anterior, superior), and the axis along which slices are stacked.
 

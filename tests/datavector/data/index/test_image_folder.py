@@ -147,3 +147,16 @@ def test_filter_on_two_columns_of_one_name_is_an_error_in_any_spelling(tmp_path)
     (tmp_path / "manifest.csv").write_text("file,label,Consent,Consent\na.png,nevus,yes,no\n")
     with pytest.raises(DataError, match="several columns called 'Consent'"):
         read_records(tmp_path, ManifestOptions(filters={"consent": "yes"}))
+
+
+def test_repeated_inode_number_hides_no_folder(write_image, tmp_path, monkeypatch):
+    paths = [write_image(f"{label}/patient {label}/1.png") for label in "ab"]
+    stat = os.stat
+
+    def with_one_inode(*arguments, **options):
+        mode, _, *others = stat(*arguments, **options)
+        return os.stat_result((mode, 256, *others))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "stat", with_one_inode)
+        assert [record.path for record in read_records(tmp_path)] == paths

@@ -322,7 +322,8 @@ def test_is_dicom_detects_files_by_content(tmp_path: Path) -> None:
     assert is_dicom(write_dicom(tmp_path / "IM0001", RAMP))
     assert not is_dicom(FILES / "dicomdirtests/DICOMDIR")
     assert not is_dicom(FILES / "README.txt")
-    assert not is_dicom(tmp_path / "absent")
+    with pytest.raises(FileNotFoundError):
+        is_dicom(tmp_path / "absent")
 
 
 def test_patient_and_study_ids_are_hashed(tmp_path: Path) -> None:
