@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from math import isclose
+from math import inf, isclose
 from pathlib import Path
 from typing import Any
 
@@ -341,6 +341,8 @@ class _CaseFiles:
                 views.append(slices)
             else:
                 stacks.append((SeriesKind.from_header(header, self._series_name(path)), _SeriesCandidate([slices])))
+        # The first of equal series is selected, which must not depend on how an export names the files.
+        stacks.sort(key=lambda stack: self._series_number(stack[1]))
         return [*stacks, *([(VIEWS_KIND, _SeriesCandidate(views))] if views else [])]
 
     def select(self, candidate: _SeriesCandidate) -> tuple[list[ImageRef], list[StackSelection]]:
@@ -350,6 +352,10 @@ class _CaseFiles:
             image_ref for selection in selections for image_ref in self._sort_slices(list(selection.image_refs))
         ]
         return image_refs, [selection for selection in selections if self._plane(selection.image_refs[0])]
+
+    def _series_number(self, candidate: _SeriesCandidate) -> float:
+        header = self.headers.get(candidate.parts[0].image_refs[0][0])
+        return float(header.series_number) if header and header.series_number.isdecimal() else inf
 
     def _plane(self, image_ref: ImageRef) -> Plane | None:
         """Return the plane of a slice; None for projection views and non-DICOM files."""

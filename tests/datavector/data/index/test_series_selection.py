@@ -39,6 +39,15 @@ def test_most_common_series_kind_is_selected_for_all_cases(tmp_path: Path, write
     assert notes == ["8 cases have several series. Taken: MR axial FLAIR (8), not MR axial T1 (8)."]
 
 
+@pytest.mark.parametrize("names", ["xy", "yx"])
+def test_lower_series_number_is_selected_among_equal_series(tmp_path: Path, write_series: WriteSeries, names) -> None:
+    for name, number in zip(names, (9, 10), strict=True):
+        for path in write_series("a/1", 3, "1", "T1", SeriesNumber=number, SeriesInstanceUID=generate_uid()):
+            path.rename(path.with_name(f"{name}-{path.name}"))
+    (record,) = read_records(tmp_path, CASES)
+    assert series_names(record) == {names[0]}
+
+
 def test_rare_series_description_is_omitted_from_notes(tmp_path: Path, write_series: WriteSeries) -> None:
     for patient in "12":
         write_series(f"a/{patient}", 3, patient, f"Smith {patient}")
