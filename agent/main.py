@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from functools import partial
 
+from agent.consent.mounts import remember_mounts
 from agent.participant import Loop, Participant
 from agent.participant.polling import repeat_withdrawals
 from agent.participant.preparation import check_this_machine, prepare, preview_images
@@ -35,6 +36,7 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
             must have trained a vector before.
     """
     configure_logging(settings.log_format, settings.log_level)
+    remember_mounts()
     redact_labels()
     exit_on_signal(exit_code=1 if once else 0)
     if not once:

@@ -9,8 +9,10 @@ policy.json             the aggregator's merge policy, as of the agent's last st
 bases/<hex>/            base models
 images/, training/      cache of decoded images; checkpoints and the training result
 test-part               the fraction of patients that the hospital holds out to evaluate releases
-taught.json             training history: digests of the patients and files that were used in training
+taught.json             training history: digests of the patients and images that were used in training
 roster.json             digests of the images that the agent works with, and their splits: see agent.consent
+files.json              the digests and DICOM headers of the listed files, so that they are not read again
+restarts                how many trainings in a row exclusions have ended
 answers.json            which evaluation reports were sent before the last exclusion of an image
 uses-manifest           exists once the images were read through a manifest
 again/<hash>/           one folder per retraining that the aggregator requests: training/, vector, starting weights
@@ -70,6 +72,8 @@ class StateFolder:
         self.test_split_marker = root / "test-part"
         self.training_history = root / "taught.json"
         self.roster = root / "roster.json"
+        self.known_files = root / "files.json"
+        self.restarts = root / "restarts"
         self.answers = root / "answers.json"
         self.manifest_marker = root / "uses-manifest"
         self.retrainings = root / "again"

@@ -15,10 +15,8 @@ from datavector.training.disk_usage import RESULT_FILE, TUNED_WEIGHTS_FILE
 from datavector.utils.fs import sha256_file
 
 
-def erase_caches_and_reports(state: StateFolder) -> None:
-    """Delete decoded pixels, features, logits and the local report."""
-    for suffix in ("json", "begun", "pixels", "part"):
-        _delete(state.images.glob(f"*.{suffix}"))
+def erase_reports(state: StateFolder) -> None:
+    """Delete features, logits and the local report."""
     _delete([state.baselines, *state.local_heads.glob("*.npy"), *state.root.glob(f"{state.page.stem}.*")])
     _delete(filter(Path.is_dir, state.evaluation_folder.glob("*")))  # the activations of a killed evaluation
 

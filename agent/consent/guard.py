@@ -1,9 +1,10 @@
 """The promise: no work leaves the hospital that has read an image which is excluded by then.
 
-An image is excluded if its row is gone or fails `data.filter`; without a manifest, if its file is gone. Three checks
-keep the promise:
+An image is excluded if its rows are gone, or one fails `data.filter`; without a manifest, if its file is gone. Three
+checks keep the promise:
 
-1. `ConsentGuard.permit`, before a task computes. Tasks get their images only from it.
+1. `ConsentGuard.permit`, before a task computes. Tasks get their images only from it, and
+   `DecodedCache` gives them these pixels, whatever the files hold by then.
 2. `ConsentGuard.sending`, before each attempt to send the result.
 3. `may_write_spooled_work`, before each offline bundle.
 
@@ -14,18 +15,24 @@ roster. So a killed agent finds the same exclusion again.
 from __future__ import annotations
 
 import logging
-from collections import defaultdict
-from collections.abc import Iterator
+import threading
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from pydantic import ValidationError
 
 from agent.consent.answers import Answers
-from agent.consent.erasure import erase_caches_and_reports, erase_local_heads, erase_trainings
+from agent.consent.erasure import erase_local_heads, erase_reports, erase_trainings
+from agent.consent.errors import ConsentUnknown, RosterOutdated, StaleMount, WorkOutdated
+from agent.consent.legacy_roster import has_cached_only
+from agent.consent.restarts import record_restart
 from agent.consent.review import Review, review_images
-from agent.consent.roster import Roster
-from agent.consent.samples import NO_PATIENT, describe_samples, digest
+from agent.consent.roster import TRAINING_SPLITS, Roster
+from agent.consent.roster_state import Trained, Training
+from agent.consent.samples import Sample, list_records
 from agent.data.splits import assign_splits
 from agent.data.training_history import TrainingHistory
 from agent.settings import AgentSettings, Data
@@ -34,8 +41,8 @@ from agent.transport.client import Client
 from agent.transport.disclosure_ledger import EntryKind
 from agent.transport.offline_spool import discard_spooled_work
 from datavector.artifacts.base_model import BaseModel
-from datavector.data import ImageDataset, is_image_folder
-from datavector.errors import DataVectorError
+from datavector.data import ImageDataset, WarningNote, is_image_folder, short_digest
+from datavector.errors import DataVectorError, ImagesChanged, Interrupted
 from datavector.training.settings import TrainSettings
 from datavector.utils.console import format_count
 from datavector.utils.fs import atomic_write
@@ -46,14 +53,13 @@ EARLIER_UPLOADS = (
     "earlier uploads still contain the excluded patients, and so do the models built from them: `datavector lineage` "
     "lists these, and `datavector withdraw` withdraws them"
 )
-
-
-class WorkOutdated(DataVectorError):
-    """An image that a task has read is excluded now, or its file has changed. The task must be done again."""
-
-
-class RosterOutdated(DataVectorError):
-    """The roster's images have changed too much to go on with. The agent must choose its images again."""
+UNRECOGNISED_IMAGES = (
+    "over a fifth of the images that were trained on are gone, and there are unknown patients, as after an export in "
+    "another format; from now on, evaluation results are marked as possibly overlapping training"
+)
+SECOND_LOOK_SECONDS = 60.0
+MAX_USUAL_GROWTH = 0.001  # between two looks; a hospital's routine adds less, and must not delay an exclusion
+TRAINING_CHECK_SECONDS = 600.0
 
 
 @dataclass(frozen=True)
@@ -64,19 +70,34 @@ class Permit:
     roster: Roster
     splits: tuple[str, ...]
 
+    def require_valid(self, review: Review) -> None:
+        """Raise WorkOutdated unless a later review has the same images. Their names and patients may have changed.
+
+        A training may end with its old labels, as the next vector corrects them. Evaluation results may not.
+        """
+        is_valid = review.roster.images(self.splits) == self.roster.images(self.splits)
+        if "test" in self.splits:
+            is_valid = is_valid and _labels(review.remaining) == _labels(self.images)
+        if not is_valid:
+            raise WorkOutdated(
+                "nothing is sent, as images were excluded or changed meanwhile", remedy="the work is done again"
+            )
+
 
 class ConsentGuard:
     """Checks the roster against the hospital's data. Every check raises ConsentUnknown if it cannot tell.
 
     Args:
+        stop: interrupts a check.
         update: the number of the aggregator's running or last update; 0 if it is unknown.
     """
 
-    def __init__(self, settings: AgentSettings, base: BaseModel, update: int = 0) -> None:
+    def __init__(self, settings: AgentSettings, base: BaseModel, stop: threading.Event, update: int = 0) -> None:
         self._settings = settings
         self._data = settings.require_data()
         self._state = StateFolder(settings.state)
         self._base = base
+        self._stop = stop
         self._update = update
 
     def permit(self, splits: tuple[str, ...]) -> Permit:
@@ -85,69 +106,88 @@ class ConsentGuard:
         if reason := review.why_unusable(self._settings.privacy.min_class_size):
             raise RosterOutdated(reason, remedy="starting again with the current images")
         roster = review.roster
-        if roster.vector and not roster.has_lost_training_images and self._update > roster.update:
-            roster.model_copy(update={"update": self._update}).write(self._state)
-        return Permit(review.remaining, review.roster, splits)
+        if isinstance(roster.state, Trained) and self._update > roster.state.last_update:
+            roster.model_copy(update={"state": replace(roster.state, last_update=self._update)}).write(self._state)
+        return Permit(review.remaining, roster, splits)
 
     @contextmanager
     def sending(self, client: Client, permit: Permit) -> Iterator[None]:
-        """Within the block, the client raises WorkOutdated instead of sending, if the permit's files have changed.
-
-        A renaming counts too: the task may have read another patient's image under the old name. It is then repeated,
-        and the trainer reuses its result if the pixels are the same.
-        """
-
-        def require_same_images() -> None:
-            if self.check().roster.files(permit.splits) != permit.roster.files(permit.splits):
-                raise WorkOutdated(
-                    "nothing is sent, as images were excluded or changed meanwhile", remedy="the work is done again"
-                )
-
-        with client.checking(require_same_images):
+        """Within the block, the client raises WorkOutdated instead of sending, if the permit no longer holds."""
+        with client.checking(lambda: permit.require_valid(self.check())):
             yield
 
+    @contextmanager
+    def training(self, permit: Permit) -> Iterator[Callable[[], None]]:
+        """Yield a function for each epoch's end. Now and then it checks, so that a doomed training ends early."""
+        checked_at = time.monotonic()
+        review: Review | None = None  # until it is applied
+
+        def check_if_due() -> None:
+            nonlocal checked_at, review
+            if time.monotonic() < checked_at + TRAINING_CHECK_SECONDS:
+                return
+            stored = Roster.read(self._state)
+            try:
+                review = self._look_twice(stored)
+            except StaleMount:
+                raise
+            except (ConsentUnknown, ImagesChanged) as error:
+                logger.info("the training goes on, and consent is checked before it is sent: %s", error.message)
+            else:
+                permit.require_valid(review)
+                self._apply(review, stored)
+                review = None
+            checked_at = time.monotonic()
+
+        try:
+            yield check_if_due
+        except WorkOutdated:
+            if review:  # only now, when no process of the training can write another checkpoint
+                self._apply(review, Roster.read(self._state))
+            raise
+
     def check(self) -> Review:
-        """Take the excluded images off the roster, and erase what was computed from them."""
+        """Take the excluded images off the roster, and erase what was computed from them.
+
+        Raises:
+            ImagesChanged: an export seems to be running.
+        """
         stored = Roster.read(self._state)
-        review = self._review(stored)
-        if review.excluded or review.replaced:  # a replaced file may have been another patient's
-            self._stop_repeats()
-        if review.excluded:
-            self._erase(review)
-        if any(sample.patient == NO_PATIENT for sample in review.replaced):
-            erase_caches_and_reports(self._state)
-            erase_local_heads(self._state)
-        if review.corrected_labels:
-            Answers(self._state).note_corrected_labels(review.corrected_labels)
-        if not (self._state.manifest_marker.exists() or is_image_folder(self._data.path)):
-            with atomic_write(self._state.manifest_marker) as file:
-                file.write(b"While this file exists, the agent does not read its images without a manifest.\n")
-        if stored.base and review.roster != stored:
-            review.roster.write(self._state)
-        if review.excluded:
-            self._log_exclusion(review)
+        review = self._look_twice(stored)
+        self._apply(review, stored)
+        if review.read_error:
+            raise review.read_error
         return review
 
     def preview(self) -> Review:
-        """Return what `check` would, but change nothing: an agent may be at work in the state folder."""
-        return self._review(Roster.read(self._state))
+        """Return what `check` would at its first look, but change nothing: an agent may be at work in the folder."""
+        review = self._look(Roster.read(self._state), read_only=True)
+        if review.read_error:
+            raise review.read_error
+        return review
 
     def draw_up_roster(self, review: Review, listed: ImageDataset, assigned: ImageDataset) -> None:
         """Replace the roster after a check.
 
         Args:
-            listed: the images to work with from now on, as the data have them.
+            listed: those of the review's current images to work with from now on.
             assigned: the same with their splits, without those that are in none.
         """
-        samples = describe_samples(listed.records, assigned.records, known=review.roster.samples)
+        splits = {record.image_refs: record.split for record in assigned}
+        current = {record.image_refs: sample for record, sample in list_records(review.current.records)}
+        samples = [current[record.image_refs]._replace(split=splits.get(record.image_refs, "")) for record in listed]
+        earlier = Counter(sample.pixels for sample in review.roster.samples if sample.pixels)
         if not review.roster.base:
-            self._adopt_state_folder(review.current)
-        elif {sample.name for sample in review.roster.samples} - {sample.name for sample in samples}:
+            self._adopt_state_folder(review, assigned)
+        elif earlier - Counter(sample.pixels for sample in samples):
             self._stop_repeats()  # no later check would notice their exclusion
-            erase_caches_and_reports(self._state)
+            self._erase_all_but(assigned)
+        self._save_history(review.history)
         training = assigned.subset("train")
         Roster(
-            samples=samples,
+            samples=_keep_training_order(samples, review.roster.samples),
+            unknown_files=review.roster.unknown_files,
+            stray_file_count=review.roster.stray_file_count,
             base=self._base.digest,
             settings=vector_settings_digest(self._settings),
             data=review.roster.data,
@@ -156,48 +196,124 @@ class ConsentGuard:
             training_classes=_large_classes(training, self._settings.privacy.min_class_size),
         ).write(self._state)
 
-    def _review(self, stored: Roster) -> Review:
+    # --- Looking
+
+    def _look_twice(self, stored: Roster) -> Review:
+        """Believe a removal only if it lasts: an export may have emptied the folder, and be filling it again."""
+        review = self._look(stored)
+        if not (removals := review.removals):
+            return review
+        size = len(review.current)
+        del review  # a large hospital's takes much memory
+        count = format_count(len(removals), self._base.classes.unit)
+        logger.info("no longer listed as before: %s; looking again in %g s", count, SECOND_LOOK_SECONDS)
+        self._wait_for_second_look()
+        review = self._look(stored)
+        is_filling = len(review.current) > (1 + MAX_USUAL_GROWTH) * size
+        if review.removals and (review.removals != removals or is_filling):
+            raise ImagesChanged("the images keep changing, as during an export", remedy="nothing is sent or erased yet")
+        return review
+
+    def _wait_for_second_look(self) -> None:
+        self._stop.wait(SECOND_LOOK_SECONDS)
+        self._require_running()
+
+    def _require_running(self) -> None:
+        if self._stop.is_set():
+            raise Interrupted("stopped while checking the images", remedy="start it again to go on")
+
+    def _look(self, stored: Roster, *, read_only: bool = False) -> Review:
         settings = self._settings
+        state = self._state
         roster = stored.model_copy(update={"data": _describe(self._data), "is_guest": settings.privacy.as_guest})
-        review = review_images(self._state, roster, self._data, self._base.classes, self._update)
-        is_withdrawn = (roster.base, roster.vector) in self._state.ledger.vectors(withdrawn=True)
+        review = review_images(
+            state,
+            roster,
+            self._data,
+            self._base,
+            update=self._update,
+            read_only=read_only,
+            on_batch=self._require_running,
+        )
+        is_withdrawn = (roster.base, roster.vector) in state.ledger.vectors(withdrawn=True)
         has_work_to_lose = settings.training.enabled and roster.base == self._base.digest and not is_withdrawn
         is_suspicious = has_work_to_lose and not self._data.allow_fewer_images and review.loss(review.remaining)
-        # New images may make up for the loss, as in an export of the last twelve months.
-        if is_suspicious and (loss := review.loss(assign_splits(review.current, settings, self._base.recipe))):
-            raise loss
+        if is_suspicious:  # new images may make up for the loss, as in an export of the last twelve months
+            readable = replace(review.current, records=[record for record in review.current if record.pixels])
+            if loss := review.loss(assign_splits(readable, settings, self._base.recipe)):
+                raise loss
         return review
+
+    # --- Acting
+
+    def _apply(self, review: Review, stored: Roster) -> None:
+        state = self._state
+        if review.outdates_work:
+            self._stop_repeats()
+        if review.removals:
+            self._erase_all_but(review.remaining)
+        if any(sample.split in TRAINING_SPLITS for sample in review.excluded):
+            erase_local_heads(state)
+            if erase_trainings(state) or isinstance(stored.state, Training):
+                record_restart(state)
+        if review.corrected_labels:
+            Answers(state).note_corrected_labels(review.corrected_labels)
+        if not (state.manifest_marker.exists() or is_image_folder(self._data.path)):
+            with atomic_write(state.manifest_marker) as file:
+                file.write(b"While this file exists, the agent does not read its images without a manifest.\n")
+        if stored.base and not review.read_error:
+            self._save_history(review.history)
+        if stored.base and review.roster != stored:
+            review.roster.write(state)
+        review.files.forget_others()
+        if review.excluded:
+            self._log_exclusion(review)
+        if review.overlapping:
+            count = format_count(len(review.overlapping), self._base.classes.unit)
+            logger.warning("taken out of the test split, as their patients turn out to be trained on: %s", count)
+
+    def _save_history(self, history: TrainingHistory) -> None:
+        stored = TrainingHistory.read(self._state)
+        if history != stored:
+            history.write(self._state)
+        if stored.whole and not history.whole:
+            logger.warning(UNRECOGNISED_IMAGES)
 
     def _stop_repeats(self) -> None:
         """Make sure that no spooled call, and no earlier answer, is sent again."""
         discard_spooled_work(self._state.root)
         Answers(self._state).close()
 
-    def _erase(self, review: Review) -> None:
-        erase_caches_and_reports(self._state)
-        if any(sample.split != "test" for sample in review.excluded):
-            erase_local_heads(self._state)
-            if erase_trainings(self._state):
-                logger.warning("the training starts from the beginning, because some of its images are excluded")
+    def _erase_all_but(self, images: ImageDataset) -> None:
+        images.prune_cache(self._base.input, self._state.images)
+        erase_reports(self._state)
 
     def _log_exclusion(self, review: Review) -> None:
         count = format_count(len(review.excluded), self._base.classes.unit)
         logger.info("excluded from now on, and erased from the state folder: %s", count)
+        for note in review.current.notes:
+            if isinstance(note, WarningNote):  # such as the rows of a refusal that has overridden a consent
+                logger.warning("images: %s", note)
         ledger = self._state.ledger
         if ledger.active_vectors() or any(entry.what == EntryKind.EVALUATION for entry in ledger.entries()):
             logger.warning(EARLIER_UPLOADS)
 
-    def _adopt_state_folder(self, current: ImageDataset) -> None:
-        """Without a roster, as after an upgrade or a restore, only the training history can show that nobody has left.
+    def _adopt_state_folder(self, review: Review, assigned: ImageDataset) -> None:
+        """Without a roster, as after an upgrade or a restore, assume an exclusion unless all earlier images are there.
 
         Checkpoints may stay in any case: the trainer resumes one only with the same pixels.
         """
-        history = TrainingHistory.read(self._state)
-        if self._state.ledger.entries() and not history.last_samples(current.records, self._data.folder):
-            self._stop_repeats()
-            erase_caches_and_reports(self._state)
-            if history.has_removed_images(current.records, self._data.folder):
-                erase_local_heads(self._state)
+        state = self._state
+        records = review.current.records
+        if not state.ledger.entries() or review.history.last_samples(records):
+            return
+        if not review.history.images and has_cached_only(records, self._base.input, state.images):
+            return
+        logger.info("some earlier images may be gone, so the local report is erased, and no earlier result is repeated")
+        self._stop_repeats()
+        self._erase_all_but(assigned)
+        if review.history.has_removed_images(records):
+            erase_local_heads(state)
 
 
 def may_write_spooled_work(settings: AgentSettings) -> bool:
@@ -210,14 +326,14 @@ def may_write_spooled_work(settings: AgentSettings) -> bool:
     reason = "it is not known which images they have read"
     try:
         if roster.base:
-            classes = BaseModel.load(state.base(roster.base)).classes
+            base = BaseModel.load(state.base(roster.base))
             sources = [Data.model_validate(roster.data)]
             if settings.data and _describe(settings.data) != roster.data:
                 sources.append(settings.data)
-            reviews = (review_images(state, roster, data, classes) for data in sources)
-            if not any(review.excluded or review.replaced for review in reviews):
+            reviews = (review_images(state, roster, data, base, read_only=True) for data in sources)
+            if not any(review.outdates_work or review.read_error for review in reviews):
                 return True
-            reason = "some of their images are excluded, replaced or missing"
+            reason = "some of their images are excluded, edited or missing"
     except (DataVectorError, ValidationError) as error:
         reason = str(error)
     logger.warning("the bundle leaves out vectors and reports: %s; run `datavector agent --once`", reason)
@@ -231,7 +347,26 @@ def vector_settings_digest(settings: AgentSettings) -> str:
         "data": {"validation", "test"},
         "privacy": {"min_class_size", "dp_max_auroc"},
     }
-    return digest(settings.model_dump_json(include=fields, exclude_defaults=True))
+    return short_digest(settings.model_dump_json(include=fields, exclude_defaults=True))
+
+
+def _keep_training_order(samples: Sequence[Sample], earlier: Sequence[Sample]) -> tuple[Sample, ...]:
+    """If the same images train, keep their order. That of their new names would give another vector."""
+
+    def by_images(roster: Sequence[Sample]) -> dict[object, Sample]:
+        training = (sample for sample in roster if sample.split in TRAINING_SPLITS)
+        return {frozenset(zip(sample.files, sample.images, strict=True)): sample for sample in training}
+
+    new = by_images(samples)
+    old = by_images(earlier)
+    others = [sample for sample in samples if sample.split not in TRAINING_SPLITS]
+    if new.keys() != old.keys() or len(new) + len(others) != len(samples):
+        return tuple(samples)
+    return (*(new[key]._replace(images=sample.images, files=sample.files) for key, sample in old.items()), *others)
+
+
+def _labels(images: ImageDataset) -> list[tuple[str, ...]]:
+    return [record.labels for record in images if record.pixels]
 
 
 def _large_classes(images: ImageDataset, min_patients: int) -> tuple[str, ...]:

@@ -1,24 +1,33 @@
-"""Compares the roster with the hospital's data as they are now. Nothing here decodes an image, or writes a file."""
+"""Compares the roster with the hospital's data as they are now. Nothing here decodes an image, or erases anything."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, replace
 
+from agent.consent.errors import ConsentUnknown
+from agent.consent.legacy_roster import upgrade_samples
+from agent.consent.mounts import require_current_mounts
 from agent.consent.roster import TRAINING_SPLITS, Roster
-from agent.consent.samples import Listing, Sample, digest, match
+from agent.consent.roster_state import Abandoned, Outdated, Untrained, after_check
+from agent.consent.samples import NO_PATIENT, Listing, Matching, Sample, follow, list_records
+from agent.consent.unreadable_files import (
+    drop_doubtful_stand_ins,
+    find_read_error,
+    find_stray_files,
+    require_certain_exclusions,
+)
+from agent.data.patient_recognition import Role
+from agent.data.training_history import TrainingHistory
 from agent.settings import Data
 from agent.state_folder import StateFolder
-from datavector.data import MANIFEST_FILE, ImageDataset, is_image_folder
-from datavector.errors import DataError, UnreadableData
+from datavector.artifacts.base_model import BaseModel
+from datavector.data import MANIFEST_FILE, ImageDataset, ImageRecord, KnownFiles, is_image_folder, short_digest
+from datavector.errors import DataError
 from datavector.labels import Classes
 from datavector.utils.console import format_count, format_list
 
 MIN_REMAINING_FRACTION = 0.8  # of the last vector's training images; with fewer, a drive may be unmounted
-
-
-class ConsentUnknown(UnreadableData):
-    """The agent cannot tell which images are excluded. It sends nothing, and discards nothing."""
 
 
 @dataclass(frozen=True)
@@ -27,28 +36,45 @@ class Review:
 
     Attributes:
         roster: without the excluded samples.
+        history: with the IDs that its patients have now.
+        files: what is known of the current files, and of earlier ones.
         current: all images that the data list now, and that pass `data.filter`.
         remaining: those of them that are on the roster, in its order and splits, with their current names and labels.
-        excluded, replaced: the samples that have left the data, or have other content, since the roster was written.
-        added: the number of current images that are not on the roster.
+        excluded: the samples that have left the data since the roster was written.
+        overlapping: the samples that leave the test split, as their patients turn out to be trained on.
+        has_new_edits: whether an image decodes differently since the roster was written.
+        added: the number of current images that wait for the next roster.
         relabelled: the number of the first training's images that have another label now.
         corrected_labels: a digest of the new labels, in any split; "" if there are none.
-        is_edited: whether any image has another label, patient or split in the data, or other content.
+        is_edited: whether any image decodes differently, or has another label or split in the data, than at first.
+        read_error: if more of the roster's images have become unreadable than `data.max_corrupt` allows.
     """
 
     roster: Roster
+    history: TrainingHistory
+    files: KnownFiles
     current: ImageDataset
     remaining: ImageDataset
     excluded: Sequence[Sample]
-    replaced: Sequence[Sample]
+    overlapping: Sequence[Sample]
+    has_new_edits: bool
     added: int
     relabelled: int
     corrected_labels: str
     is_edited: bool
+    read_error: ConsentUnknown | None
+
+    @property
+    def removals(self) -> list[Sample]:
+        return [*self.excluded, *self.overlapping]
+
+    @property
+    def outdates_work(self) -> bool:
+        return bool(self.removals) or self.has_new_edits
 
     def loss(self, images: ImageDataset) -> ConsentUnknown | None:
         """Return an error if `images` have so much less than the first training that a drive may be unmounted."""
-        if not self.roster.has_training:
+        if isinstance(self.roster.state, Untrained):
             return None
         training = images.subset("train")
         class_counts = training.class_counts
@@ -59,49 +85,140 @@ class Review:
         """Say why the agent cannot go on with the remaining images; "" if it can."""
         if not len(self.remaining):
             return "none of the earlier images is left"
-        if not self.roster.has_training:
+        if isinstance(self.roster.state, Untrained):
             return ""
         if self.relabelled:
             return f"the labels of {format_count(self.relabelled, self.current.classes.unit)} have changed"
-        if self.roster.has_lost_training_images and not self.remaining.can_train(min_patients):
+        if isinstance(self.roster.state, Abandoned | Outdated) and not self.remaining.can_train(min_patients):
             return "too few of the earlier images are left to train on"
         return ""
 
 
-def review_images(state: StateFolder, roster: Roster, data: Data, classes: Classes, update: int = 0) -> Review:
+def review_images(
+    state: StateFolder,
+    roster: Roster,
+    data: Data,
+    base: BaseModel,
+    *,
+    update: int = 0,
+    read_only: bool = False,
+    on_batch: Callable[[], None] = lambda: None,
+) -> Review:
     """Index the data again, and find the roster's images in them.
 
     Args:
         update: the number of the aggregator's running or last update; 0 if it is unknown.
+        read_only: do not save the digests of new files.
+        on_batch: as for `ImageDataset.identified`.
     Raises:
-        ConsentUnknown: the data cannot be indexed, or their manifest is gone.
+        ConsentUnknown: the data cannot be indexed, their manifest is gone, their mount is stale, or the missing images
+            may be in unreadable files.
     """
-    current = _read_index(state, data, classes, is_guest=roster.is_guest)
-    listings = [*map(Listing, current)] if roster.samples else []
-    pairs = [*zip(roster.samples, match(roster.samples, listings), strict=True)]
-    kept = [(sample, listing) for sample, listing in pairs if listing]
-    excluded = [sample for sample, listing in pairs if not listing]
-    samples = tuple(_refresh(sample, listing) for sample, listing in kept)
-    replaced = [old for (old, _), new in zip(kept, samples, strict=True) if old.content != new.content]
-    relabelled = [sample._replace(labels=listing.labels) for sample, listing in kept if sample.labels != listing.labels]
-    is_regrouped = any(sample.grouping != listing.grouping for sample, listing in kept)
+    history = TrainingHistory.read(state)
+    files = KnownFiles.load(state.known_files, read_only=read_only)
+    require_current_mounts(data)
+    with files.serving_headers():
+        current = _read_index(state, data, base.classes, is_guest=roster.is_guest)
+    is_first_preview = read_only and not (roster.base or history.images)  # with nothing to compare the pixels with
+    if not is_first_preview:
+        current = current.identified(base.input, files, on_batch)
+    return _compare(roster, history, current, files, data, update)
 
-    changes: dict[str, object] = {"samples": samples, "has_replaced_files": roster.has_replaced_files or bool(replaced)}
-    if roster.has_lost_training_images or any(sample.split in TRAINING_SPLITS for sample in excluded):
-        changes |= {"has_lost_training_images": True, "update": roster.update or update}
-    roster = roster.model_copy(update=changes)
-    remaining = [replace(listing.record, split=sample.split) for sample, listing in kept if sample.split]
-    return Review(
-        roster,
-        current,
-        remaining=replace(current, records=remaining),
-        excluded=excluded,
-        replaced=replaced,
-        added=len({listing for listing in listings if listing.stamp} - {listing for _, listing in kept}),
-        relabelled=sum(sample.split in TRAINING_SPLITS for sample in relabelled),
-        corrected_labels=digest(*(sample.content + sample.labels for sample in relabelled)) if relabelled else "",
-        is_edited=bool(relabelled) or is_regrouped or roster.has_replaced_files,
+
+def _compare(
+    roster: Roster, history: TrainingHistory, current: ImageDataset, files: KnownFiles, data: Data, update: int
+) -> Review:
+    # 1. Pair the samples with the records.
+    listings = list_records([record for record in current if _exists(record, files)]) if roster.base else []
+    samples = upgrade_samples(roster.legacy_samples, listings) if roster.legacy_samples else roster.samples
+    matching = Matching(samples, listings)
+    read_error = find_read_error(matching, files, data.max_corrupt)
+    if not read_error:  # otherwise nothing is sent anyway
+        drop_doubtful_stand_ins(matching, files, roster)
+    stray_files = find_stray_files(matching, files)
+    require_certain_exclusions(matching, stray_files, roster)
+    excluded = matching.missing
+    kept = [(sample, listing) for sample, listing in zip(samples, matching.listings, strict=True) if listing]
+
+    # 2. Keep trained patients out of the test split.
+    history, recognition = history.follow(current.records, data.folder)
+    overlapping = _find_overlap(
+        samples, kept, {short_digest(record.group) for record in recognition.records(Role.TRAINED)}
     )
+    followed = [
+        follow(sample._replace(split="") if position in overlapping else sample, listing, roster.unread)
+        for position, (sample, listing) in enumerate(kept)
+    ]
+    new_samples = tuple(sample for sample, _ in followed)
+    records = [record for _, record in followed]
+
+    # 3. Sum up.
+    relabelled = [(sample, listing) for sample, listing in kept if sample.labels != listing.sample.labels]
+    new_labels = [digest for sample, listing in relabelled for digest in (*sample.pixels, listing.sample.labels)]
+    has_other_splits = any(sample.listed_split != listing.record.split for sample, listing in kept)
+    recovered = sum(
+        len(record.pixels) < len(listing.record.pixels) for record, (_, listing) in zip(records, kept, strict=True)
+    )
+    has_lost_training_image = any(sample.split in TRAINING_SPLITS for sample in excluded)
+    state = after_check(roster.state, update, has_lost_training_image=has_lost_training_image)
+    changes = {
+        "state": state,
+        "samples": new_samples,
+        "legacy_samples": (),
+        "unknown_files": frozenset(files.unknown.values()),
+        "stray_file_count": len(stray_files),
+    }
+    return Review(
+        roster.model_copy(update=changes),
+        history,
+        files,
+        _with_stand_ins(current, records) if files.unknown else current,
+        remaining=replace(current, records=[record for record in records if record.split]),
+        excluded=excluded,
+        overlapping=[kept[position][0] for position in sorted(overlapping)],
+        has_new_edits=[sample.images for sample, _ in kept] != [sample.images for sample in new_samples],
+        added=len(listings) - len(kept) + recovered,
+        relabelled=sum(sample.split in TRAINING_SPLITS for sample, _ in relabelled),
+        corrected_labels=short_digest(*new_labels) if relabelled else "",
+        is_edited=bool(relabelled) or has_other_splits or any(sample.is_edited for sample in new_samples),
+        read_error=read_error,
+    )
+
+
+def _with_stand_ins(current: ImageDataset, on_roster: Sequence[ImageRecord]) -> ImageDataset:
+    """Give unknown files the images that they stand in for, so that these get onto the next roster too."""
+    known = {
+        image_ref: image
+        for record in on_roster
+        for image_ref, image in zip(record.image_refs, record.ids, strict=True)
+        if image.pixels
+    }
+    records = [replace(record, ids=tuple(map(known.get, record.image_refs, record.ids))) for record in current]
+    return replace(current, records=records)
+
+
+def _exists(record: ImageRecord, files: KnownFiles) -> bool:
+    """Whether none of a record's files is gone, as the target of a link can be."""
+    images = zip(record.image_refs, record.ids, strict=True)
+    return all(image.pixels or path in files.unreadable for (path, _), image in images)
+
+
+def _find_overlap(samples: Sequence[Sample], kept: Sequence[tuple[Sample, Listing]], trained: Set[str]) -> set[int]:
+    """Return the positions in `kept` of the test samples whose patients train now, or are among the `trained`.
+
+    Patients whom the data have put into both splits from the start stay, with warnings in the check and the reports.
+    """
+    earlier = {sample.patient for sample in samples if sample.split in TRAINING_SPLITS}
+    if not earlier:  # a hospital that only evaluates
+        return set()
+    training = {listing.sample.patient for sample, listing in kept if sample.split in TRAINING_SPLITS}
+    patients = (training | trained) - {NO_PATIENT}
+    in_both = earlier - {NO_PATIENT}
+    return {
+        position
+        for position, (sample, listing) in enumerate(kept)
+        if sample.split == "test" and listing.sample.patient in patients and sample.patient not in in_both
+    }
 
 
 def find_loss(before: int, now: int, lost_classes: Sequence[str], unit: str) -> ConsentUnknown | None:
@@ -114,14 +231,6 @@ def find_loss(before: int, now: int, lost_classes: Sequence[str], unit: str) -> 
         remedy="check that the drive is mounted, with all its folders; if the images were "
         "removed on purpose, set data.allow_fewer_images = true",
     )
-
-
-def _refresh(sample: Sample, listing: Listing) -> Sample:
-    if (sample.name, sample.stamp, sample.patient) == (listing.name, listing.stamp, listing.patient):
-        return sample
-    if not listing.content:  # unreadable for now, so it is compared again at the next check
-        return sample
-    return sample._replace(name=listing.name, stamp=listing.stamp, content=listing.content, patient=listing.patient)
 
 
 def _read_index(state: StateFolder, data: Data, classes: Classes, *, is_guest: bool) -> ImageDataset:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Set
 from typing import Any, Literal
 
-from pydantic import BaseModel, ConfigDict, ValidationError
+from pydantic import BaseModel, ConfigDict, Field
 
+from agent.consent.legacy_roster import LegacySample, upgrade_fields
+from agent.consent.roster_state import Outdated, RosterState, Trained, Training, Untrained
 from agent.consent.samples import Sample
 from agent.state_folder import StateFolder, read_stored
 from datavector.utils.fs import atomic_write
@@ -23,42 +26,41 @@ class Roster(BaseModel):
 
     Attributes:
         samples: in the order in which they are trained on, which a checkpoint depends on.
+        legacy_samples: those of 0.19, in their place, until the first check has found them.
         base: the digest of the base model; "" if there is no roster yet.
         settings: a digest of the settings that shape a vector.
         data, is_guest: how the agent has last read its images, for the other commands that write offline bundles.
         training_size, training_classes: what the training split had at first, without suppressed classes.
-        is_training: whether the first training has begun, and has not ended.
-        vector: the SHA-256 of its result; "" until then.
-        has_lost_training_images: whether an image of that training is excluded.
-        update: the aggregator's last update for which the agent has worked with all these images, or else the one in
-            which it noticed their loss; 0 if that is unknown.
-        has_replaced_files: whether a file has other content now, under the same name and patient.
+        unread: the pixels that a read error has kept out of the first training. They wait, as new images do.
+        unknown_files, stray_file_count: as of the last check; see `agent.consent.unreadable_files`.
     """
 
     model_config = ConfigDict(frozen=True)
 
-    format: Literal["datavector-roster/1"] = "datavector-roster/1"
+    format: Literal["datavector-roster/2"] = "datavector-roster/2"
+    state: RosterState = Field(default=Untrained(), discriminator="name")
     samples: tuple[Sample, ...] = ()
+    legacy_samples: tuple[LegacySample, ...] = ()
     base: str = ""
     settings: str = ""
     data: dict[str, Any] = {}
     is_guest: bool = False
     training_size: int = 0
     training_classes: tuple[str, ...] = ()
-    is_training: bool = False
-    vector: str = ""
-    has_lost_training_images: bool = False
-    update: int = 0
-    has_replaced_files: bool = False
+    unread: frozenset[str] = frozenset()
+    unknown_files: frozenset[str] = frozenset()
+    stray_file_count: int = 0
 
     @classmethod
     def read(cls, state: StateFolder) -> Roster:
         """Return an empty roster if the file is missing or damaged, or if an older agent has trained since."""
         try:
-            roster = cls.model_validate_json(state.roster.read_bytes())
+            content = state.roster.read_bytes()
+            upgraded = upgrade_fields(content)
+            roster = cls.model_validate(upgraded) if upgraded else cls.model_validate_json(content)
         except FileNotFoundError:
             return cls()
-        except ValidationError:
+        except ValueError:
             logger.warning("%s cannot be read and is recreated", state.roster)
             return cls()
         announced = read_stored(state.announcement, VectorInfo()) or VectorInfo()
@@ -69,18 +71,25 @@ class Roster(BaseModel):
             file.write(self.model_dump_json().encode())
 
     @property
-    def has_training(self) -> bool:
-        """Whether a first training, finished or not, rests on these images."""
-        return self.is_training or bool(self.vector)
+    def vector(self) -> str:
+        """The SHA-256 of the first vector; "" before there is one."""
+        return self.state.vector if isinstance(self.state, Trained | Outdated) else ""
 
-    def files(self, splits: tuple[str, ...]) -> list[tuple[str, str]]:
-        """The names and stamps of these splits' samples, which change if one is excluded, renamed or written again."""
-        return [(sample.name, sample.stamp) for sample in self.samples if sample.split in splits]
+    def images(self, splits: tuple[str, ...]) -> list[object]:
+        """What work on these splits has read. It changes if an image is excluded or edited, or leaves its split."""
+        return [sample.images for sample in self.samples if sample.split in splits and sample.pixels]
 
 
-def record_training(state: StateFolder, *, vector: str = "") -> None:
-    """Note that the roster's first training has begun, or that it has ended with `vector`."""
+def record_training(state: StateFolder, unread: Set[str]) -> None:
+    """Note that the roster's first training has begun, without these pixels."""
     roster = Roster.read(state)
-    updated = roster.model_copy(update={"is_training": not vector, "vector": vector})
+    updated = roster.model_copy(update={"state": Training(), "unread": roster.unread | unread})
     if roster.base and updated != roster:
         updated.write(state)
+
+
+def record_vector(state: StateFolder, sha256: str) -> None:
+    """Note that the roster's first training has ended with this vector."""
+    roster = Roster.read(state)
+    if roster.base and roster.vector != sha256:
+        roster.model_copy(update={"state": Trained(sha256)}).write(state)

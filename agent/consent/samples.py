@@ -1,145 +1,202 @@
-"""Recognises an image, or a case, in a later index of the hospital's data, without decoding it."""
+"""Finds the roster's images, or cases, in a later index of the hospital's data."""
 
 from __future__ import annotations
 
-import hashlib
-import os
-from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
-from functools import cached_property
-from pathlib import Path
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Sequence, Set
+from dataclasses import replace
+from operator import attrgetter
 from typing import NamedTuple
 
-from datavector.data import ImageRecord
-from datavector.utils.console import progress
+from agent.data.patient_recognition import are_new_pseudonyms
+from datavector.data import ImageId, ImageRecord, path_digest, short_digest
 
-EXCERPT_BYTES = 1 << 14  # read at the start, the middle and the end of a file
+NO_PATIENT = short_digest("")
 
 
 class Sample(NamedTuple):
-    """An image or a case, as the roster stores it. All fields but `split` are digests.
+    """An image or a case, as the roster stores it. Names, patients and labels are digests.
 
     Attributes:
-        name: of its paths and frames.
-        stamp: of its files' sizes and times. While that stays the same, no file is opened.
-        content: of excerpts of its files; "" if one cannot be read.
-        labels, grouping: of its labels, and of its patient and the data's own split, when the roster was drawn up.
+        images: the `ImageId.pixels` and `ImageId.rendering` of each, in the order in which they are trained on.
+        files, patient: as last seen. They tell equal images apart, and stand in for pixels that cannot be read.
+        labels, listed_split: as the data had them when the roster was drawn up.
         split: the one that the agent has assigned; "" if the sample is in none.
+        copies: how many records of the data had these pixels when they were last seen.
+        is_edited: whether an image decodes differently than when the roster was drawn up.
     """
 
-    name: str
-    stamp: str
-    content: str
+    images: tuple[tuple[str, str], ...]
+    files: tuple[str, ...]
     patient: str
     labels: str
-    grouping: str
-    split: str
+    listed_split: str
+    split: str = ""
+    copies: int = 1
+    is_edited: bool = False
+
+    @property
+    def pixels(self) -> tuple[str, ...]:
+        """As `ImageRecord.pixels`. It is empty if the agent has never read the sample."""
+        return tuple(sorted(pixels for pixels, _ in self.images if pixels))
+
+    @property
+    def content(self) -> tuple[str, ...]:
+        """The same with "" for each unread image."""
+        return tuple(sorted(pixels for pixels, _ in self.images))
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return tuple(sorted(self.files))
 
 
-class Listing:
-    """A record of the current index, with the digests that a `Sample` has. Its stamp is "" if a file is gone."""
+class Listing(NamedTuple):
+    """An identified record of the current index, and the sample that it would be."""
 
-    def __init__(self, record: ImageRecord) -> None:
-        self.record = record
-        self._paths = [*dict.fromkeys(path for path, _ in record.image_refs)]
-        self.name = digest(*(f"{path} {frame}" for path, frame in record.image_refs))
-        stamps = [*map(_stamp, self._paths)]
-        self.stamp = digest(*stamps) if all(stamps) else ""
-        self.patient = digest(record.group)
-        self.labels = digest(*record.labels)
-        self.grouping = digest(record.group, record.split)
-
-    @cached_property
-    def content(self) -> str:
-        try:
-            return digest(*map(_hash_excerpts, self._paths), *(str(frame) for _, frame in self.record.image_refs))
-        except OSError:
-            return ""
-
-    def as_sample(self, split: str) -> Sample:
-        return Sample(self.name, self.stamp, self.content, self.patient, self.labels, self.grouping, split)
+    record: ImageRecord
+    sample: Sample
 
 
-def describe_samples(
-    listed: Sequence[ImageRecord], assigned: Sequence[ImageRecord], known: Sequence[Sample]
-) -> tuple[Sample, ...]:
-    """Describe the `listed` records, with the splits that they have in `assigned`. No `known` file is opened again."""
-    splits = {record.image_refs: record.split for record in assigned}
-    contents = {(sample.name, sample.stamp): sample.content for sample in known}
-    listings = [*map(Listing, listed)]
-    for listing in listings:
-        if content := contents.get((listing.name, listing.stamp)):
-            listing.content = content
-    _read_contents(listings)
-    return tuple(listing.as_sample(splits.get(listing.record.image_refs, "")) for listing in listings)
+def list_records(records: Sequence[ImageRecord]) -> list[Listing]:
+    copies = Counter(record.pixels for record in records)
+    return [Listing(record, _describe(record, copies[record.pixels])) for record in records]
 
 
-def match(samples: Sequence[Sample], listings: Sequence[Listing]) -> list[Listing | None]:
-    """Return each sample's listing, or None if it has none. No listing serves two samples.
+def _describe(record: ImageRecord, copies: int) -> Sample:
+    return Sample(
+        images=tuple((image.pixels, image.rendering) for image in record.ids),
+        files=tuple(path_digest(path) for path, _ in record.image_refs),
+        patient=short_digest(record.group),
+        labels=short_digest(*record.labels),
+        listed_split=record.split,
+        copies=copies,
+    )
 
-    Content counts before names: an export that numbers its files gives an objector's name to the next patient.
+
+class Matching:
+    """Pairs samples with listings, one to one. A sample that stays ambiguous gets none.
+
+    Pixels count before names and patients: an export that numbers these gives an objector's to the next patient.
+
+    Attributes:
+        listings: of each sample, or None.
+        has_moved_files: whether an image was found under another name.
+        has_new_pseudonyms: whether the patients' IDs were given out anew.
     """
-    matches: list[Listing | None] = [None] * len(samples)
 
-    def pair(key: Callable[[Sample | Listing], object], candidates: Sequence[Listing]) -> list[Listing]:
-        """Pair the unmatched samples with the candidates that have the same key, and return the other candidates."""
-        by_key = defaultdict[object, deque[Listing]](deque)
-        for listing in candidates:
-            by_key[key(listing)].append(listing)
-        for index, sample in enumerate(samples):
-            if matches[index] is None and (same := by_key.get(key(sample))):
-                matches[index] = same.popleft()
-        return [listing for same in by_key.values() for listing in same]
+    def __init__(self, samples: Sequence[Sample], listings: Sequence[Listing]) -> None:
+        self.samples = samples
+        self.listings: list[Listing | None] = [None] * len(samples)
+        self._free = dict(enumerate(listings))
+        self._current_ids = dict[str, str]()
+        self.has_new_pseudonyms = False
 
-    others = pair(lambda item: (item.name, item.stamp), listings)  # untouched
-    if all(matches):
-        return matches
-    present = [listing for listing in others if listing.stamp]
-    readable = _read_contents(present)
-    readable = pair(lambda item: (item.name, item.content), readable)  # written again
-    readable = pair(lambda item: (item.content, item.labels), readable)  # renamed
-    readable = pair(lambda item: item.content, readable)  # moved to another class
-    pair(lambda item: (item.name, item.patient), readable)  # replaced
-    pair(
-        lambda item: item.name, [listing for listing in present if not listing.content]
-    )  # unreadable, but still listed
-    return matches
+        # 1. Images without a twin, which also show what has become of their patients' IDs.
+        self._pair(("content",), lambda sample, listing: sample.copies == listing.sample.copies == 1)
+        pairs = [(sample, listing.sample) for sample, listing in zip(samples, self.listings, strict=True) if listing]
+        self.has_moved_files = any({*old.files} != {*new.files} for old, new in pairs)
+        self._current_ids = {old.patient: new.patient for old, new in pairs if old.patient != NO_PATIENT}
+        self.has_new_pseudonyms = are_new_pseudonyms(self._current_ids)
+        # 2. Equal images. If one has gone, another must not take its place.
+        self._pair(("content", "patient", "names"), self._is_same_patient)
+        self._pair(("content", "patient"), lambda sample, _: sample.patient != NO_PATIENT)
+        self._pair(("content", "labels"), _has_all_copies)
+        self._pair(("content",), _has_all_copies)
+        # 3. Files that cannot be read now, or could not before.
+        self._pair(("names",), self._can_stand_in)
+
+    @property
+    def missing(self) -> list[Sample]:
+        """The samples without a listing, but none that the agent has never read."""
+        pairs = zip(self.samples, self.listings, strict=True)
+        return [sample for sample, listing in pairs if listing is None and sample.pixels]
+
+    def count_missing_files(self) -> int:
+        """Return the fewest further files with which no sample would be missing. One twin leaves all in doubt."""
+        copies = {listing.sample.content: listing.sample.copies for listing in self._free.values()}
+        missing = self.missing
+        twins = {
+            sample.content: sample.copies - copies[sample.content] for sample in missing if sample.content in copies
+        }
+        return sum(twins.values()) + len({sample.files for sample in missing if sample.content not in twins})
+
+    def _pair(self, fields: Sequence[str], accepts: Callable[[Sample, Listing], bool]) -> None:
+        """Pair the remaining samples and listings that agree in these fields."""
+        remaining = [position for position, listing in enumerate(self.listings) if listing is None]
+        if not remaining:
+            return
+        key = attrgetter(*fields)
+        candidates = defaultdict[object, deque[int]](deque)
+        for number, listing in self._free.items():
+            if listing.sample.pixels or "content" not in fields:
+                candidates[key(listing.sample)].append(number)
+        for position in remaining:
+            sample = self._with_current_id(self.samples[position])
+            numbers = candidates.get(key(sample))
+            if numbers and accepts(sample, self._free[numbers[0]]):
+                self.listings[position] = self._free.pop(numbers.popleft())
+
+    def _with_current_id(self, sample: Sample) -> Sample:
+        patient = self._current_ids.get(sample.patient, "" if self.has_new_pseudonyms else sample.patient)
+        return sample if patient == sample.patient else sample._replace(patient=patient)
+
+    def _is_same_patient(self, sample: Sample, listing: Listing) -> bool:
+        """Whether the files with the sample's names are still its patient's."""
+        if listing.sample.patient == NO_PATIENT:
+            return not self.has_moved_files
+        return listing.sample.patient == sample.patient
+
+    def _can_stand_in(self, sample: Sample, listing: Listing) -> bool:
+        """Whether no file that was read both then and now has other pixels."""
+        then, now = (
+            {(file, pixels) for file, (pixels, _) in zip(version.files, version.images, strict=True)}
+            for version in (sample, listing.sample)
+        )
+        unread_files = {file for file, pixels in then | now if not pixels}
+        changed_files = {file for file, _ in then ^ now}
+        return bool(unread_files) and changed_files <= unread_files and self._is_same_patient(sample, listing)
 
 
-def _read_contents(listings: Sequence[Listing]) -> list[Listing]:
-    """Read the excerpts of the listings' files, with a progress bar, and return the listings that have them."""
-    readable = []
-    with progress("identifying images") as on_progress:
-        for done, listing in enumerate(listings, 1):
-            if listing.content:
-                readable.append(listing)
-            on_progress(done, len(listings))
-    return readable
+def _has_all_copies(sample: Sample, listing: Listing) -> bool:
+    return listing.sample.copies >= sample.copies
 
 
-def digest(*parts: str) -> str:
-    return hashlib.sha256("\0".join(parts).encode(errors="surrogateescape")).hexdigest()[:16]
+def follow(sample: Sample, listing: Listing, unread: Set[str]) -> tuple[Sample, ImageRecord]:
+    """Return the sample as it is now, and the record that a task reads: with the sample's images, order and split.
+
+    Args:
+        unread: the pixels that tasks go without.
+    """
+    record, listed = listing
+    if sample.images == listed.images:
+        order: Sequence[int] = range(len(sample.images))
+    elif sample.content == listed.content:
+        order = _reorder([pixels for pixels, _ in sample.images], [pixels for pixels, _ in listed.images])
+    else:
+        order = _reorder(sample.files, listed.files)
+    ids = [
+        record.ids[index] if record.ids[index].pixels == pixels else ImageId(pixels, rendering)
+        for index, (pixels, rendering) in zip(order, sample.images, strict=True)
+    ]
+    images = tuple((image.pixels, image.rendering) for image in ids)
+    current = sample._replace(
+        images=images,
+        files=tuple(listed.files[index] for index in order),
+        is_edited=sample.is_edited or images != sample.images,
+    )
+    if sample.content == listed.content:
+        current = current._replace(patient=listed.patient, copies=listed.copies)
+    image_refs = record.image_refs
+    (path, frame), *others = (image_refs[index] for index in order)
+    task_ids = tuple(ImageId() if image.pixels in unread else image for image in ids)
+    return current, replace(
+        record, path=path, frame=frame, extra_images=tuple(others), split=sample.split, ids=task_ids
+    )
 
 
-NO_PATIENT = digest("")
-
-
-def _stamp(path: Path) -> str:
-    try:
-        status = path.stat()
-    except FileNotFoundError:  # a link whose target is gone
-        return ""
-    except OSError:
-        return "unreadable"
-    return f"{status.st_size} {status.st_mtime_ns} {status.st_ctime_ns}"
-
-
-def _hash_excerpts(path: Path) -> str:
-    """The tail alone, which the training history hashes, can be the same for two patients: a device's banner, say."""
-    with path.open("rb") as file:
-        size = file.seek(0, os.SEEK_END)
-        excerpts = hashlib.sha256(str(size).encode())
-        for offset in (0, size // 2, max(0, size - EXCERPT_BYTES)):
-            file.seek(offset)
-            excerpts.update(file.read(EXCERPT_BYTES))
-    return excerpts.hexdigest()
+def _reorder(wanted: Sequence[str], given: Sequence[str]) -> list[int]:
+    """Return the positions in `given` of the items of its permutation `wanted`."""
+    positions = defaultdict[str, deque[int]](deque)
+    for position, item in enumerate(given):
+        positions[item].append(position)
+    return [positions[item].popleft() for item in wanted]

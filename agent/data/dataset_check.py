@@ -10,7 +10,6 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
 from math import ceil
 from pathlib import Path
 from time import monotonic
@@ -19,7 +18,7 @@ from typing import Unpack
 import torch
 from rich.table import Table
 
-from agent.data.splits import split_for_training
+from agent.data.splits import identify_for_history, split_for_training
 from agent.settings import Data
 from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import BaseModel, Input, InputOptions
@@ -85,11 +84,15 @@ def run_check(
         base_model.input if base_model else Input(DEFAULT_INPUT_PIXELS, IMAGENET_MEAN, IMAGENET_STD, **preprocessing)
     )
     recipe = base_model.recipe if base_model else None
+
+    def split(images: ImageDataset) -> ImageDataset:
+        return split_for_training(identify_for_history(images, input_spec, state), data, training.seed, recipe, state)
+
     result = check_dataset(
         data.path,
         data.manifest_options(effective_classes),
         input_spec,
-        split=partial(split_for_training, data=data, seed=training.seed, recipe=recipe, state=state),
+        split=split,
         max_unusable=data.max_corrupt,
         min_patients=min_patients,
     )

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 
 from agent.data.training_history import EMPTY, TrainingHistory
 from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
+from datavector.artifacts.base_model import Input
 from datavector.artifacts.training_recipe import Recipe
-from datavector.data import ImageDataset, sufficient_test_fraction
+from datavector.data import ImageDataset, ImageRecord, KnownFiles, sufficient_test_fraction
 
 
 def is_evaluation_only(settings: AgentSettings) -> bool:
@@ -20,6 +20,13 @@ def is_evaluation_only(settings: AgentSettings) -> bool:
 def all_for_testing(images: ImageDataset) -> ImageDataset:
     """Put every image into the test split."""
     return replace(images, records=[replace(record, split="test") for record in images.records])
+
+
+def identify_for_history(images: ImageDataset, input: Input, state: StateFolder | None) -> ImageDataset:
+    """Identify the images if there is a training history to compare them with, and leave the state folder as it is."""
+    if state is None or not state.training_history.is_file():
+        return images
+    return images.identified(input, KnownFiles.load(state.known_files, read_only=True))
 
 
 def assign_splits(images: ImageDataset, settings: AgentSettings, recipe: Recipe | None) -> ImageDataset:
@@ -40,10 +47,14 @@ def split_for_training(
 
     Args:
         recipe: that of the base model; None stands for the recipe of a new one.
-        state: the agent's; None for a hospital that has never trained.
+        state: the agent's, with images that `identify_for_history` has returned; None if it has never trained.
     """
     history = TrainingHistory.read(state) if state else EMPTY
-    was_trained_on = partial(history.contains, folder=data.folder)
+    trained, held_out = history.find_splits(images.records, data.folder)
+
+    def was_trained_on(record: ImageRecord) -> bool:
+        return record.image_refs[0] in trained
+
     # Patients whom the data move to "test" after they were trained on neither train nor test. Those whom the data put
     # into both splits are kept, with warnings in the check and in the reports.
     moved = {record.group or record for record in images.subset("test") if was_trained_on(record)}
@@ -56,13 +67,9 @@ def split_for_training(
         was_trained_on=was_trained_on,
         train_on_validation=recipe is None or recipe.trains_on_validation,
     )
-    if not (history.held_out and data.test) or len(images.subset("test")):
+    if not (held_out and data.test) or len(images.subset("test")):
         return assigned
-    training = assigned.subset("train", "val")
-    trained = {record.group or record for record in training if was_trained_on(record)}
-    untrained = (record for record in training if (record.group or record) not in trained)
-    kept = {record.group or record for record in untrained if history.was_held_out(record, data.folder)}
-    records = (replace(record, split="test") if (record.group or record) in kept else record for record in assigned)
+    records = (replace(record, split="test") if record.image_refs[0] in held_out else record for record in assigned)
     return replace(assigned, records=sorted(records))
 
 

@@ -1,43 +1,46 @@
-"""The record of which patients and files were used in training, which keeps them out of the test split."""
+"""The record of which patients and images were used in training, which keeps them out of the test split."""
 
 from __future__ import annotations
 
-import hashlib
 import logging
-import os
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
-from itertools import chain
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence, Set
 from pathlib import Path
 from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, ValidationError, field_serializer
 
+from agent.data.legacy_history import LegacyDigests
+from agent.data.patient_recognition import Recognition, Role, Use, group_by_patient, uses_of
 from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import EntryKind
-from datavector.data import ImageRecord
+from datavector.data import ImageDataset, ImageRecord, ImageRef, short_digest
 from datavector.utils.fs import write_json
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 
 logger = logging.getLogger(__name__)
 
-FINGERPRINT_BYTES = 1 << 14  # the tail of a file, by which a renamed image is recognised
-MIN_DISTINCT_BYTES = 16  # a tail with fewer distinct values is padding, and identifies nothing
-SEPARATOR = "="  # between a file's name digest and its fingerprint
+MAX_VANISHED_FRACTION = 0.2  # of the trained images; if more are gone, unknown patients may be theirs, transcoded
+USE_SEPARATOR = ":"
+REMOVED_EARLIER = "removed"  # stands for the pixels of images that were gone before the history knew any
 
 
 class TrainingHistory(BaseModel):
     """The history of this hospital's trainings. The attribute names are the keys of the stored file, `taught.json`.
 
+    Its methods take identified records. Those that compare them need a history that `follow` has returned.
+
     Attributes:
-        images: digests of the patients, file names and file contents that were used for training or validation.
+        images: each `Use` for training or validation, as PIXELS:PATIENT, beside the digests of `legacy_history`. They
+            share a key, because an older agent keeps its values, and drops unknown keys.
         held_out: the same for the test split.
-        unrevoked: the files used since the last complete withdrawal, each as NAME_DIGEST=FINGERPRINT; None if an
-            older DataVector wrote the history.
+        unrevoked_pixels: those used since the last complete withdrawal; None if an older agent has written the file.
+        labelled_pixels: digests of the samples, of all splits, that the hospital had for the newest vector.
+        unrevoked, samples: the last two by `legacy_history`.
         whole: whether the history is complete; False if the file was damaged, or if a vector was trained in another
-            state folder, or by an older DataVector that kept no history.
+            state folder, or by an older DataVector that kept no history, or if its images cannot be recognised.
         trained: SHA-256 of the newest vector.
-        samples: digests of the labelled samples, of all splits, that the hospital had when it trained that vector.
+        replaced: that of the one before, which is still announced if the agent was killed after writing the history.
         delivered: SHA-256 of the newest vector that the aggregator accepted.
         seed: offset to `training.seed`, which changes whenever the images or settings do.
     """
@@ -48,9 +51,12 @@ class TrainingHistory(BaseModel):
     images: frozenset[str] = frozenset()
     held_out: frozenset[str] = frozenset()
     unrevoked: frozenset[str] | None = None
+    unrevoked_pixels: frozenset[str] | None = None
+    labelled_pixels: frozenset[str] = frozenset()
     whole: bool = True
     trained: str = ""
     samples: frozenset[str] = frozenset()
+    replaced: str = ""
     delivered: str = ""
     seed: int = 0
 
@@ -68,73 +74,103 @@ class TrainingHistory(BaseModel):
             logger.warning("%s cannot be read and is recreated", state.training_history)
             return EMPTY.model_copy(update={"whole": False})
 
-    @field_serializer("images", "held_out", "unrevoked", "samples")
+    @field_serializer("images", "held_out", "unrevoked", "unrevoked_pixels", "labelled_pixels", "samples")
     def _sorted(self, digests: frozenset[str] | None) -> list[str] | None:
         return digests if digests is None else sorted(digests)
 
     def write(self, state: StateFolder) -> None:
         write_json(state.training_history, self.model_dump(mode="json"), mode=0o600)
 
-    def contains(self, record: ImageRecord, folder: Path) -> bool:
-        """Whether the record's patient, file name or file content was used in training.
-
-        The content matters because a new export may rename both patients and files.
+    def follow(self, records: Sequence[ImageRecord], folder: Path) -> tuple[TrainingHistory, Recognition]:
+        """Find the earlier patients among all current records, and return the history with their present IDs.
 
         Args:
-            folder: the dataset's root, which file names are relative to, so that the dataset can move.
+            folder: the dataset's root.
         """
-        return bool(self.images) and not self.images.isdisjoint(_all_digests(record, folder))
+        history = self._with_pixels(records, folder) if self.unrevoked_pixels is None and self.images else self
+        recognition = Recognition(_read_uses(history.images), _read_uses(history.held_out), records)
+        has_unknown_patients = any(record.pixels for record in recognition.records(Role.UNKNOWN))
+        may_be_transcoded = recognition.vanished_fraction > MAX_VANISHED_FRACTION and has_unknown_patients
+        changes = {
+            "images": _replace_uses(history.images, recognition.trained),
+            "held_out": _replace_uses(history.held_out, recognition.held_out),
+            "whole": history.whole and not may_be_transcoded,
+        }
+        return history.model_copy(update=changes), recognition
 
-    def was_held_out(self, record: ImageRecord, folder: Path) -> bool:
-        """Whether the record's patient, file name or file content was in the test split of an earlier training."""
-        return bool(self.held_out) and not self.held_out.isdisjoint(_all_digests(record, folder))
+    def find_splits(self, records: Sequence[ImageRecord], folder: Path) -> tuple[set[ImageRef], set[ImageRef]]:
+        """Return the first image of each record whose patient may have been trained on, and of each held-out one."""
+        if not self.images:
+            return set(), set()
+        _, recognition = self.follow(records, folder)
+        trained, held_out = self._find_without_pixels(recognition.patients[Role.UNKNOWN], folder)
+        trained += recognition.records(Role.TRAINED, Role.TWIN)
+        held_out += recognition.records(Role.HELD_OUT)
+        return {record.image_refs[0] for record in trained}, {record.image_refs[0] for record in held_out}
 
-    def with_test_split(self, records: Iterable[ImageRecord], folder: Path) -> TrainingHistory:
-        digests = {digest for record in records for digest in _all_digests(record, folder)}
-        return self.model_copy(update={"held_out": self.held_out | digests})
+    def last_samples(self, records: Iterable[ImageRecord]) -> list[ImageRecord]:
+        """Return the records of the newest vector, or none if one of them is gone or relabelled."""
+        digests = _label_pixels(records)
+        is_complete = self.labelled_pixels <= digests.keys()
+        return [record for digest, record in digests.items() if digest in self.labelled_pixels] if is_complete else []
 
-    def with_samples(self, records: Iterable[ImageRecord], folder: Path) -> TrainingHistory:
-        return self.model_copy(update={"samples": frozenset(_sample_digest(record, folder) for record in records)})
-
-    def last_samples(self, records: Iterable[ImageRecord], folder: Path) -> list[ImageRecord]:
-        """Return the records of the newest vector, or none if one of them is gone, renamed or relabelled."""
-        digests = [(_sample_digest(record, folder), record) for record in records]
-        is_complete = self.samples <= {digest for digest, _ in digests}
-        return [record for digest, record in digests if digest in self.samples] if is_complete else []
-
-    def has_removed_images(self, records: Iterable[ImageRecord], folder: Path) -> bool:
+    def has_removed_images(self, records: Iterable[ImageRecord]) -> bool:
         """Whether `records` lack an image that was used to train a vector that has not been withdrawn."""
-        records = list(records)
-        if self.unrevoked is None:
-            return not self.images <= {digest for record in records for digest in _identity_digests(record, folder)}
-        current_names = {_name_digest(path, folder) for record in records for path in _paths(record)}
-        unmatched = set()  # fingerprints of the files that are gone or renamed
-        for file in self.unrevoked:
-            name, _, fingerprint = file.partition(SEPARATOR)
-            if name not in current_names:
-                unmatched.add(fingerprint)
-        if not unmatched:
-            return False
-        # A file without a fingerprint cannot be recognised under a new name, so it counts as removed.
-        return "" in unmatched or not unmatched <= set(chain.from_iterable(map(_fingerprints, records)))
+        return not (self.unrevoked_pixels or frozenset()) <= _pixels(records)
 
-    def after_training(self, records: Iterable[ImageRecord], folder: Path, sha256: str) -> TrainingHistory:
-        """Return the history extended by a training on `records`, which produced the vector `sha256`."""
-        digests: set[str] = set()
-        files = set()
-        for record in records:
-            digests.update(_identity_digests(record, folder))
-            for path in _paths(record):
-                fingerprint = _fingerprint(path)
-                files.add(f"{_name_digest(path, folder)}{SEPARATOR}{fingerprint}")
-                if fingerprint:
-                    digests.add(fingerprint)
-        unrevoked = (self.unrevoked or frozenset()) | files
-        return self.model_copy(update={"images": self.images | digests, "unrevoked": unrevoked, "trained": sha256})
+    def after_training(self, images: ImageDataset, folder: Path, sha256: str) -> TrainingHistory:
+        """Return the history extended by a training with these splits, which produced the vector `sha256`."""
+        training = images.subset("train", "val").records
+        test = images.subset("test").records
+        pixels = _pixels(training)
+        held_out = {use for use in _read_uses(self.held_out) if use.pixels not in pixels} | uses_of(test)
+        legacy = LegacyDigests(folder)
+        changes = {
+            "images": _replace_uses(self.images, _read_uses(self.images) | uses_of(training)),
+            "held_out": _replace_uses(self.held_out, held_out),
+            "unrevoked_pixels": (self.unrevoked_pixels or frozenset()) | pixels,
+            "labelled_pixels": frozenset(_label_pixels(images)),
+            "samples": frozenset(map(legacy.sample, images)),
+        }
+        if sha256 != self.trained or changes["samples"] != self.samples or not self.unrevoked:  # this opens each file
+            changes["images"] |= legacy.of(training)
+            changes["held_out"] |= legacy.of(test)
+            changes["unrevoked"] = (self.unrevoked or frozenset()) | legacy.files(training)
+        return self.model_copy(update={**changes, "trained": sha256})
 
     def after_withdrawal(self) -> TrainingHistory:
         """Return the history after all vectors were withdrawn."""
-        return self.model_copy(update={"unrevoked": frozenset()})
+        return self.model_copy(update={"unrevoked": frozenset(), "unrevoked_pixels": frozenset()})
+
+    def _with_pixels(self, records: Sequence[ImageRecord], folder: Path) -> TrainingHistory:
+        """Add the pixels of the images that an older agent has recorded."""
+        legacy = LegacyDigests(folder)
+        trained, held_out = self._find_without_pixels(group_by_patient(records), folder)
+        last = [record for record in records if legacy.sample(record) in self.samples]
+        unrevoked = _pixels(trained)
+        if legacy.lack_any(records, self.unrevoked, self.images):
+            unrevoked |= {REMOVED_EARLIER}
+        recognised = len(trained) + len(held_out)
+        may_be_transcoded = recognised < min(len(records), (1 - MAX_VANISHED_FRACTION) * len(self.samples))
+        changes = {
+            "images": _replace_uses(self.images, _read_uses(self.images) | uses_of(trained)),
+            "held_out": _replace_uses(
+                self.held_out, (_read_uses(self.held_out) - uses_of(trained)) | uses_of(held_out)
+            ),
+            "unrevoked_pixels": unrevoked,
+            "labelled_pixels": frozenset(_label_pixels(last) if len(last) == len(self.samples) else ()),
+            "whole": self.whole and not may_be_transcoded,
+        }
+        return self.model_copy(update=changes)
+
+    def _find_without_pixels(
+        self, patients: Iterable[Sequence[ImageRecord]], folder: Path
+    ) -> tuple[list[ImageRecord], list[ImageRecord]]:
+        """Return the records that were trained on, and those that were held out, by `legacy_history`."""
+        by_role = defaultdict[Role, list[ImageRecord]](list)
+        for patient in patients:
+            by_role[LegacyDigests(folder).find_role(patient, self.images, self.held_out)] += patient
+        return by_role[Role.TRAINED], by_role[Role.HELD_OUT]
 
 
 EMPTY = TrainingHistory(format="datavector-taught/1")
@@ -164,44 +200,25 @@ def has_foreign_vector(state: StateFolder, policy: PolicyInfo) -> bool:
     return trained != policy.last_vector.sha256 and not (was_sent and (trained or state.announcement.is_file()))
 
 
-def _sample_digest(record: ImageRecord, folder: Path) -> str:
-    return _digest("\0".join((*_identity_digests(record, folder), *record.labels)))
+def _read_uses(digests: Set[str]) -> set[Use]:
+    return {Use(*digest.split(USE_SEPARATOR, 1)) for digest in digests if USE_SEPARATOR in digest}
 
 
-def _all_digests(record: ImageRecord, folder: Path) -> Iterator[str]:
-    return chain(_identity_digests(record, folder), _fingerprints(record))
+def _replace_uses(digests: Set[str], uses: Set[Use]) -> frozenset[str]:
+    legacy = (digest for digest in digests if USE_SEPARATOR not in digest)
+    return frozenset((*legacy, *map(USE_SEPARATOR.join, uses)))
 
 
-def _paths(record: ImageRecord) -> Iterable[Path]:
-    return dict.fromkeys(path for path, _ in record.image_refs)
+def _pixels(records: Iterable[ImageRecord]) -> frozenset[str]:
+    return frozenset(pixels for record in records for pixels in record.pixels)
 
 
-def _fingerprints(record: ImageRecord) -> Iterator[str]:
-    return filter(None, map(_fingerprint, _paths(record)))
-
-
-def _fingerprint(path: Path) -> str:
-    """Hash a file's tail, which anonymisers leave unchanged. Return "" if it is unreadable or mere padding."""
-    with suppress(OSError), path.open("rb") as file:
-        size = file.seek(0, os.SEEK_END)
-        file.seek(-min(FINGERPRINT_BYTES, size), os.SEEK_END)
-        tail = file.read()
-        if len(set(tail)) >= MIN_DISTINCT_BYTES:
-            return hashlib.sha256(tail).hexdigest()[:16]
-    return ""
-
-
-def _name_digest(path: Path, folder: Path) -> str:
-    return _digest(f"file\0{os.path.relpath(path, folder)}")
-
-
-def _identity_digests(record: ImageRecord, folder: Path) -> Iterator[str]:
-    """Yield digests of the record's frames and patient ID. They are unsalted, so a guessed name can be confirmed."""
-    for path, frame in record.image_refs:
-        yield _digest(f"file\0{os.path.relpath(path, folder)}\0{frame}")
-    if record.group:
-        yield _digest(f"patient\0{record.group}")
-
-
-def _digest(name: str) -> str:
-    return hashlib.sha256(name.encode(errors="surrogateescape")).hexdigest()[:16]
+def _label_pixels(records: Iterable[ImageRecord]) -> dict[str, ImageRecord]:
+    """Key records by a digest of their pixels and labels. Equal ones are numbered, so that a missing one shows."""
+    copies = Counter[tuple[str, ...]]()
+    by_digest = {}
+    for record in records:
+        content = (*record.pixels, *record.labels)
+        copies[content] += 1
+        by_digest[short_digest(*content, str(copies[content]))] = record
+    return by_digest

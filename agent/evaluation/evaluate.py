@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from rich.table import Table
 from rich.text import Text
 
-from agent.data.splits import assign_splits
+from agent.data.splits import assign_splits, identify_for_history
 from agent.data.training_history import TrainingHistory
 from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import MODEL_KEYS, table_paths, write_tables
@@ -83,7 +83,9 @@ def evaluate(
     classes = model.classes
     dataset = ImageDataset.read(data.path, replace(data.manifest_options(classes), subgroup_columns=by))
     base = _find_base_model(state, model)
-    selected, caveats = _select_images(dataset, settings, base, use_all=use_all)
+    selected, caveats = _select_images(
+        identify_for_history(dataset, model.input, state), settings, base, use_all=use_all
+    )
     if by and not any(record.subgroups for record in selected.records):
         raise UsageError(f"{data.path} has no columns for subgroups", remedy="give a manifest, or leave out --by")
     for caveat in caveats:
@@ -160,16 +162,18 @@ def _select_images(
         return images, ["This hospital is a guest: the model may use noisy feature statistics of these patients."]
     with_splits = assign_splits(images, settings, base.recipe if base else None)
     unit = images.classes.unit
+    folder = settings.require_data().folder
+    history, _ = TrainingHistory.read(StateFolder(settings.state)).follow(images.records, folder)
     if use_all:
         overlap = len(images.subset("train", "val"))
         caveats = [f"{format_count(overlap, unit)} of these are for training, as the data say."] if overlap else []
-        history = TrainingHistory.read(StateFolder(settings.state))
-        if trained := sum(history.contains(record, settings.require_data().folder) for record in images):
-            caveats.append(f"This hospital has trained on {format_count(trained, unit)} of these.")
+        trained, _ = history.find_splits(images.records, folder)
+        if trained:
+            caveats.append(f"This hospital has trained on {format_count(len(trained), unit)} of these.")
         return images, caveats
     if test := with_splits.subset("test"):
         print_line(f"evaluating on the test split, {len(test)} of {len(images)} {unit}s (--all takes every {unit})")
-        if TrainingHistory.read(StateFolder(settings.state)).whole:  # every earlier training is recorded
+        if history.whole:  # every earlier training is recorded
             return test, []
         return test, ["Some of them may have been used to train an older vector of this hospital."]
     validation = with_splits.subset("val")

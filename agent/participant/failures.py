@@ -8,14 +8,14 @@ from enum import Enum, auto
 from types import UnionType
 from typing import NamedTuple
 
-from agent.consent.guard import RosterOutdated, WorkOutdated
-from agent.consent.review import ConsentUnknown
+from agent.consent.errors import ConsentUnknown, RosterOutdated, StaleMount, WorkOutdated
 from datavector.errors import (
     AlreadyWithdrawn,
     CertificateError,
     DataError,
     DiskFull,
     GpuBusy,
+    ImagesChanged,
     InternalError,
     Interrupted,
     NotFound,
@@ -29,6 +29,7 @@ from datavector.wire.causes import Cause
 
 PAUSES_SECONDS = (1.0, 5.0, 15.0, *10 * [60.0], 600.0)  # the last is repeated
 MAX_BRIEF_ATTEMPTS = 5
+MAX_ABSENCE_SECONDS = 600.0  # of the images, before a container exits
 
 
 class NotTrained(UsageError):
@@ -42,6 +43,7 @@ class Activity(Enum):
     START = "the start", "the start will be retried"  # a process's first preflight checks
     CONTRIBUTION = "training", "the contribution will be retried"  # later checks; training and sending a first vector
     BASE_CHECK = "the check of the policy", "the policy's base model could not be checked"
+    MOUNT_CHECK = "the check of the mounts", "the mounts could not be checked"
     SCAN = "the search for new images", "going on without new images"
     EVALUATION = "the evaluation", "the newest release could not be evaluated"
     RETRAINING = "retraining", "retraining will be retried"
@@ -99,13 +101,15 @@ AggregatorError = InternalError | Refused | TryAgain | Unreachable
 DiskError = DiskFull | OSError
 
 # The first matching row applies. A stop signal, and an error that is no DataVectorError or OSError, end the agent.
-# ConsentUnknown is a DataError, GpuBusy is a TryAgain, and NotReady and NotFound are Refused.
+# ConsentUnknown and ImagesChanged are DataErrors, GpuBusy is a TryAgain, and NotReady and NotFound are Refused.
+# In its container, the agent also exits if it needs new mounts: see `Retry.needs_new_mounts`.
 # fmt: off
 RULES = (
     #    task                   error                       member      newcomer    --once
     Rule(ANY,                   AlreadyWithdrawn,           STAND_BY,   STAND_BY,   EXIT),
     Rule(ANY,                   Interrupted,                PAUSE,      PAUSE,      PAUSE),  # the hours have ended
     Rule(ANY,                   RosterOutdated,             START_OVER, START_OVER, START_OVER),
+    Rule(ANY,                   ImagesChanged,              RETRY,      RETRY,      RETRY),  # an export is running
 
     # Nobody watches a member's restart, as after a node drain. Other errors at a start mean wrong settings.
     Rule(Activity.START,        DataError | DiskError,      RETRY,      EXIT,       EXIT),
@@ -131,7 +135,7 @@ RULES = (
 # fmt: on
 
 CAUSES = (  # what the aggregator is told; an objection is no failure
-    (WorkOutdated | RosterOutdated, ""),
+    (WorkOutdated | RosterOutdated | ImagesChanged, ""),
     (DataError, Cause.IMAGES),
     (DiskError, Cause.DISK),
     (GpuBusy, Cause.GPU),
@@ -151,6 +155,7 @@ class Retry:
     Attributes:
         failures: in a row.
         seconds_left: how much longer the agent must sleep before the next attempt.
+        absent_seconds: the pauses in a row after which the images could not be checked.
         error: the last one, if the reaction to it is FAIL.
         was_gpu_idle: whether the last attempt has failed on a GPU that no other program used.
     """
@@ -160,8 +165,14 @@ class Retry:
     cause: str = ""
     failures: int = 0
     seconds_left: float = 0
+    absent_seconds: float = 0
     error: Exception | None = None
     was_gpu_idle: bool = False
+
+    def needs_new_mounts(self, error: Exception) -> bool:
+        """A container sees neither a replaced folder, nor a share that the host has mounted after its start."""
+        is_absent = isinstance(error, ConsentUnknown) and self.absent_seconds >= MAX_ABSENCE_SECONDS
+        return is_absent or isinstance(error, StaleMount)
 
     def record(self, error: Exception, reaction: Reaction) -> None:
         cause = next(cause for kinds, cause in CAUSES if isinstance(error, kinds))
@@ -170,6 +181,7 @@ class Retry:
         self.cause = cause
         self.seconds_left = PAUSES_SECONDS[min(self.failures, len(PAUSES_SECONDS) - 1)]
         self.failures += 1
+        self.absent_seconds = self.absent_seconds + self.seconds_left if isinstance(error, ConsentUnknown) else 0
         if reaction is RETRY_BRIEFLY:
             reaction = RETRY if self.failures < MAX_BRIEF_ATTEMPTS else FAIL
         self.reaction = reaction

@@ -10,7 +10,9 @@ from __future__ import annotations
 import logging
 from contextlib import nullcontext, suppress
 
-from agent.consent.review import ConsentUnknown
+from agent.consent.errors import ConsentUnknown
+from agent.consent.mounts import restart_renews_mounts
+from agent.consent.restarts import is_starved
 from agent.data.training_history import has_ever_delivered
 from agent.downloads.releases import fetched_releases
 from agent.participant.evaluations import create_evaluator
@@ -63,7 +65,11 @@ class Loop:
             # 2. Run the tasks that are due.
             was_participating = isinstance(participant.phase, Participating)
             has_contributed = False
+            must_report_first = False
             for task in participant.tasks(self._reply):
+                if task.activity is Activity.CONTRIBUTION and not polls and is_starved(self._agent.state):
+                    must_report_first = True  # no poll would follow a training that never ends
+                    break
                 self._attempt(task)
                 if task.activity is Activity.CONTRIBUTION:
                     has_contributed = isinstance(participant.phase, Participating)
@@ -74,7 +80,7 @@ class Loop:
             # 3. Sleep, unless a new vector may have changed the aggregator's answer.
             if has_contributed:
                 self._retries.clear()
-            elif self._once and not self._has_unfinished_work():
+            elif self._once and not (must_report_first or self._has_unfinished_work()):
                 self._finish()
                 return
             elif polls:
@@ -165,7 +171,11 @@ class Loop:
             error = self._diagnose_gpu(activity.value[0], retry, error)
         if isinstance(error, AlreadyWithdrawn):
             delete_retraining_files(self._agent)
-        retry.record(error, self._choose_reaction(activity, error))
+        if retry.needs_new_mounts(error) and restart_renews_mounts():
+            logger.warning("exiting, so that a restart of the container mounts the images again")
+            retry.record(error, Reaction.EXIT)
+        else:
+            retry.record(error, self._choose_reaction(activity, error))
         match retry.reaction:
             case Reaction.PAUSE:
                 self._participant.pause()

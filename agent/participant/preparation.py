@@ -10,6 +10,7 @@ from google.protobuf.json_format import MessageToDict
 
 from agent.consent.guard import ConsentGuard
 from agent.consent.roster import TRAINING_SPLITS
+from agent.consent.roster_state import Training
 from agent.data.training_history import has_foreign_vector
 from agent.runtime import Agent, connect, last_policy
 from agent.settings import AgentSettings
@@ -90,7 +91,7 @@ def prepare(
 
 def preview_images(agent: Agent, base: BaseModel, policy: PolicyInfo) -> tuple[TrainingInputs, str]:
     """Check the images that an agent would work with, and leave the roster as it is."""
-    review = ConsentGuard(agent.settings, base, policy.next_update.number).preview()
+    review = ConsentGuard(agent.settings, base, agent.stop, policy.next_update.number).preview()
     choice = choose_images(agent.settings, base, policy, review)
     return choice.inputs, choice.summary
 
@@ -102,7 +103,7 @@ def adopt_images(agent: Agent, base: BaseModel, policy: PolicyInfo, *, scans: bo
         scans: whether the agent looks at its images again. It then goes on without new ones that are unusable.
     """
     settings = agent.settings
-    guard = ConsentGuard(settings, base, policy.next_update.number)
+    guard = ConsentGuard(settings, base, agent.stop, policy.next_update.number)
     review = guard.check()
     can_fall_back = can_keep_roster(settings, base, policy, review)
     try:
@@ -115,7 +116,8 @@ def adopt_images(agent: Agent, base: BaseModel, policy: PolicyInfo, *, scans: bo
         choice = keep_roster(settings, base, policy, review, until="later")
         logger.warning("going on without new images: %s", error)
     if choice.new_roster:
-        if review.roster.is_training and (reason := review.why_unusable(settings.privacy.min_class_size)):
+        reason = review.why_unusable(settings.privacy.min_class_size)
+        if reason and isinstance(review.roster.state, Training):
             logger.warning("the training starts from the beginning, because %s", reason)
         guard.draw_up_roster(review, choice.new_roster, choice.inputs.images)
     return choice.inputs, choice.summary

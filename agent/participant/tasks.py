@@ -8,8 +8,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from agent.consent.guard import ConsentGuard, RosterOutdated
+from agent.consent.errors import RosterOutdated
+from agent.consent.guard import ConsentGuard
+from agent.consent.mounts import require_current_mounts
+from agent.consent.restarts import is_starved
 from agent.consent.roster import TRAINING_SPLITS
+from agent.consent.roster_state import Abandoned, Outdated
 from agent.data.splits import is_evaluation_only
 from agent.data.training_history import delivered_vectors
 from agent.identity import record_hospital
@@ -76,6 +80,8 @@ class Participant:
         """Yield the due tasks. Each is chosen after the previous one has run. `poll` is None without an answer."""
         if isinstance(self.phase, Starting):
             yield Task(Activity.START, self._prepare)
+        elif self.agent.settings.data:
+            yield Task(Activity.MOUNT_CHECK, partial(require_current_mounts, self.agent.settings.data))
         if poll and isinstance(self.phase, Prepared) and time.monotonic() > self._base_checked_at + HOUR:
             yield Task(Activity.BASE_CHECK, partial(self._check_base, self.phase.inputs.policy))
         if poll and isinstance(self.phase, Participating) and self._is_scan_due(self.phase.watch):
@@ -139,6 +145,8 @@ class Participant:
         vector = phase.vector if isinstance(phase, Uploading | Participating) else VectorInfo()
         refusal = Cause.TOO_FAR if isinstance(phase, Participating) and phase.declined_retraining else ""
         limits = describe_limits(self.agent.settings, base_digest, vector, refusal)
+        if not failure and self.trains and is_starved(self.agent.state):
+            failure = Cause.OTHER
         limits.failure = "" if self.agent.settings.privacy.as_guest else failure  # it may depend on the images
         return limits
 
@@ -180,9 +188,11 @@ class Participant:
         if not (self.trains and inputs.can_train):
             self.take_part(inputs, self._vector_without_training(inputs))
             return
-        permit = self._guard(phase).permit(TRAINING_SPLITS)
-        if not permit.roster.has_lost_training_images:
-            vector = train_vector(self.agent, replace(inputs, images=permit.images))
+        guard = self._guard(phase)
+        permit = guard.permit(TRAINING_SPLITS)
+        if not isinstance(permit.roster.state, Abandoned | Outdated):
+            with guard.training(permit) as check_consent:
+                vector = train_vector(self.agent, replace(inputs, images=permit.images, check_consent=check_consent))
             self.phase = Uploading(inputs, vector, permit)
         elif permit.roster.vector in delivered_vectors(self.agent.state):
             logger.info("nothing to train: the delivered vector stays until the next update")
@@ -231,7 +241,7 @@ class Participant:
 
     def _guard(self, phase: Prepared) -> ConsentGuard:
         update = phase.watch.update.number if isinstance(phase, Participating) else 0  # a first vector may wait for one
-        return ConsentGuard(self.agent.settings, phase.inputs.base, update)
+        return ConsentGuard(self.agent.settings, phase.inputs.base, self.agent.stop, update)
 
     def _check_base(self, policy: PolicyInfo) -> None:
         """Start over if the policy has another base model, but not if it is gone or has none."""

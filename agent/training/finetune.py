@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 from google.protobuf.json_format import MessageToDict
 
-from agent.consent.roster import record_training
+from agent.consent.restarts import reset_restarts
+from agent.consent.roster import record_training, record_vector
 from agent.data.training_history import TrainingHistory, has_foreign_vector
 from agent.runtime import Agent
 from agent.state_folder import read_stored
@@ -36,7 +37,7 @@ from datavector.data import (
     describe_training_minimum,
     report_decode_failures,
 )
-from datavector.errors import DataError, DataVectorError, Interrupted, Replaced
+from datavector.errors import DataError, DataErrorCode, DataVectorError, Interrupted, Replaced
 from datavector.evaluation.patient_counts import PatientIndex
 from datavector.labels import MIN_TRAINING_IMAGES, count_labels, keep_classes
 from datavector.training.disk_usage import RESULT_FILE
@@ -58,6 +59,7 @@ class TrainingInputs:
     Attributes:
         has_waiting_images: whether newer images are left out for now.
         can_train: False if there are too few images to train on.
+        check_consent: called at the end of each epoch but the last. It raises to end the training.
     """
 
     policy: PolicyInfo
@@ -65,6 +67,7 @@ class TrainingInputs:
     images: ImageDataset
     has_waiting_images: bool = False
     can_train: bool = True
+    check_consent: Callable[[], None] = lambda: None
 
 
 def deliver_first_vector(agent: Agent, info: VectorInfo) -> None:
@@ -105,7 +108,7 @@ def train_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
         class_counts=class_counts,
     )
     history = TrainingHistory.read(state)
-    if previous.sha256 and previous.sha256 != history.trained:  # trained by an older agent that kept no history
+    if previous.sha256 not in ("", history.trained, history.replaced):  # by an older agent that kept no history
         announcements = state.ledger.announcements(base.digest)
         # If every earlier vector had as many images as this one, assume the same images: the history stays complete.
         has_same_size = all(int(earlier.get("sampleCount", 0)) == sample_count for earlier in announcements)
@@ -114,12 +117,11 @@ def train_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
         history = history.model_copy(update={"whole": False})
     if not state.ledger.active_vectors():
         history = history.after_withdrawal()
-    folder = agent.settings.require_data().folder
-    history = history.with_test_split(inputs.images.subset("test").records, folder)
-    history = history.with_samples(inputs.images.records, folder)
-    history.after_training(inputs.images.subset("train", "val").records, folder, sha256).write(state)
+    if previous.sha256 != sha256:
+        history = history.model_copy(update={"replaced": previous.sha256})
+    history.after_training(inputs.images, agent.settings.require_data().folder, sha256).write(state)
     write_json(state.announcement, MessageToDict(info))
-    record_training(state, vector=sha256)
+    record_vector(state, sha256)
     return info
 
 
@@ -187,7 +189,7 @@ def fine_tune(
 
     def on_start(schedule: BatchSchedule) -> None:
         if is_first_training:
-            record_training(agent.state)
+            record_training(agent.state, _find_unread(inputs.images, [training_images, validation_images]))
         logger.info("this training has %d steps, in batches of %d", schedule.total_steps, schedule.batch_size)
 
     def on_epoch(report: EpochReport) -> None:
@@ -201,6 +203,8 @@ def fine_tune(
         if len(validation_images):
             scores += f", validation loss {report.val_loss:.3f}, balanced accuracy {report.val_balanced_accuracy:.1%}"
         logger.info("epoch %d of %d: %s, %.0f images/s", report.epoch, report.epochs, scores, report.images_per_second)
+        if report.epoch < report.epochs:
+            inputs.check_consent()
 
     logger.debug("fine-tuning in %s with seed %d", folder, seed)
     with progress("training") as on_step:
@@ -254,6 +258,8 @@ def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:
                 logger.warning("not sent: %s", error)
             return None
     uploads.labels("committed" if delivery.sent else "repeated").inc()
+    if delivery.sent:
+        reset_restarts(agent.state)
     agent.metrics.sent_bytes.inc(delivery.sent)
     logger.info("%s (sequence %d, SHA-256 %s...)", delivery, info.sequence, info.sha256[:16])
     return delivery
@@ -334,8 +340,19 @@ def load_images(agent: Agent, inputs: TrainingInputs, splits: Sequence[str]) -> 
             logger.warning("left out: %s", remark)
         agent.metrics.corrupt_images.labels(split).set(len(images.corrupt))
         datasets.append(images)
+        inputs.images.prune_cache(base.input, cache)  # the entries that this split was copied from
     inputs.images.require_few_failures([corrupt for images in datasets for corrupt in images.corrupt], max_corrupt)
     return datasets
+
+
+def _find_unread(images: ImageDataset, decoded: Sequence[DecodedImages]) -> set[str]:
+    """Return the pixels that a read error has kept from being decoded."""
+    files = {failure.path for part in decoded for failure in part.corrupt if failure.code is DataErrorCode.READ_FAILED}
+    if not files:
+        return set()
+    affected = (record for record in images if any(path in files for path, _ in record.image_refs))
+    read = {pixels for part in decoded for record in part.records for pixels in record.pixels}
+    return {pixels for record in affected for pixels in record.pixels} - read
 
 
 def _log_dataset_problems(agent: Agent, base: BaseModel, datasets: Sequence[DecodedImages]) -> None:

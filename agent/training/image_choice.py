@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from agent.consent.guard import vector_settings_digest
 from agent.consent.review import Review, find_loss
+from agent.consent.roster_state import Abandoned, Outdated, Trained, Training, Untrained
 from agent.data.splits import all_for_testing, assign_splits, choose_test_fraction, is_evaluation_only
 from agent.data.training_history import TrainingHistory, delivered_vectors, has_foreign_vector
 from agent.settings import AgentSettings
@@ -58,8 +59,8 @@ def choose_images(settings: AgentSettings, base: BaseModel, policy: PolicyInfo, 
 
 def calls_for_new_vector(review: Review, update: NextUpdate) -> bool:
     """Whether the images have changed enough. Routine exclusions begin no update, but take part in the next one."""
-    has_next_update_begun = 0 < review.roster.update < update.number
-    has_outdated_vector = review.roster.has_lost_training_images and has_next_update_begun
+    state = review.roster.state
+    has_outdated_vector = isinstance(state, Outdated) and 0 < state.kept_for_update < update.number
     return bool(review.added or review.is_edited or review.loss(review.remaining) or has_outdated_vector)
 
 
@@ -68,15 +69,22 @@ def can_keep_roster(settings: AgentSettings, base: BaseModel, policy: PolicyInfo
     roster = review.roster
     state = StateFolder(settings.state)
     is_same_task = (roster.base, roster.settings) == (base.digest, vector_settings_digest(settings))
-    if not (roster.has_training and is_same_task) or review.why_unusable(settings.privacy.min_class_size):
+    if not is_same_task or review.why_unusable(settings.privacy.min_class_size):
         return False
-    if roster.is_training:
-        return settings.training.enabled and not roster.has_lost_training_images
-    is_withdrawn = (roster.base, roster.vector) in state.ledger.vectors(withdrawn=True)
-    if is_withdrawn or has_foreign_vector(state, policy) or not state.vector.is_file():
-        return False
-    # A vector with an excluded image cannot be sent again, so it is of use only while the aggregator has it.
-    return not roster.has_lost_training_images or _aggregator_has_vector(state, policy)
+    match roster.state:
+        case Untrained() | Abandoned():
+            return False
+        case Training():
+            return settings.training.enabled
+        case Trained(vector):
+            return _is_current_vector(state, base, policy, vector)
+        case Outdated(vector):  # it cannot be sent again
+            return _is_current_vector(state, base, policy, vector) and _aggregator_has_vector(state, policy)
+
+
+def _is_current_vector(state: StateFolder, base: BaseModel, policy: PolicyInfo, sha256: str) -> bool:
+    is_withdrawn = (base.digest, sha256) in state.ledger.vectors(withdrawn=True)
+    return state.vector.is_file() and not (is_withdrawn or has_foreign_vector(state, policy))
 
 
 def _aggregator_has_vector(state: StateFolder, policy: PolicyInfo) -> bool:
@@ -100,14 +108,13 @@ def keep_roster(
 def take_current_images(settings: AgentSettings, base: BaseModel, policy: PolicyInfo, review: Review) -> ImageChoice:
     """Split the current images anew. While new ones must wait, take only those of the last vector, if all are left."""
     state = StateFolder(settings.state)
-    folder = settings.require_data().folder
-    history = TrainingHistory.read(state)
+    history = review.history
     listed = review.current
     if _must_wait(settings, policy):
-        listed = replace(listed, records=history.last_samples(listed.records, folder) or listed.records)
+        listed = replace(listed, records=history.last_samples(listed.records) or listed.records)
     images, summary = _split_and_check(settings, base, policy, listed)
     is_first_roster = not review.roster.base  # otherwise the guard has logged each exclusion
-    if is_first_roster and state.ledger.active_vectors() and history.has_removed_images(listed.records, folder):
+    if is_first_roster and state.ledger.active_vectors() and history.has_removed_images(listed.records):
         summary += f" {REMOVED_IMAGES}"
     waiting = len(review.current) - len(listed)
     summary += _describe_waiting(waiting, base, _describe_update(policy.next_update))

@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from agent.consent.guard import ConsentGuard
+from agent.consent.restarts import reset_restarts
 from agent.consent.roster import TRAINING_SPLITS
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
@@ -51,6 +52,7 @@ def retrain(
     """
     if start is None or not agent.settings.accepts_retraining:
         delete_retraining_files(agent)
+        reset_restarts(agent.state)
         return ""
     folder = _folder(agent, start)
     delete_retraining_files(agent, keep=folder)
@@ -71,8 +73,8 @@ def retrain(
         return ""
     permit = guard.permit(TRAINING_SPLITS)
     logger.info("retraining %s, for generation %d", origin, start.generation)
-    with guard.sending(agent.client, permit):
-        _train(agent, replace(inputs, images=permit.images), start, announced, folder)
+    with guard.sending(agent.client, permit), guard.training(permit) as check_consent:
+        _train(agent, replace(inputs, images=permit.images, check_consent=check_consent), start, announced, folder)
     delete_retraining_files(agent)
     return ""
 

@@ -14,12 +14,16 @@ from datavector.data.checks.result import check_decoded_images as check_decoded_
 from datavector.data.dataset import DecodedImages as DecodedImages
 from datavector.data.dataset import ImageDataset as ImageDataset
 from datavector.data.display_image import DisplayImage as DisplayImage
+from datavector.data.image_identity import KnownFiles as KnownFiles
+from datavector.data.image_identity import path_digest as path_digest
+from datavector.data.image_identity import short_digest as short_digest
 from datavector.data.index.case_grouping import group_paths_by_case as group_paths_by_case
 from datavector.data.index.dicom_headers import find_non_diagnostic_files as find_non_diagnostic_files
 from datavector.data.index.image_folder import is_hidden_or_system_path as is_hidden_or_system_path
 from datavector.data.index.loader import is_image_folder as is_image_folder
 from datavector.data.index.multilabel import is_no_finding_label as is_no_finding_label
 from datavector.data.index.spreadsheet import require_manifest_size as require_manifest_size
+from datavector.data.input_errors import WarningNote as WarningNote
 from datavector.data.input_errors import file_error as file_error
 from datavector.data.io.dicom import CAPTURE_KIND as CAPTURE_KIND
 from datavector.data.io.dicom import DATAVECTOR_MANUFACTURER as DATAVECTOR_MANUFACTURER
@@ -29,6 +33,9 @@ from datavector.data.io.dicom import SCREEN_KIND as SCREEN_KIND
 from datavector.data.io.dicom import DicomInfo as DicomInfo
 from datavector.data.io.dicom import is_dicom as is_dicom
 from datavector.data.io.dicom import read_dicom_info as read_dicom_info
+from datavector.data.io.formats import RASTER_EXTENSIONS as RASTER_EXTENSIONS
+from datavector.data.io.formats import VIDEO_EXTENSIONS as VIDEO_EXTENSIONS
+from datavector.data.io.formats import VOLUME_EXTENSIONS as VOLUME_EXTENSIONS
 from datavector.data.io.formats import detect_extension as detect_extension
 from datavector.data.io.formats import extension as extension
 from datavector.data.io.formats import lacks_extension as lacks_extension
@@ -36,6 +43,7 @@ from datavector.data.io.resize import to_graph_input as to_graph_input
 from datavector.data.notes import Note as Note
 from datavector.data.records import MANIFEST_FILE as MANIFEST_FILE
 from datavector.data.records import CellMeaning as CellMeaning
+from datavector.data.records import ImageId as ImageId
 from datavector.data.records import ImageRecord as ImageRecord
 from datavector.data.records import ImageRef as ImageRef
 from datavector.data.records import ManifestOptions as ManifestOptions

@@ -13,6 +13,7 @@ from datavector.case_pooling import CaseSizes
 from datavector.data.case_input import Case, load_case
 from datavector.data.checks.class_counts import DataSummary, can_train, summarise
 from datavector.data.decode import read_images
+from datavector.data.image_identity import KnownFiles
 from datavector.data.index.case_grouping import find_case
 from datavector.data.index.dicom_headers import clear_header_cache
 from datavector.data.index.loader import read_records
@@ -21,6 +22,7 @@ from datavector.data.input_errors import DecodeFailure
 from datavector.data.io.resize import MAX_OVERSAMPLING
 from datavector.data.notes import Note
 from datavector.data.records import (
+    ImageId,
     ImageRecord,
     ImageRef,
     ManifestOptions,
@@ -32,6 +34,7 @@ from datavector.data.records import (
 from datavector.errors import DataError, DataErrorCode, UnreadableData
 from datavector.labels import UNNAMED_CLASSES, Classes, encode_labels
 from datavector.utils.console import ProgressCallback
+from datavector.utils.console import progress as progress_bar
 from datavector.utils.fs import is_readable_file
 
 if TYPE_CHECKING:
@@ -145,6 +148,24 @@ class ImageDataset:
         )
         return replace(self, records=records)
 
+    def identified(
+        self, input: Input, known: KnownFiles | None = None, on_batch: Callable[[], None] = lambda: None
+    ) -> ImageDataset:
+        """Return the dataset with `ImageRecord.ids`. This reads every file that is not `known`, but decodes none.
+
+        Args:
+            on_batch: called every few files. It may raise, to stop.
+        """
+        if all(record.ids for record in self.records):
+            return self
+        with progress_bar("identifying images") as show:
+
+            def on_progress(done: int, total: int) -> None:
+                on_batch()
+                show(done, total)
+
+            return replace(self, records=(known or KnownFiles()).identify(self.records, input, on_progress))
+
     def subset(self, *splits: str) -> ImageDataset:
         """Return the records of some splits: "train", "val" (selects the epoch) or "test" (evaluates releases)."""
         return replace(self, records=[record for record in self.records if record.split in splits])
@@ -205,14 +226,19 @@ class ImageDataset:
 
         Raises:
             DataError: a label is not one of `classes`, or more than `max_corrupt` of the images fail to decode.
+            ImagesChanged: with a cache, a file is no longer the one that was identified.
         """
         import torch  # imported lazily, because the import takes seconds
 
-        from datavector.data.decoded_cache import decode_all
+        from datavector.data.decoded_cache import DecodedCache
+        from datavector.data.parallel_decode import decode_all
 
         self.require_known_labels()
-        image_refs = self.image_refs
-        images, failed = decode_all(image_refs, input, cache, progress, scratch)
+        if cache:
+            ids = [image for record in self.identified(input) for image in record.ids]
+            images, failed = DecodedCache(cache, input).decode(self.image_refs, ids, progress)
+        else:
+            images, failed = decode_all(self.image_refs, input, scratch, progress)
         corrupt = tuple(failure for _, failure in failed)
         self.require_few_failures(corrupt, max_corrupt)
         records = tuple(_drop_images(self.records, {index for index, _ in failed}))
@@ -241,24 +267,26 @@ class ImageDataset:
         )
 
     def cache_requirements(self, input: Input, cache: Path) -> tuple[int, int]:
-        """Return the most bytes that decoding all splits can add to `cache`, and the bytes that `prune_cache` frees."""
-        from datavector.data.decoded_cache import cache_size
+        """Return the bytes that `cache` lacks for all splits, and the bytes that `prune_cache` frees."""
+        from datavector.data.decoded_cache import DecodedCache
 
-        needed = sum(cache_size(image_refs, input, cache) for image_refs in self._images_per_split())
-        return needed, sum(file.stat().st_size for file in self._unused_cache_files(input, cache))
+        entries = DecodedCache(cache, input)
+        splits = self._keys_per_split()
+        return sum(map(entries.missing_bytes, splits)), sum(
+            path.stat().st_size for path in entries.unused_files(splits)
+        )
 
     def prune_cache(self, input: Input, cache: Path) -> None:
-        """Delete the files in `cache` that belong to no split of this dataset."""
-        for file in self._unused_cache_files(input, cache):
-            file.unlink()
+        """Erase from `cache` the pixels of all images but the identified ones in this dataset's splits."""
+        from datavector.data.decoded_cache import DecodedCache
 
-    def _unused_cache_files(self, input: Input, cache: Path) -> Sequence[Path]:
-        from datavector.data.decoded_cache import unused_caches
+        DecodedCache(cache, input).prune(self._keys_per_split())
 
-        return unused_caches(self._images_per_split(), input, cache)
-
-    def _images_per_split(self) -> Sequence[Sequence[ImageRef]]:
-        return [self.subset(split).image_refs for split in ("train", "val", "test")]
+    def _keys_per_split(self) -> Sequence[Sequence[str]]:
+        return [
+            [image.key for record in self.subset(split) for image in record.ids or len(record.image_refs) * [ImageId()]]
+            for split in ("train", "val", "test")
+        ]
 
 
 @dataclass(frozen=True)
@@ -295,4 +323,5 @@ def _drop_images(records: Sequence[ImageRecord], missing: Set[int]) -> Iterator[
             image_ref for index, image_ref in enumerate(record.image_refs, begin) if index not in missing
         ]:
             (path, frame), *others = remaining
-            yield replace(record, path=path, frame=frame, extra_images=tuple(others))
+            ids = tuple(image for index, image in enumerate(record.ids, begin) if index not in missing)
+            yield replace(record, path=path, frame=frame, extra_images=tuple(others), ids=ids)

@@ -1,321 +1,300 @@
-"""Decode images once, at the network's input size, and keep them in memory or in a memory-mapped cache file.
+"""A cache of decoded images, at the network's input size. It knows each image by `ImageId.key`, under any name.
 
-A cache entry consists of `KEY.pixels` and its metadata `KEY.json`. While it is being written, these are `KEY.part` and
-the checkpoint `KEY.begun`, from which an interrupted run resumes.
+An entry is a memory-mapped file `NAME.pixels`, with one row per image, and its index `NAME.json`. A training needs its
+images in one file, in order, so another list of images gets another entry, whose rows are copied, not decoded again.
+The files are readable only by their owner, hold no file names, and may be deleted at any time.
 """
 
 from __future__ import annotations
 
 import hashlib
-import json
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+import shutil
+import zlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import chain, groupby, islice
+from itertools import count, groupby
 from pathlib import Path
-from threading import Condition
-from typing import Any
+from typing import BinaryIO, Literal
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
+from pydantic import BaseModel, ValidationError
 
 from datavector.artifacts.base_model import Input
-from datavector.data.decode import MAX_IMAGE_PIXELS, read_images
+from datavector.data.image_identity import has_changed
 from datavector.data.input_errors import DecodeFailure
-from datavector.data.io.formats import RASTER_EXTENSIONS, VIDEO_EXTENSIONS, VOLUME_EXTENSIONS, extension
-from datavector.data.io.resize import to_network_input
-from datavector.data.mapped_tensor import map_tensor, stack_on_disk
-from datavector.data.records import ImageRef
-from datavector.errors import DataErrorCode, UnreadableData
+from datavector.data.mapped_tensor import map_tensor
+from datavector.data.parallel_decode import Failures, iter_decoded
+from datavector.data.records import ImageId, ImageRef
+from datavector.errors import DataErrorCode, ImagesChanged, UnreadableData
 from datavector.utils.console import ProgressCallback
-from datavector.utils.cpu_memory import available_cores
-from datavector.utils.fs import atomic_write, canonical_json, is_readable_file, sha256_file, translate_disk_full
+from datavector.utils.fs import atomic_write, canonical_json, translate_disk_full
 
-DECODE_BATCH_SIZE = 256  # images in memory at once while a cache is written
-CACHE_FORMAT = "datavector-images/4"
-MIN_JPEG_OVERSAMPLING = 4  # a large JPEG is downscaled while decoding, to no less than this times the input size
 CHECKPOINT_INTERVAL_IMAGES = 1024  # decoded images, after which progress is saved
-_CACHE_FILE_NAME = re.compile(r"[0-9a-f]{64}\.(pixels|json|part|begun)")
+ERASED = "erased"  # the key of a row that is overwritten with zeros
+UNIDENTIFIED = "could not be read when the images were checked; check that its drive is mounted and readable"
+_CACHE_FILE_NAME = re.compile(r"[0-9a-f]{64}\.(pixels|json|part|begun)")  # up to 0.19, there were the last two
 
 
-Failures = list[tuple[int, DecodeFailure]]
-"""The indices of the images that failed to decode, with the reasons."""
-StoredFailures = list[tuple[int, DecodeFailure, bool]]
-"""Failures as the cache stores them: index, reason, and whether the cause may be transient."""
+class _Index(BaseModel):
+    """The content of `NAME.json`. Raise the format's number when a decoder's results change.
 
-
-def decode_all(
-    image_refs: Sequence[ImageRef],
-    input: Input,
-    cache: Path | None,
-    progress: ProgressCallback | None,
-    scratch: Path | None = None,
-) -> tuple[torch.Tensor, Failures]:
-    """Decode images in order, on all CPU cores, skipping those that fail.
-
-    At most MAX_IMAGE_PIXELS pixels are being decoded at any time, regardless of the number of cores.
-
-    Args:
-        cache: a folder for a memory-mapped file of the pixels (3 x size x size bytes per image). A later call with the
-            same images reuses the file, or resumes it after an interruption. Everything is decoded again if any file's
-            path, size or modification time has changed, or if a previously inaccessible file has become readable. The
-            file is readable only by its owner, and may be deleted at any time (see `unused_caches`).
-        progress: called with the number of finished images and the total.
-        scratch: without a cache, a folder on whose disk the pixels stay while they are in use; None for memory.
-    Returns:
-        The images, and the failures. Images are uint8, shape (images, 3, size, size), RGB; writing to the tensor never
-        changes the cache file.
+    Attributes:
+        keys, checksums: of each row. A row that a power failure has zeroed would otherwise pass as a black image.
+        failures: by key, why an image cannot be decoded. Read errors are not among them.
     """
-    if cache is None:
-        return _decode_without_cache(image_refs, input, scratch, progress)
-    return _decode_with_cache(image_refs, input, cache, progress)
+
+    format: Literal["datavector-images/5"] = "datavector-images/5"
+    preprocessing: str
+    row_bytes: int
+    keys: list[str] = []
+    checksums: list[int] = []
+    failures: dict[str, tuple[str, DataErrorCode]] = {}
 
 
-def cache_size(image_refs: Sequence[ImageRef], input: Input, cache: Path) -> int:
-    """Return an upper bound on the bytes that `decode_all` would add to `cache`; 0 if the images are cached."""
-    pixels_path, metadata_path = _cache_paths(image_refs, input, cache)
-    if _load_failures(image_refs, metadata_path) is not None:
-        return 0
-    partial_path = pixels_path.with_suffix(".part")
-    return len(image_refs) * 3 * input.size**2 - (partial_path.stat().st_size if partial_path.is_file() else 0)
+class _Entry:
+    """A file of rows. Rows beyond those of its index are left by an interruption, and count for nothing."""
 
-
-def unused_caches(used: Iterable[Sequence[ImageRef]], input: Input, cache: Path) -> list[Path]:
-    """List the files in `cache` that belong to none of the image lists in `used`."""
-    needed = set[Path]()
-    for image_refs in used:
-        pixels_path, metadata_path = _cache_paths(image_refs, input, cache)
-        needed |= {pixels_path.with_suffix(".part"), metadata_path.with_suffix(".begun")}
-        if _load_failures(image_refs, metadata_path) is not None:
-            needed |= {pixels_path, metadata_path}
-    return [file for file in sorted(cache.glob("*")) if _CACHE_FILE_NAME.fullmatch(file.name) and file not in needed]
-
-
-def _decode_without_cache(
-    image_refs: Sequence[ImageRef], input: Input, scratch: Path | None, progress: ProgressCallback | None
-) -> tuple[torch.Tensor, Failures]:
-    shape = (3, input.size, input.size)
-    failures: Failures = []
-
-    def readable_images() -> Iterator[NDArray[np.uint8]]:
-        for index, image in _iter_decoded(image_refs, input, 0, progress):
-            if isinstance(image, UnreadableData):
-                failures.append((index, DecodeFailure.from_error(image_refs[index][0], image)))
-            else:
-                yield image
-
-    if scratch:
-        return stack_on_disk(readable_images(), shape, scratch), failures
-    images = torch.empty((len(image_refs), *shape), dtype=torch.uint8)
-    for position, image in enumerate(readable_images()):
-        images[position] = torch.from_numpy(image)
-    return images[: len(image_refs) - len(failures)], failures
-
-
-def _decode_with_cache(
-    image_refs: Sequence[ImageRef], input: Input, cache: Path, progress: ProgressCallback | None
-) -> tuple[torch.Tensor, Failures]:
-    pixels_path, metadata_path = _cache_paths(image_refs, input, cache)
-    failures = _load_failures(image_refs, metadata_path)
-    if failures is None or not _is_intact(pixels_path, metadata_path):
-        for damaged in (metadata_path, pixels_path):
-            damaged.unlink(missing_ok=True)
-        failures = _write_pixels(image_refs, input, pixels_path, metadata_path, progress)
-    elif progress:
-        progress(len(image_refs), len(image_refs))
-    shape = (len(image_refs) - len(failures), 3, input.size, input.size)
-    with pixels_path.open("rb") as file:
-        return map_tensor(file, shape, torch.uint8), failures
-
-
-def _write_pixels(
-    image_refs: Sequence[ImageRef],
-    input: Input,
-    pixels_path: Path,
-    metadata_path: Path,
-    progress: ProgressCallback | None,
-) -> Failures:
-    """Decode into the cache file, resuming an interrupted run if possible, and then write the metadata."""
-    partial_path = pixels_path.with_suffix(".part")
-    checkpoint_path = metadata_path.with_suffix(".begun")
-    done, stored_failures, digest = _resume_checkpoint(image_refs, input, partial_path, checkpoint_path)
-    partial_path.parent.mkdir(parents=True, exist_ok=True)
-    with translate_disk_full(partial_path), open(partial_path, "ab", opener=partial(os.open, mode=0o600)) as file:
-        for index, image in _iter_decoded(image_refs, input, done, progress):
-            if isinstance(image, UnreadableData):
-                failure = DecodeFailure.from_error(image_refs[index][0], image)
-                stored_failures.append((index, failure, image.is_transient))
-            else:
-                file.write(image.data)
-                digest.update(image.data)
-            if (index + 1) % CHECKPOINT_INTERVAL_IMAGES == 0:
-                file.flush()
-                _write_metadata(checkpoint_path, stored_failures, digest.hexdigest(), index + 1)
-        file.flush()
-        os.fsync(file.fileno())
-    partial_path.replace(pixels_path)
-    _write_metadata(metadata_path, stored_failures, digest.hexdigest(), len(image_refs))
-    checkpoint_path.unlink(missing_ok=True)
-    return [(index, failure) for index, failure, _ in stored_failures]
-
-
-def _resume_checkpoint(
-    image_refs: Sequence[ImageRef], input: Input, partial_path: Path, checkpoint_path: Path
-) -> tuple[int, StoredFailures, Any]:
-    """Return an interrupted run's image count, failures and pixel digest, or a fresh start if it is unusable."""
-    try:
-        content = json.loads(checkpoint_path.read_bytes())
-        if _load_failures(image_refs, checkpoint_path) is not None:
-            done = content["done"]
-            stored_failures = _parse_failures(image_refs, content)
-            with partial_path.open("r+b") as file:
-                file.truncate((done - len(stored_failures)) * 3 * input.size**2)
-                digest = hashlib.file_digest(file, "sha256")
-            if digest.hexdigest() == content["sha256"]:
-                return done, stored_failures, digest
-    except (OSError, ValueError, KeyError, TypeError):
-        pass
-    partial_path.unlink(missing_ok=True)
-    return 0, [], hashlib.sha256()
-
-
-def _is_intact(pixels_path: Path, metadata_path: Path) -> bool:
-    """Return whether the pixel file has the recorded digest. A zeroed file would otherwise pass as black images."""
-    expected_digest = json.loads(metadata_path.read_bytes()).get("sha256")  # missing in the metadata of early releases
-    return pixels_path.is_file() and sha256_file(pixels_path) == expected_digest
-
-
-def _write_metadata(metadata_path: Path, stored_failures: StoredFailures, sha256: str, done: int) -> None:
-    """Store which images failed, why, and whether the cause may be transient. No file names are stored.
-
-    Args:
-        sha256: the digest of the pixels written so far.
-        done: the number of images processed, including the failed ones.
-    """
-    with atomic_write(metadata_path, mode=0o600) as file:
-        content = {
-            "format": CACHE_FORMAT,
-            # Earlier releases append the reason to the file's name, so it begins with a space.
-            "corrupt": [
-                (index, f" {failure.reason}", is_transient) for index, failure, is_transient in stored_failures
-            ],
-            "codes": [failure.code for _, failure, _ in stored_failures],
-            "sha256": sha256,
-            "done": done,
-        }
-        file.write(json.dumps(content).encode())
-
-
-def _parse_failures(image_refs: Sequence[ImageRef], content: Mapping[str, Any]) -> StoredFailures:
-    """Parse the failures that `_write_metadata` stored. Releases up to 0.13 stored no error codes."""
-    codes = content.get("codes", [DataErrorCode.OTHER] * len(content["corrupt"]))
-    stored_failures: StoredFailures = []
-    for (index, reason, is_transient), code in zip(content["corrupt"], codes, strict=True):
-        failure = DecodeFailure(image_refs[index][0], str(reason).lstrip(), DataErrorCode(code))
-        stored_failures.append((index, failure, is_transient))
-    return stored_failures
-
-
-def _load_failures(image_refs: Sequence[ImageRef], metadata_path: Path) -> Failures | None:
-    """Load the failures of an earlier run; None if its metadata is missing, damaged or outdated."""
-    try:
-        content = json.loads(metadata_path.read_bytes())
-        stored_failures = _parse_failures(image_refs, content)
-        is_outdated = any(
-            is_transient and is_readable_file(failure.path) for _, failure, is_transient in stored_failures
-        )
-        if content["format"] != CACHE_FORMAT or is_outdated:
-            return None
-        return [(index, failure) for index, failure, _ in stored_failures]
-    except (OSError, ValueError, KeyError, TypeError, IndexError):
-        return None
-
-
-def _cache_paths(image_refs: Sequence[ImageRef], input: Input, cache: Path) -> tuple[Path, Path]:
-    """Return the paths of the pixel file and of the metadata that is written once the pixels are complete."""
-    preprocessing = [input.size, input.values, input.window, input.percentiles, input.fit]
-    content = canonical_json(
-        [CACHE_FORMAT, preprocessing, [_image_fingerprint(*image_ref) for image_ref in image_refs]]
-    )
-    key = hashlib.sha256(content).hexdigest()
-    return cache / f"{key}.pixels", cache / f"{key}.json"
-
-
-def _image_fingerprint(path: Path, frame: int) -> list[object]:
-    """Return an image's part of the cache key.
-
-    `decoder_revision` is an arbitrary tag for each format whose decoding has changed. It changes the key, so that
-    pixels cached by earlier DataVector releases are not reused.
-    """
-    name = os.fsencode(path.absolute()).hex()  # paths need not be UTF-8
-    try:
-        status = path.stat()
-    except OSError:
-        return [name, frame, -1, -1]
-    suffix = extension(path.name)
-    decoder_revision = []
-    if suffix in VIDEO_EXTENSIONS:  # earlier releases ignored the pixel aspect ratio
-        decoder_revision = ["square pixels"]
-    elif suffix not in (*RASTER_EXTENSIONS, *VOLUME_EXTENSIONS):  # DICOM: 0.13 scaled display lookup tables wrongly
-        decoder_revision = ["used bits"]
-    return [name, frame, status.st_size, status.st_mtime_ns, *decoder_revision]
-
-
-def _iter_decoded(
-    image_refs: Sequence[ImageRef], input: Input, start: int, progress: ProgressCallback | None
-) -> Iterator[tuple[int, NDArray[np.uint8] | UnreadableData]]:
-    """Yield the index of each image from `start` on, with its pixels of shape (3, size, size) or its error."""
-    budget = _PixelBudget(MAX_IMAGE_PIXELS)
-
-    def load(file_refs: Sequence[ImageRef]) -> list[NDArray[np.uint8] | UnreadableData]:
-        with budget.reservation() as reserve:
-            images = read_images(file_refs, input, reserve=reserve, min_side=MIN_JPEG_OVERSAMPLING * input.size)
-            return [image if isinstance(image, UnreadableData) else to_network_input(image, input) for image in images]
-
-    pending = islice(image_refs, start, None)
-    done = start
-    with ThreadPoolExecutor(available_cores()) as pool:
-        while batch := list(islice(pending, DECODE_BATCH_SIZE)):
-            refs_per_file = [list(file_refs) for _, file_refs in groupby(batch, key=lambda image_ref: image_ref[0])]
-            for image in chain.from_iterable(pool.map(load, refs_per_file)):
-                done += 1
-                if progress:
-                    progress(done, len(image_refs))
-                yield done - 1, image
-
-
-class _PixelBudget:
-    """A counting semaphore that limits the total number of pixels that decoder threads hold in memory."""
-
-    def __init__(self, pixel_count: int) -> None:
-        self._free = pixel_count
-        self._changed = Condition()
+    def __init__(self, path: Path, index: _Index) -> None:
+        self.path = path
+        self.index_path = path.with_suffix(".json")
+        self.index = index
 
     @contextmanager
-    def reservation(self) -> Iterator[Callable[[int], None]]:
-        """Yield a function that blocks until a number of pixels is free, and holds them until the context ends.
+    def appending(self) -> Iterator[BinaryIO]:
+        """Open the file for `append`, and save the index after the block."""
+        self.path.parent.mkdir(parents=True, exist_ok=True)
+        with translate_disk_full(self.path), open(self.path, "ab", opener=partial(os.open, mode=0o600)) as file:
+            size = len(self.index.keys) * self.index.row_bytes
+            if file.tell() != size:
+                file.truncate(size)
+            length = len(self.index.keys) + len(self.index.failures)
+            yield file
+            if len(self.index.keys) + len(self.index.failures) > length:
+                self.save(file)
 
-        Each call first releases the previous reservation, so threads cannot deadlock.
+    def append(self, file: BinaryIO, key: str, row: bytes) -> None:
+        file.write(row)
+        self.index.keys.append(key)
+        self.index.checksums.append(zlib.crc32(row))
+
+    def save(self, file: BinaryIO) -> None:
+        file.flush()
+        os.fsync(file.fileno())
+        with atomic_write(self.index_path, mode=0o600) as index_file:
+            index_file.write(self.index.model_dump_json().encode())
+
+    def read(self, rows: Iterable[int]) -> Iterator[bytes]:
+        with self.path.open("rb") as file:
+            for row in rows:
+                file.seek(row * self.index.row_bytes)
+                yield file.read(self.index.row_bytes)
+
+    def is_intact(self, keys: Set[str]) -> bool:
+        """Whether the rows with these keys have their checksums."""
+        rows = [row for row, key in enumerate(self.index.keys) if key in keys]
+        return [*map(zlib.crc32, self.read(rows))] == [self.index.checksums[row] for row in rows]
+
+    def erase_others(self, keys: Set[str]) -> None:
+        """Overwrite every row that has none of these keys."""
+        index = self.index
+        rows = [row for row, key in enumerate(index.keys) if key not in keys and key != ERASED]
+        size = len(index.keys) * index.row_bytes
+        if not rows and self.path.stat().st_size <= size:
+            return
+        with translate_disk_full(self.path), self.path.open("r+b") as file:
+            file.truncate(size)
+            for row in rows:
+                file.seek(row * index.row_bytes)
+                file.write(bytes(index.row_bytes))
+                index.keys[row] = ERASED
+            self.save(file)
+
+    def close_gaps(self) -> None:
+        """Move the rows up over the erased ones. Unlike a copy, that needs no room on the disk."""
+        index = self.index
+        rows = [row for row, key in enumerate(index.keys) if key != ERASED]
+        first_gap = index.keys.index(ERASED)
+        self.index_path.unlink()  # after a crash, it would name the wrong rows
+        with translate_disk_full(self.path), self.path.open("r+b") as file:
+            file.seek(first_gap * index.row_bytes)
+            file.writelines(self.read(rows[first_gap:]))
+            file.truncate()
+            index.keys = [index.keys[row] for row in rows]
+            index.checksums = [index.checksums[row] for row in rows]
+            self.save(file)
+
+
+class DecodedCache:
+    """The entries in a folder that have the preprocessing of `input`."""
+
+    def __init__(self, folder: Path, input: Input) -> None:
+        self._folder = folder
+        self._input = input
+        self._row_bytes = 3 * input.size**2
+        settings = [input.size, input.values, input.window, input.percentiles, input.fit]
+        self._preprocessing = canonical_json(settings).decode()
+        self._entries = list[_Entry]()
+        for path in sorted(folder.glob("*.pixels")):
+            with suppress(FileNotFoundError, ValidationError):
+                index = _Index.model_validate_json(path.with_suffix(".json").read_bytes())
+                if index.preprocessing == self._preprocessing:
+                    self._entries.append(_Entry(path, index))
+
+    def decode(
+        self, image_refs: Sequence[ImageRef], ids: Sequence[ImageId], progress: ProgressCallback | None
+    ) -> tuple[torch.Tensor, Failures]:
+        """Return what `decode_all` does, but decode only the images that the cache lacks. An interrupted call resumes.
+
+        The pixels are those that `ids` name, whatever their files hold by now. Writing to them changes no file.
+
+        Raises:
+            ImagesChanged: a file that had to be decoded was moved or replaced since it was identified.
         """
-        reserved = 0
+        keys = [image.key for image in ids]
+        sources = [entry for entry in self._entries if not set(keys).isdisjoint(entry.index.keys)]
+        for entry in sources:
+            if ERASED in entry.index.keys:
+                entry.close_gaps()
+        self._drop_unusable(sources, keys)
+        known = self._rows().keys() | self._failures().keys()
+        missing = [position for position, key in enumerate(keys) if key not in known]
+        report = progress or (lambda _done, _total: None)
+        reasons = self._decode_missing(image_refs, ids, missing, report) if missing else {}
+        if not missing:
+            report(len(keys), len(keys))
 
-        def reserve(pixel_count: int) -> None:
-            nonlocal reserved
-            with self._changed:
-                self._free += reserved
-                reserved = 0
-                self._changed.notify_all()
-                self._changed.wait_for(lambda: pixel_count <= self._free)
-                self._free -= pixel_count
-                reserved = pixel_count
+        rows = self._rows()
+        failures = self._failures()
+        failed = [
+            (position, reasons.get(position) or DecodeFailure(image_refs[position][0], *failures[key]))
+            for position, key in enumerate(keys)
+            if key not in rows
+        ]
+        decoded = [key for key in keys if key in rows]
+        shape = (len(decoded), 3, self._input.size, self._input.size)
+        if not decoded:
+            return torch.empty(shape, dtype=torch.uint8), failed
+        entry = self._find(decoded) or self._assemble(keys)
+        with entry.path.open("rb") as file:
+            return map_tensor(file, shape, torch.uint8), failed
 
+    def missing_bytes(self, keys: Iterable[str]) -> int:
+        """Return how much larger a pruned cache must become for these images."""
+        known = self._rows().keys() | self._failures().keys()
+        return self._row_bytes * sum(key not in known for key in keys)
+
+    def unused_files(self, splits: Sequence[Sequence[str]]) -> list[Path]:
+        """List the files without which no image of these lists of keys would have to be decoded or copied again."""
+        rows = self._rows()
+        used = [entry for keys in splits if keys and (entry := self._find([key for key in keys if key in rows]))]
+        lacking = {key for keys in splits for key in keys}
+        for entry in (*used, *self._entries):
+            if provided := lacking & {*entry.index.keys, *entry.index.failures}:
+                used.append(entry)
+                lacking -= provided
+        needed = {path for entry in used for path in (entry.path, entry.index_path)}
+        return sorted(path for path in {*self._folder.glob("*")} - needed if _CACHE_FILE_NAME.fullmatch(path.name))
+
+    def prune(self, splits: Sequence[Sequence[str]]) -> None:
+        """Erase the pixels of every image that is in none of these lists of keys.
+
+        Tensors that hold such an image must not be used afterwards.
+        """
+        for path in self.unused_files(splits):
+            path.unlink()
+        self._entries = [entry for entry in self._entries if entry.path.exists()]
+        wanted = {key for keys in splits for key in keys}
+        for entry in self._entries:
+            entry.erase_others(wanted)
+
+    def _drop_unusable(self, sources: Sequence[_Entry], keys: Sequence[str]) -> None:
+        """Delete the damaged sources of these images; or all, if the disk has no room for copies of their rows."""
+        wanted = set(keys)
+        beginning = self._find_beginning(keys)
+        in_place = set(beginning.index.keys if beginning else ())
+        needs_copy = any(key not in in_place for key in wanted & self._rows().keys())
+        copy_bytes = len(keys) * self._row_bytes + self.missing_bytes(keys)
+        lacks_room = needs_copy and shutil.disk_usage(self._folder).free < copy_bytes
+        for entry in sources:
+            if lacks_room or not entry.is_intact(wanted):
+                entry.index_path.unlink()
+                entry.path.unlink()
+                self._entries.remove(entry)
+
+    def _decode_missing(
+        self, image_refs: Sequence[ImageRef], ids: Sequence[ImageId], missing: Sequence[int], report: ProgressCallback
+    ) -> dict[int, DecodeFailure]:
+        """Decode the images at the positions `missing` into an entry, and return the failures by position."""
+        keys = [image.key for image in ids]
+        entry = self._find_beginning(keys) or self._create(keys)
+        failures = {}
+        results = iter_decoded([image_refs[position] for position in missing], self._input)
+        with entry.appending() as file:
+            for done, (position, result) in enumerate(zip(missing, results, strict=True), 1):
+                report(len(ids) - len(missing) + done, len(ids))
+                path, frame = image_refs[position]
+                image = ids[position]
+                is_verified = self._verify(path, frame, image)
+                if isinstance(result, UnreadableData):
+                    failures[position] = failure = DecodeFailure.from_error(path, result)
+                    if is_verified and not result.is_transient:
+                        entry.index.failures[image.key] = failure.reason, failure.code
+                elif is_verified:
+                    entry.append(file, image.key, result.tobytes())
+                else:
+                    failures[position] = DecodeFailure(path, UNIDENTIFIED, DataErrorCode.READ_FAILED)
+                if done % CHECKPOINT_INTERVAL_IMAGES == 0:
+                    entry.save(file)
+        return failures
+
+    def _verify(self, path: Path, frame: int, image: ImageId) -> bool:
+        """Whether the file that was just decoded has this image. An export may have given its name to another."""
         try:
-            yield reserve
-        finally:
-            with self._changed:
-                self._free += reserved
-                self._changed.notify_all()
+            is_same = bool(image.key) and not has_changed(path, frame, image, self._input)
+        except OSError:
+            return False
+        if image.is_readable and not is_same:
+            raise ImagesChanged("images were moved or replaced while they were read", remedy="read them again")
+        return is_same
+
+    def _assemble(self, keys: Sequence[str]) -> _Entry:
+        """Copy the rows and failures with these keys into a new entry."""
+        rows = self._rows()
+        failures = self._failures()
+        entry = self._create(keys)
+        entry.index.failures = {key: failures[key] for key in keys if key in failures}
+        with entry.appending() as file:
+            for source, group in groupby((key for key in keys if key in rows), key=lambda key: rows[key][0]):
+                source_keys = [*group]
+                for key, row in zip(source_keys, source.read(rows[key][1] for key in source_keys), strict=True):
+                    entry.append(file, key, row)
+        return entry
+
+    def _create(self, keys: Sequence[str]) -> _Entry:
+        index = _Index(preprocessing=self._preprocessing, row_bytes=self._row_bytes)
+        names = (hashlib.sha256(canonical_json([self._preprocessing, keys, number])).hexdigest() for number in count())
+        taken = {entry.path.stem for entry in self._entries}
+        path = self._folder / f"{next(name for name in names if name not in taken)}.pixels"
+        for leftover in (path.with_suffix(".json"), path):
+            leftover.unlink(missing_ok=True)
+        self._entries.append(_Entry(path, index))
+        return self._entries[-1]
+
+    def _find(self, keys: Sequence[str]) -> _Entry | None:
+        return next((entry for entry in self._entries if entry.index.keys == keys), None)
+
+    def _find_beginning(self, keys: Sequence[str]) -> _Entry | None:
+        """Find an entry that these images continue, such as an interrupted one."""
+        failures = self._failures()
+        rows = [key for key in keys if key and key not in failures]
+        beginnings = (entry for entry in self._entries if entry.index.keys == rows[: len(entry.index.keys)])
+        return max(beginnings, key=lambda entry: len(entry.index.keys), default=None)
+
+    def _rows(self) -> Mapping[str, tuple[_Entry, int]]:
+        return {key: (entry, row) for entry in self._entries for row, key in enumerate(entry.index.keys)}
+
+    def _failures(self) -> Mapping[str, tuple[str, DataErrorCode]]:
+        return {key: failure for entry in self._entries for key, failure in entry.index.failures.items()}

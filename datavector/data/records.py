@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from datavector.errors import DataError, UsageError
 from datavector.labels import LABEL_SEPARATOR, NEGATIVE_PREFIX, UNNAMED_CLASSES, Classes, multilabel_classes
@@ -44,6 +44,29 @@ ImageRef = tuple[Path, int]
 """A file and a frame number, starting at 1; 0 for a single-frame file."""
 
 
+class ImageId(NamedTuple):
+    """What `datavector.data.image_identity` knows an image by. It is empty if the file cannot be read.
+
+    Attributes:
+        pixels: a digest of the stored pixels, which is the image's identity.
+        rendering: a digest of the metadata that change the decoded image. Another one is an edit of the same image.
+        stamp: the size and times with which the file was read; None if the digests are of an earlier reading.
+    """
+
+    pixels: str = ""
+    rendering: str = ""
+    stamp: tuple[int, int, int] | None = None
+
+    @property
+    def key(self) -> str:
+        """Images with the same key decode alike."""
+        return self.pixels + self.rendering
+
+    @property
+    def is_readable(self) -> bool:
+        return self.stamp is not None
+
+
 @dataclass(frozen=True, order=True)
 class ImageRecord:
     """One labelled sample: an image, or a case (several images with a study-level label).
@@ -59,6 +82,7 @@ class ImageRecord:
         extra_images: the remaining images of a case, in order. `path` and `frame` refer to the first image.
         series_kind: the kind of series that was selected automatically, such as "MR axial T1". "" if the user selected
             the series, and for image-level labels.
+        ids: one for each image; empty until the record is identified.
     """
 
     path: Path
@@ -70,11 +94,17 @@ class ImageRecord:
     study: str = field(default="", compare=False)
     extra_images: tuple[ImageRef, ...] = ()
     series_kind: str = field(default="", compare=False)
+    ids: tuple[ImageId, ...] = field(default=(), compare=False)
 
     @property
     def image_refs(self) -> tuple[ImageRef, ...]:
         """All images of the record, in order."""
         return ((self.path, self.frame), *self.extra_images)
+
+    @property
+    def pixels(self) -> tuple[str, ...]:
+        """The sorted digests of its images' pixels, as far as they are known. New names can reorder a case's images."""
+        return tuple(sorted(image.pixels for image in self.ids if image.pixels))
 
     def split_into_images(self) -> list[ImageRecord]:
         """Return one record per image of a case.
@@ -262,7 +292,7 @@ def _with_split(record: ImageRecord, split: str) -> ImageRecord:
     if record.split == split:
         return record
     other_fields = record.group, record.frame, record.subgroups, record.study, record.extra_images, record.series_kind
-    return ImageRecord(record.path, record.labels, split, *other_fields)
+    return ImageRecord(record.path, record.labels, split, *other_fields, record.ids)
 
 
 def _choose_test_set(

@@ -12,7 +12,7 @@ def draw_up_roster(agent, inputs):
     rows = [f"{record.path},{record.label},{record.group},{record.split}" for record in inputs.images]
     manifest.write_text("\n".join(["file,label,patient,split", *rows]))
     agent.settings = agent.settings.model_copy(update={"data": data.model_copy(update={"path": manifest})})
-    guard = ConsentGuard(agent.settings, inputs.base)
+    guard = ConsentGuard(agent.settings, inputs.base, agent.stop)
     review = guard.check()
     guard.draw_up_roster(review, inputs.images, inputs.images)
 

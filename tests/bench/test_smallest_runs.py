@@ -28,7 +28,7 @@ SMALLEST = {
     "speed.archive": ("--images 40 --tasks evaluate", {}, "Peak anonymous memory"),
     "privacy.averaging": ("{data}/knee --updates 1", {"EPOCHS": 1}, "Best combination"),
     "models.case_training": ("cost 2", {}, "MiB"),
-    "speed.consent": ("--images 40", {}, "DICOM folder"),
+    "speed.consent": ("--images 40", {}, "One objection"),
     "speed.cpu": ("", {"STEPS": 4}, "Ratio"),
     "speed.gpu": ("", {"NETWORKS": {"all": TINY, "last": TINY | {"blocks": 2}}, "GPU_ONLY_NETWORKS": {}}, "images/s"),
     "privacy.guarantee": ("--draws 20", {}, "0.7"),

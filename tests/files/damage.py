@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import errno
+import os
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 
 def damages(file: Path) -> Iterator[str]:
@@ -16,3 +20,17 @@ def damages(file: Path) -> Iterator[str]:
     file.write_bytes(bytes(len(original)))
     yield f"{file.name}: zeros"
     file.write_bytes(original)
+
+
+@contextmanager
+def read_errors(*paths: Path) -> Iterator[None]:
+    """Within the block, these files give EIO when they are opened for reading, as on a soft mount."""
+    open_file = open
+
+    def open_or_fail(file, mode="r", *arguments, **options):
+        if mode == "rb" and str(file) in map(str, paths):
+            raise OSError(errno.EIO, os.strerror(errno.EIO), str(file))
+        return open_file(file, mode, *arguments, **options)
+
+    with patch("io.open", open_or_fail), patch("builtins.open", open_or_fail):
+        yield

@@ -24,7 +24,9 @@ from datavector.training import settings, trainer
 # Field names become keys of stored files, or fields of protobuf messages.
 STORED_FIELDS = {
     disclosure_ledger.Entry: "time state what bytes sha256 to base version payload",
-    training_history.TrainingHistory: "format images unrevoked whole trained delivered seed",
+    training_history.TrainingHistory: (
+        "format images held_out unrevoked unrevoked_pixels labelled_pixels whole trained samples delivered seed"
+    ),
     offline_spool._SpoolState: "format site taken written",
     offline._ExchangeState: "format taken written answered",
     inbox.View: "policies vectors versions",

@@ -11,6 +11,8 @@ import pytest
 import yaml
 from PIL import Image
 
+from agent.consent.answers import Answers
+from agent.state_folder import StateFolder
 from aggregator.cluster.registry import KINDS, decode
 from aggregator.resources.version import newest_served
 from datavector import export_release
@@ -18,13 +20,14 @@ from datavector.release.graph.onnx_session import open_model
 from datavector.utils.fs import sha256_file
 from tests.integration.processes import ROOT, until
 from tests.released.conftest import RECORDED
-from tests.released.deployment import Deployment, stored_resources
+from tests.released.deployment import EVALUATOR, Deployment, stored_resources
 from tests.released.recording import RECORDINGS, SIMULATION
 
 KINDS_BY_NAME = {kind.kind_name: kind for kind in KINDS}
 ESSENTIAL_FIELDS = (("spec", "hospital"), ("spec", "consent"), ("spec", "artifact"), ("status", "phase"))
 WITHOUT_BACKUP = ("609bb02", "0d774f8", "5b3a581", "d6fc5a7", "fd211c7")
 WITHOUT_SIMULATION = (*WITHOUT_BACKUP, "0f5697a", "889db01", "f1e9f8d", "1ce9ec3", "2524efa")
+WITHOUT_EVALUATOR = (*WITHOUT_SIMULATION, "6ade160")
 CANNOT_RESUME = {"609bb02": "its checkpoints carry a digest of settings that are gone"}
 
 
@@ -109,6 +112,16 @@ def test_simulation_gains_a_row_without_training_again(recorded: Deployment):
     _, after = json.loads((folder / "results.json").read_text())["rows"]
     assert after["model"] == before["model"]
     assert {path: path.stat().st_mtime_ns for path in vectors} == vectors != {}
+
+
+@pytest.mark.parametrize("recording_name", [name for name in RECORDED if name[:7] not in WITHOUT_EVALUATOR])
+@pytest.mark.parametrize("hospital", ["north", EVALUATOR])
+def test_upgrade_is_no_objection(recorded: Deployment, hospital: str):
+    state = StateFolder(recorded.folder / hospital / "state")
+    report = state.page.read_bytes()
+    aggregator = recorded.start_aggregator(ROOT, suspend=True)
+    recorded.run_hospital(ROOT, hospital, aggregator.address, "agent", "--once").succeed()
+    assert (state.page.read_bytes(), Answers(state).has_closed_any()) == (report, False)
 
 
 def test_operator_decodes_resources_written_by_released_version(recorded: Deployment):

@@ -1,63 +1,57 @@
-"""An image is recognised under another name, and never mistaken for another patient's."""
+"""An image is recognised under another name and pseudonym, and never mistaken for another patient's."""
 
-import random
-from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
-from agent.consent.samples import EXCERPT_BYTES, Listing, describe_samples, match
-from datavector.data import ImageRecord
-
-BANNER = random.Random(0).randbytes(2 * EXCERPT_BYTES)  # all files end alike
+from agent.consent.samples import Matching, follow, list_records
+from datavector.data import ImageId, ImageRecord
 
 
-@pytest.fixture
-def records(tmp_path):
-    for number in range(3):
-        (tmp_path / f"{number}.dcm").write_bytes(bytes([number]) + BANNER)
-    return [ImageRecord(tmp_path / f"{number}.dcm", ("nevus",), "train", f"p{number}") for number in range(3)]
+def listings(text):
+    """Each word is FILES:PIXELS:PATIENT, with a character for each image. The pixels `?` cannot be read."""
+    records = []
+    for names, contents, patient in (word.split(":") for word in text.split()):
+        ids = tuple(ImageId() if pixels == "?" else ImageId(pixels, "", (0, 0, 0)) for pixels in contents)
+        others = tuple((Path(name), 0) for name in names[1:])
+        records.append(ImageRecord(Path(names[0]), ("nevus",), "", patient, extra_images=others, ids=ids))
+    return list_records(records)
 
 
-def describe(records):
-    return describe_samples(records, records, known=())
+CHANGES = {  # the records before and after, and the first file of each earlier one
+    "new names and pseudonyms": ("1:a:A 2:b:B", "1:b:A 2:a:B", "21"),
+    "the objector's name and pseudonym pass on": ("1:a:A 2:b:B", "1:b:A", "-1"),
+    "other pixels under the same name": ("1:a:A", "1:b:A", "-"),
+    "a twin objects": ("1:a:A 2:a:B", "2:a:B", "-2"),
+    "a twin objects, and the other is renamed": ("1:a:A 2:a:B", "1:a:B", "-1"),
+    "the same without patients": ("1:a: 2:a:", "3:a:", "--"),
+    "the same with new pseudonyms": ("1:a:A 2:a:B 3:c:C", "1:a:A 2:c:B", "--2"),
+    "twins are exported again": ("1:a:A 2:a:B", "3:a:X 4:a:Y", "34"),
+    "blank images follow their patients": ("1:a:A 2:x:A 3:b:B 4:x:B", "1:b:A 2:x:A 3:a:B 4:x:B", "3412"),
+    "a file cannot be read": ("1:a:A 2:b:B", "1:?:A", "1-"),
+    "an unreadable file is another patient's": ("1:a:A 2:b:B", "1:?:B", "--"),
+    "an unreadable file among renumbered ones": ("1:a: 2:b: 3:c:", "1:?: 2:c:", "--2"),
+    "a case loses an image": ("123:abc:A", "12:ab:A", "-"),
+    "a case has an unreadable image": ("123:abc:A", "123:a?c:A", "1"),
+    "a case has an unreadable and another image": ("123:abc:A", "123:a?d:A", "-"),
+    "a case's image becomes readable": ("123:a?c:A", "123:abc:A", "1"),
+}
 
 
-def matches(samples, records):
-    return [listing and listing.record for listing in match(samples, [*map(Listing, records)])]
+@pytest.mark.parametrize("change", CHANGES)
+def test_samples_are_matched_one_to_one(change):
+    before, after, expected = CHANGES[change]
+    matching = Matching([listing.sample for listing in listings(before)], listings(after))
+    assert "".join(listing.record.path.name if listing else "-" for listing in matching.listings) == expected
 
 
-def test_unchanged_files_are_not_opened(records, monkeypatch):
-    samples = describe(records)
-    monkeypatch.delattr("agent.consent.samples._hash_excerpts")
-    assert matches(samples, records) == records
-    assert describe_samples(records, records, known=samples) == samples
+def test_twin_that_is_not_on_the_roster_does_not_stand_in_for_an_objector():
+    objector, _ = listings("1:a:A 2:a:B")
+    assert Matching([objector.sample], listings("3:a:B")).missing == [objector.sample]
 
 
-def test_new_file_with_the_same_end_does_not_stand_in_for_an_objector(records):
-    assert matches(describe(records[:2]), records[1:]) == [None, records[1]]
-
-
-def test_consenting_duplicate_does_not_stand_in_for_an_objector(records):
-    records[1].path.write_bytes(records[0].path.read_bytes())
-    assert matches(describe(records[:2]), records[1:2]) == [None, records[1]]
-
-
-@pytest.mark.parametrize("patient", ["p0", "another"])
-def test_replaced_file_is_the_same_sample_only_for_the_same_patient(records, patient):
-    samples = describe(records[:1])
-    records[0].path.write_bytes(b"other pixels")
-    current = replace(records[0], group=patient)
-    assert matches(samples, [current]) == [current if patient == "p0" else None]
-
-
-def test_link_without_its_target_is_gone(records, tmp_path):
-    link = replace(records[0], path=tmp_path / "link.dcm")
-    link.path.symlink_to(records[0].path)
-    samples = describe([link])
-    records[0].path.unlink()
-    assert matches(samples, [link]) == [None]
-
-
-def test_case_that_loses_an_image_is_excluded(records):
-    case = replace(records[0], extra_images=((records[1].path, 0), (records[2].path, 0)))
-    assert matches(describe([case]), [replace(case, extra_images=case.extra_images[:1])]) == [None]
+def test_renamed_case_keeps_the_order_of_its_images():
+    (before,), (after,) = map(listings, ("123:abc:A", "456:cab:B"))
+    sample, record = follow(before.sample, after, unread=set())
+    assert [path.name for path, _ in record.image_refs] == ["5", "6", "4"]
+    assert (sample.images, sample.is_edited) == (before.sample.images, False)

@@ -10,12 +10,14 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from agent.data.patient_recognition import Role
 from agent.data.splits import assign_splits, choose_test_fraction
-from agent.data.training_history import TrainingHistory
+from agent.data.training_history import EMPTY, TrainingHistory
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
+from datavector.artifacts.base_model import Input
 from datavector.artifacts.training_recipe import CNN_RECIPE, full_fine_tuning_recipe
-from datavector.data import ImageDataset, ImageRecord
+from datavector.data import ImageDataset, ImageId, ImageRecord
 from datavector.labels import Classes
 from tests.agent.conftest import DAMAGED_JSON, make_agent_settings
 
@@ -41,7 +43,7 @@ def record_training(settings: AgentSettings, records: list[ImageRecord]) -> dict
     splits = split_records(records, settings)
     state = StateFolder(settings.state)
     TrainingHistory.read(state).after_training(
-        splits["train"] + splits["val"], settings.require_data().folder, "0" * 64
+        ImageDataset(splits["train"] + splits["val"]), settings.require_data().folder, "0" * 64
     ).write(state)
     return splits
 
@@ -74,46 +76,92 @@ def test_trained_images_stay_out_of_test_split_after_move_and_new_patient_ids(tm
     assert not {record.group.removeprefix("P") for record in after["test"]} & trained
 
 
-def write_images(folder: Path, names: Sequence[str]) -> list[ImageRecord]:
-    """Write one image per patient. The pixels depend on the position in `names`, not on the name."""
-    records = []
-    for number, name in enumerate(names):
-        path = folder / f"{name}.png"
-        pixels = np.random.default_rng(number).integers(0, 255, (8, 8, 3), np.uint8)
-        path.parent.mkdir(exist_ok=True)
-        Image.fromarray(pixels).save(path)
-        records.append(ImageRecord(path, (CLASSES[number % 3],), "", name))
-    return records
+def patients(text: str, split: str = "") -> list[ImageRecord]:
+    """Each word is PATIENT:PIXELS, with a character for each image."""
+    words = (word.split(":") for word in text.split())
+    return [
+        ImageRecord(Path(f"{patient}{pixels}.png"), ("a",), split, patient, ids=(ImageId(pixels),))
+        for patient, images in words
+        for pixels in images
+    ]
 
 
-def test_history_recognizes_renamed_images_by_content(tmp_path: Path) -> None:
-    history = TrainingHistory.read(StateFolder(tmp_path)).after_training(
-        write_images(tmp_path / "old", ["P1", "P2"]), tmp_path / "old", "0" * 64
+def history_of(trained: str, held_out: str = "", history: TrainingHistory = EMPTY) -> TrainingHistory:
+    return history.after_training(
+        ImageDataset(patients(trained, "train") + patients(held_out, "test")), Path(), trained
     )
-    renamed = write_images(tmp_path / "new", ["X7", "X8", "X9"])
-    assert [history.contains(record, tmp_path / "new") for record in renamed] == [True, True, False]
-    assert not history.has_removed_images(renamed, tmp_path / "new")
-    assert history.has_removed_images(renamed[1:], tmp_path / "new")
 
 
-def test_removal_of_image_with_trailing_zeros_is_detected(tmp_path: Path) -> None:
-    records = write_images(tmp_path / "data", ["P1", "P2"])
-    with records[0].path.open("ab") as file:
-        file.write(bytes(1 << 15))
-    history = TrainingHistory.read(StateFolder(tmp_path)).after_training(records, tmp_path / "data", "0" * 64)
-    assert history.has_removed_images(records[1:], tmp_path / "data")
-    assert not history.has_removed_images(records, tmp_path / "data")
+EXPORTS = {  # after a training on A:ax B:b that held out C:cx D:d; then who counts as trained, and as held out
+    "new pseudonyms": ("E:ax F:b G:cx H:d I:i", "EF", "GH"),
+    "the same pseudonyms for other patients": ("D:ax C:b B:cx A:d", "CD", "AB"),
+    "an objector's pseudonym passes on": ("D:ax B:cx C:d", "D", "BC"),
+    "a new image under a new pseudonym": ("E:an F:b G:cm H:d", "EF", "GH"),
+    "transcoded images": ("A:1 B:2 C:3 D:4", "AB", "CD"),
+    "two patients are one": ("A:ax C:cx D:bd", "AD", "C"),
+    "a test image is of a trained patient who has no other": ("A:ax B:d C:cx", "AB", "C"),
+    "a blank image marks nobody": ("A:ax B:b C:cx D:dx E:ex", "AB", "CD"),
+    "a second export lies beside the first": ("A:ax B:b C:cx D:d E:ax F:b G:cx H:d", "ABEF", "CDGH"),
+}
 
 
-def test_removed_images_are_reported_until_withdrawal(tmp_path: Path) -> None:
-    records = write_images(tmp_path / "data", ["P1", "P2", "P3"])
-    state = StateFolder(tmp_path)
-    TrainingHistory.read(state).after_training(records, tmp_path / "data", "0" * 64).write(state)
-    assert TrainingHistory.read(state).has_removed_images(records[1:], tmp_path / "data")
-    assert not TrainingHistory.read(state).has_removed_images(records, tmp_path / "data")
-    after = TrainingHistory.read(state).after_withdrawal().after_training(records[1:], tmp_path / "data", "1" * 64)
-    assert not after.has_removed_images(records[1:], tmp_path / "data")
-    assert after.contains(records[0], tmp_path / "data"), "other hospitals' models may have learned from it"
+@pytest.mark.parametrize("export", EXPORTS)
+def test_history_recognises_patients_by_their_images(export: str) -> None:
+    current, *expected = EXPORTS[export]
+    splits = history_of("A:ax B:b", "C:cx D:d").find_splits(patients(current), Path())
+    assert [{path.name[0] for path, _ in images} for images in splits] == [*map(set, expected)]
+
+
+def test_running_numbers_that_move_up_at_the_end_keep_the_test_split() -> None:
+    history = history_of("1:a 2:b 3:c 4:d 5:e 7:g", "6:f")
+    assert history.find_splits(patients("1:a 2:b 3:c 4:d 5:f 6:g"), Path())[1] == {(Path("5f.png"), 0)}
+
+
+def test_history_keeps_a_new_pseudonym_after_the_image_is_gone() -> None:
+    history, _ = history_of("A:a B:b").follow(patients("E:a F:b"), Path())
+    assert history.find_splits(patients("E:n"), Path())[0] == {(Path("En.png"), 0)}
+
+
+@pytest.mark.parametrize(
+    ("current", "is_whole"),
+    [
+        ("A:abc B:d N:n", True),
+        ("A:abc", True),
+        ("A:123 B:4 C:5", True),
+        ("A:a B:d C:e N:n", True),
+        ("A:abc N:n", False),
+    ],
+)
+def test_history_is_incomplete_if_over_a_fifth_vanish_and_unknown_patients_appear(current: str, is_whole: bool) -> None:
+    history, _ = history_of("A:abc B:d C:e").follow(patients(current), Path())
+    assert history.whole == is_whole
+
+
+def test_removed_images_are_reported_until_withdrawal() -> None:
+    history = history_of("A:a B:b C:c")
+    assert history.has_removed_images(patients("A:b B:c C:n"))
+    assert not history.has_removed_images(patients("X:a Y:b Z:c"))
+    after = history_of("B:b C:c", history=history.after_withdrawal())
+    assert not after.has_removed_images(patients("B:b C:c"))
+    assert after.find_splits(patients("X:a"), Path())[0], "other hospitals' models may have learned from it"
+
+
+def test_older_history_gains_the_pixels_of_renamed_files(tmp_path: Path) -> None:
+    def write(names: str, splits: Sequence[str]) -> ImageDataset:
+        records = [
+            ImageRecord(tmp_path / f"{name}.png", ("a",), split) for name, split in zip(names, splits, strict=True)
+        ]
+        for number, record in enumerate(records):
+            Image.fromarray(np.random.default_rng(number).integers(0, 255, (8, 8, 3), np.uint8)).save(record.path)
+        return ImageDataset(records)
+
+    old = EMPTY.after_training(write("12", ["train", "test"]), tmp_path, "0").model_copy(
+        update={"unrevoked_pixels": None}
+    )
+    records = write("213", 3 * [""]).identified(Input(8, (0.5,) * 3, (0.5,) * 3)).records
+    history, recognition = old.follow(records, tmp_path)
+    assert [recognition.records(role) for role in (Role.TRAINED, Role.HELD_OUT)] == [records[:1], records[1:2]]
+    assert (history.has_removed_images(records), history.has_removed_images(records[1:])) == (False, True)
 
 
 @pytest.mark.parametrize("content", DAMAGED_JSON)

@@ -1,70 +1,162 @@
-"""A hospital's images. Each has its number as its colour, so that a test knows it from its pixels under any name."""
+"""A hospital's images. Each has a number as its colour, so that a test knows it from its pixels under any name."""
 
+import errno
+import os
+from dataclasses import dataclass
 from itertools import count
+from pathlib import Path
 
+import numpy as np
 from PIL import Image
+from PIL.PngImagePlugin import PngInfo
+
+from tests.files.dicom import write_dicom
 
 CLASSES = ("melanoma", "nevus")
 SIZE = 42
+BLANK = 255
 
 
-def numbers_in(pixels) -> frozenset[int]:
-    """The numbers of decoded images, shape (images, 3, size, size)."""
-    return frozenset(pixels[:, 0, 0, 0].tolist())
+@dataclass(eq=False)
+class Scan:
+    """An image, and the truth about it.
+
+    Attributes:
+        answers: its rows' cells in the column `consent`.
+        is_confusable: whether nothing tells it from its twin any more.
+    """
+
+    colour: int
+    patient: int
+    path: Path
+    answers: tuple[str, ...] = ("yes",)
+    is_confusable: bool = False
+
+    @property
+    def is_excluded(self) -> bool:
+        return self.answers != ("yes",)
 
 
 class Archive:
-    """Class folders, with or without a manifest that has a column `consent`.
+    """Class folders of PNG or DICOM files, with or without a manifest that has a column `consent`.
 
     Attributes:
-        files: by number.
-        excluded: the numbers of all patients who have objected.
+        scans: those that have a file, or will once `pending` is written.
+        changes: how many exclusions and edits there have been.
+        failing: the scans whose files give read errors.
     """
 
-    def __init__(self, folder, *, has_manifest):
+    def __init__(self, folder, random, *, has_manifest, is_dicom):
         self.folder = folder
         self.manifest = folder / "manifest.csv" if has_manifest else None
-        self.files = {}
-        self.excluded = set()
+        self.has_patient_ids = has_manifest or is_dicom
+        self.scans = []
+        self.pending = []
+        self.failing = []
+        self.changes = self.additions = self.objections = 0
         self.is_away = False
-        self._without_row = set()
-        self._numbers = count()
+        self._random = random
+        self._is_dicom = is_dicom
+        self._pseudonyms = {}
+        self._patients = count()
         self._names = count()
         for label in CLASSES:
             (folder / label).mkdir(parents=True)
         self.add(60)
+        for scan in self.scans[:4]:
+            self._add(scan.colour, next(self._patients), scan.path.parent.name)
+        for scan in self.scans[4:12] if self.has_patient_ids else ():
+            self._add(BLANK, scan.patient, scan.path.parent.name)
+        self._write_manifest()
 
     @property
-    def consenting(self) -> list[int]:
-        return sorted(self.files.keys() - self.excluded)
+    def consenting(self) -> list[Scan]:
+        return [scan for scan in self.scans if not scan.is_excluded]
+
+    def twins(self, scan) -> list[Scan]:
+        return [other for other in self.consenting if other.colour == scan.colour != BLANK and other is not scan]
+
+    def open(self, open_file, file, mode="r", *arguments, **options):
+        """Stands in for `open`."""
+        if mode == "rb" and any(str(file) == str(scan.path) for scan in self.failing):
+            raise OSError(errno.EIO, os.strerror(errno.EIO), str(file))
+        return open_file(file, mode, *arguments, **options)
+
+    # --- Additions, exclusions and edits
 
     def add(self, images):
         for _ in range(images):
-            number = next(self._numbers)
-            self.files[number] = self._new_path(CLASSES[number % 2])
-            Image.new("RGB", (SIZE, SIZE), (number, 200 * (number % 2), 90)).save(self.files[number])
+            patient = next(self._patients)
+            self._add(patient, patient, CLASSES[patient % 2])
         self._write_manifest()
 
-    def exclude(self, number, *, deletes_row):
-        self.excluded.add(number)
-        if not self.manifest:
-            self.files.pop(number).unlink()
-        elif deletes_row:
-            self._without_row.add(number)
+    def add_twin(self, scan):
+        """Give a new patient an equal image. If `scan` goes before the agent has looked, that is like a new export."""
+        self._add(scan.colour, next(self._patients), scan.path.parent.name)
+        self._confuse(scan)
         self._write_manifest()
 
-    def exclude_and_renumber(self, number):
+    def exclude(self, patient, answers=()):
+        self.changes += 1
+        for scan in self._of(patient):
+            self.objections += 1
+            scan.answers = answers
+            if not self.manifest:
+                self._delete(scan)
+        self._write_manifest()
+
+    def exclude_and_renumber(self, scan):
         """Give the objector's file name to another patient, as an export that numbers its files does."""
-        self.excluded.add(number)
-        path = self.files.pop(number)
-        heir = max(other for other in self.consenting if self.files[other].parent == path.parent)
-        self.files[heir] = self.files[heir].replace(path)
+        self.exclude(scan.patient)
+        if self.manifest:
+            self._delete(scan)
+        candidates = [other for other in (*self.consenting, *self.failing) if not other.is_excluded]
+        *_, heir = (other for other in candidates if other.path.parent == scan.path.parent)
+        self._rename(heir, scan.path)
+        scan.is_confusable |= heir.is_confusable
+
+    def move(self, scan, *, relabels):
+        self.changes += relabels
+        self._rename(scan, self._new_path(CLASSES[CLASSES.index(scan.path.parent.name) ^ relabels]))
+
+    def merge(self, patient, into):
+        """Find that two patients are one."""
+        self.changes += 1
+        for scan in self._of(patient):
+            scan.patient = into
+            self._write(scan)
         self._write_manifest()
 
-    def move(self, number, *, relabels):
-        index = CLASSES.index(self.files[number].parent.name)
-        self.files[number] = self.files[number].rename(self._new_path(CLASSES[index ^ relabels]))
+    # --- What changes no image
+
+    def export(self):
+        """Write all files again, with new UIDs, and with the names and pseudonyms of other patients."""
+        patients = sorted({scan.patient for scan in self.scans})
+        self._pseudonyms = dict(zip(patients, self._random.sample(patients, len(patients)), strict=True))
+        names = self._random.sample([scan.path.name for scan in self.scans], len(self.scans))
+        for scan in self.scans:
+            scan.path.unlink()
+        for scan, name in zip(self.scans, names, strict=True):
+            scan.path = scan.path.with_name(name)
+            self._confuse(scan)
+            self._write(scan)
         self._write_manifest()
+
+    def chmod(self):
+        for scan in self.scans:
+            scan.path.chmod(0o640)
+
+    def begin_refill(self):
+        """Be an export that has emptied the folder, and has written all but the last files again."""
+        self.pending = self._random.sample(self.consenting, 5)
+        for scan in self.pending:
+            scan.path.unlink()
+        self._write_manifest()
+
+    def refill(self):
+        if self.pending:
+            self._write(self.pending.pop())
+            self._write_manifest()
 
     def go_away(self):
         """Lose the manifest, or else the drive with one class."""
@@ -76,14 +168,53 @@ class Archive:
             self.folder.with_name("away").rename(self.manifest or self.folder / CLASSES[0])
         self.is_away = False
 
+    # --- Files
+
+    def _of(self, patient):
+        return [scan for scan in self.scans if scan.patient == patient]
+
+    def _add(self, colour, patient, label):
+        self.additions += 1
+        self.scans.append(Scan(colour, patient, self._new_path(label)))
+        self._write(self.scans[-1])
+
+    def _delete(self, scan):
+        self.scans.remove(scan)
+        self.failing = [other for other in self.failing if other is not scan]
+        scan.path.unlink()
+
+    def _rename(self, scan, path):
+        scan.path = scan.path.rename(path)
+        if not self.has_patient_ids:
+            for other in self.scans:
+                self._confuse(other)
+        self._write_manifest()
+
+    def _confuse(self, scan):
+        for twin in self.twins(scan):
+            scan.is_confusable = twin.is_confusable = True
+
     def _new_path(self, label):
-        return self.folder / label / f"{next(self._names):03}.png"
+        return self.folder / label / f"IM{next(self._names):03}{'' if self._is_dicom else '.png'}"
+
+    def _pseudonym(self, scan):
+        return f"p{self._pseudonyms.get(scan.patient, scan.patient)}"
+
+    def _write(self, scan):
+        pixels = np.full((SIZE, SIZE, 3), (scan.colour, 200 * (scan.colour % 2), 90), np.uint8)
+        if self._is_dicom:
+            write_dicom(scan.path, pixels, PatientID=self._pseudonym(scan), Modality="XC")
+        else:
+            metadata = PngInfo()
+            metadata.add_text("Comment", self._pseudonym(scan))
+            Image.fromarray(pixels).save(scan.path, pnginfo=metadata)
 
     def _write_manifest(self):
         rows = [
-            f"{path.relative_to(self.folder)},{path.parent.name},p{number},{'no' if number in self.excluded else 'yes'}"
-            for number, path in self.files.items()
-            if number not in self._without_row
+            f"{scan.path.relative_to(self.folder)},{scan.path.parent.name},{self._pseudonym(scan)},{answer}"
+            for scan in self.scans
+            if scan not in self.pending
+            for answer in scan.answers
         ]
         if self.manifest:
             self.manifest.write_text("\n".join(["file,label,patient,consent", *rows]))

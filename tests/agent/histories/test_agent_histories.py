@@ -1,9 +1,12 @@
 """Random histories of the real agent: its loop, state folder, ledger, trainer and transport. HISTORIES=300 runs more.
 
-Events happen while it sleeps, after an epoch, during an outage, and before a report or a bundle leaves.
+Events happen while it sleeps, after an epoch, between two looks at its images, during an outage, and
+before a report or a bundle leaves.
 """
 
+import builtins
 import errno
+import io
 import os
 import random
 import threading
@@ -21,7 +24,7 @@ from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import Ledger
 from datavector.artifacts.base_model import BASE_GRAPH_FILE
 from datavector.errors import DataVectorError, Interrupted, Unreachable
-from tests.agent.histories.archive import CLASSES, SIZE, Archive
+from tests.agent.histories.archive import BLANK, CLASSES, SIZE, Archive
 from tests.agent.histories.scripted_receiver import ScriptedReceiver
 from tests.agent.histories.witness import Witness, wrap
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
@@ -29,8 +32,8 @@ from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 pytestmark = pytest.mark.slow
 
 MODES = ("running", "once", "offline", "guest", "watching", "evaluating")
-EVENTS = 50
-MAX_OBJECTIONS = 8  # more could need data.allow_fewer_images
+EVENTS = 70
+MAX_OBJECTIONS = 7  # images; more could need data.allow_fewer_images
 CALM_POLLS = 15  # longer than the longest back-off
 
 
@@ -45,12 +48,14 @@ class History:
         self.random = random.Random(seed)
         self.mode = MODES[seed % len(MODES)]
         self.trains = self.mode not in ("guest", "evaluating")
-        self.archive = Archive(folder / "images", has_manifest=not self.trains or self.random.random() < 0.7)
+        has_manifest = not self.trains or self.random.random() < 0.6
+        is_dicom = self.random.random() < 0.5
+        self.archive = Archive(folder / "images", self.random, has_manifest=has_manifest, is_dicom=is_dicom)
         self.has_filter = bool(self.archive.manifest) and self.random.random() < 0.6
         self.aggregator = serving.receiver
         self.relay = relay
         self.events_left = EVENTS
-        self.troubles = dict.fromkeys(("archive away", "outage", "full disk", "daytime"), 0)
+        self.troubles = dict.fromkeys(("archive away", "outage", "full disk", "daytime", "read errors"), 0)
         self.writes_until_kill = None
         self.settings = AgentSettings(
             aggregator=serving.address,
@@ -69,6 +74,8 @@ class History:
         for name in ("state", "stick"):
             (folder / name).mkdir()
         self.witness = Witness(monkeypatch, self.archive, self.aggregator.backbones, self.happen, self._on_call)
+        for module in (io, builtins):
+            wrap(monkeypatch, module, "open", self.archive.open)
         wrap(monkeypatch, os, "fsync", self._on_write)
         for module in ("agent.training.time_window", "agent.participant.tasks"):
             monkeypatch.setattr(f"{module}.is_within_hours", lambda _: not self.troubles["daytime"])
@@ -83,9 +90,12 @@ class History:
         self.troubles = {name: max(0, left - 1) * bool(self.events_left) for name, left in self.troubles.items()}
         if not self.troubles["archive away"]:
             self.archive.come_back()
+        if not self.troubles["read errors"]:
+            self.archive.failing = []
+        self.archive.refill()
         if self.events_left:
             self.events_left -= 1
-            self.random.choices((self._change_images, self._request, self._begin_trouble), (3, 4, 2))[0]()
+            self.random.choices((self._change_images, self._request, self._begin_trouble), (5, 4, 3))[0]()
         self._agent_thread = agent_thread
 
     def _choose(self, *events):
@@ -95,19 +105,36 @@ class History:
 
     def _change_images(self):
         archive = self.archive
-        if archive.is_away:
+        if archive.is_away or archive.pending:
             return
-        number = self.random.choice(archive.consenting)
-        objections = ("objection", "objection", "renumbering") * (len(archive.excluded) < MAX_OBJECTIONS)
-        match self._choose(*objections, "new images", "renaming", "relabelling"):
+        # A single file that is renamed while it cannot be read is beyond recognition.
+        scans = [scan for scan in archive.consenting if scan.colour != BLANK and scan not in archive.failing]
+        (scan,) = self.random.choices(scans, [5 if archive.twins(scan) else 1 for scan in scans])
+        objections = ("objection", "objection", "renumbering") * (archive.objections < MAX_OBJECTIONS)
+        edits = ("relabelling", *["merge"] * (archive.has_patient_ids and not archive.failing))
+        match self._choose(
+            *objections, *edits, "new images", "twin", "renaming", "export", "export", "refill", "chmod"
+        ):
             case "objection":
-                archive.exclude(number, deletes_row=not self.has_filter or self.random.random() < 0.3)
+                rows = self._choose((), ("no",), ("yes", "no"), ("no", "yes")) if self.has_filter else ()
+                archive.exclude(scan.patient, rows)
             case "renumbering":
-                archive.exclude_and_renumber(number)
+                archive.exclude_and_renumber(scan)
+            case "merge":
+                first, second = self.random.sample([scan for scan in scans if not archive.twins(scan)], 2)
+                archive.merge(first.patient, into=second.patient)
             case "new images":
                 archive.add(2)
+            case "twin":
+                archive.add_twin(scan)
+            case "export":
+                archive.export()
+            case "refill":
+                archive.begin_refill()
+            case "chmod":
+                archive.chmod()
             case event:
-                archive.move(number, relabels=event == "relabelling")
+                archive.move(scan, relabels=event == "relabelling")
 
     def _request(self):
         aggregator = self.aggregator
@@ -133,9 +160,14 @@ class History:
             return
         if trouble == "archive away":
             # Without a filter, an agent that has never worked with the archive cannot miss a part of it.
-            if self.archive.is_away or not (self.has_filter or self.witness.images_by_work):
+            if self.archive.is_away or self.archive.pending or not (self.has_filter or self.witness.images_by_work):
                 return
             self.archive.go_away()
+        if trouble == "read errors":
+            if self.archive.is_away or self.archive.pending or self.archive.failing:
+                return
+            self.archive.failing = self.random.sample(self.archive.consenting, 2)
+            self.archive.chmod()  # or the agent would not open them
         self.troubles[trouble] = self.random.randint(1, 4)
 
     def _on_write(self, _fsync, _descriptor):
@@ -198,7 +230,7 @@ class History:
 
         def has_ended():
             nonlocal last_version, calm_polls
-            if self.events_left or any(self.troubles.values()):
+            if self.events_left or any(self.troubles.values()) or self.archive.pending:
                 return False
             self.writes_until_kill = None
             last_version = last_version or self._ask_for_everything()
@@ -229,6 +261,7 @@ def serving(start_receiver, tmp_path, monkeypatch):
     register_tiny_dinov2(monkeypatch)
     monkeypatch.setattr("tests.peers.serving.Receiver", ScriptedReceiver)
     monkeypatch.setattr("agent.training.image_watch.DAY", 0)
+    monkeypatch.setattr("agent.consent.guard.TRAINING_CHECK_SECONDS", 0)
     monkeypatch.setattr(Ledger, "recent", lambda *_: [])  # as if a day passed between tasks
     monkeypatch.setattr(ReleaseEvaluator, "_write_local_report", lambda *_: None)  # it would take most of the time
     base = small_base(tmp_path / "base", CLASSES, SIZE)

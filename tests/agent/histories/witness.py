@@ -1,10 +1,17 @@
-"""Watches what an agent reads and sends, by the pixels and the bytes, and asserts the promises about consent."""
+"""Watches what an agent reads and sends, by the pixels and the bytes, and asserts the promises about consent.
+
+- No work leaves that has read an excluded image, and no question is answered both before and after an exclusion.
+- No work is discarded without a real exclusion or edit.
+- No trained patient is tested.
+"""
 
 import hashlib
 from contextlib import contextmanager
 
 import datavector.training.train
 from agent.consent import guard
+from agent.consent.errors import WorkOutdated
+from agent.consent.roster_state import Untrained
 from agent.evaluation import evaluator, guest_evaluator
 from agent.training import finetune
 from agent.transport import offline_spool
@@ -13,7 +20,6 @@ from agent.transport.connection import Connection
 from datavector.data import ImageDataset
 from datavector.wire.names import EvaluationReport
 from datavector.wire.v1.exchange_pb2 import Part, VectorInfo
-from tests.agent.histories.archive import numbers_in
 
 
 class Witness:
@@ -34,7 +40,11 @@ class Witness:
         self._meanwhile = meanwhile
         self._on_call = on_call
         self._images_by_question = {}
-        self._read = frozenset()
+        self._read = self._tested = frozenset()
+        self._tested_by_report = {}
+        self._trained = set()
+        self._changes_at_check = self._changes_at_permit = 0
+        self._changes_at_roster = self._first_training = None
         for owner, name, wrapper in (
             (ImageDataset, "decode", self._decode),
             (datavector.training.train, "train", self._train),
@@ -42,26 +52,45 @@ class Witness:
             (evaluator.ReleaseEvaluator, "evaluate", self._evaluate),
             (guest_evaluator.GuestEvaluator, "evaluate", self._evaluate),
             (Client, "submit_evaluation", self._submit_evaluation),
-            (guard, "erase_caches_and_reports", self._erase),
+            (guard, "erase_reports", self._discard),
+            (guard, "discard_spooled_work", self._discard),
+            (guard.ConsentGuard, "check", self._check),
+            (guard.ConsentGuard, "permit", self._permit),
+            (guard.ConsentGuard, "draw_up_roster", self._draw_up_roster),
+            (guard.Permit, "require_valid", self._require_valid),
             (Connection, "unary", self._unary),
             (offline_spool, "write_bundle", self._write_bundle),
         ):
             wrap(monkeypatch, owner, name, wrapper)
 
+    def _scans(self, images):
+        by_path = {scan.path: scan for scan in self._archive.scans}
+        scans = [by_path[record.path] for record in images.records]
+        assert [scan.colour for scan in scans] == images.images[:, 0, 0, 0].tolist(), "a record has other pixels"
+        return frozenset(scans)
+
     def _decode(self, decode, *arguments, **options):
         images = decode(*arguments, **options)
-        self._read |= numbers_in(images.images)
-        assert not numbers_in(images.images) & self._archive.excluded, "a task begins with an excluded image"
+        scans = self._scans(images)
+        self._read |= scans
+        if {record.split for record in images.records} == {"test"}:
+            self._tested = scans
+        assert not [scan for scan in scans if scan.is_excluded], "a task begins with an excluded image"
         return images
 
-    def _train(self, train, base, training, validation, *arguments, on_epoch, **options):
-        self._read = numbers_in(training.images) | numbers_in(validation.images)
+    def _train(self, train, base, training, validation, settings, folder, *, on_epoch, **options):
+        self._read = self._scans(training) | self._scans(validation)
+        colours = training.images[:, 0, 0, 0].tolist()
+        is_first = folder.parent.name == "state"
+        assert not is_first or self._first_training in (None, colours), "a training cannot resume"
 
         def after_epoch(report):
+            if is_first:
+                self._first_training = colours
             on_epoch(report)
             self._meanwhile()
 
-        return train(base, training, validation, *arguments, on_epoch=after_epoch, **options)
+        return train(base, training, validation, settings, folder, on_epoch=after_epoch, **options)
 
     def _write_vector(self, write, *arguments):
         sha256 = write(*arguments)
@@ -69,18 +98,48 @@ class Witness:
         return sha256
 
     def _evaluate(self, evaluate, *arguments):
-        self._read = frozenset()
+        self._read = self._tested = frozenset()
         return evaluate(*arguments)
 
     def _submit_evaluation(self, complete, client, report, base):
         if self._read:  # otherwise it is a refusal, or a guest's earlier answer
             self.images_by_work[sha256_of(report)] = self._read
+            self._tested_by_report[sha256_of(report)] = self._tested
         self._meanwhile()
         return complete(client, report, base)
 
-    def _erase(self, erase, state):
+    def _discard(self, discard, state):
         assert not self._archive.is_away, "work is discarded although consent cannot be checked"
-        erase(state)
+        assert self._archive.changes > self._changes_at_check, "work is discarded without an exclusion or edit"
+        discard(state)
+
+    def _check(self, check, consent_guard):
+        review = check(consent_guard)
+        if not self._archive.failing:
+            self._changes_at_check = self._archive.changes
+        return review
+
+    def _permit(self, permit, *arguments):
+        granted = permit(*arguments)
+        self._changes_at_permit = self._changes_at_check
+        return granted
+
+    def _require_valid(self, require_valid, *arguments):
+        try:
+            require_valid(*arguments)
+        except WorkOutdated:
+            assert self._archive.changes > self._changes_at_permit, "a task is repeated without an exclusion or edit"
+            raise
+
+    def _draw_up_roster(self, draw_up, consent_guard, review, listed, assigned):
+        archive = self._archive
+        changes = archive.changes, archive.additions
+        has_training = not isinstance(review.roster.state, Untrained)
+        assert not (has_training and changes == self._changes_at_roster), "a vector is replaced for no reason"
+        self._first_training = None
+        draw_up(consent_guard, review, listed, assigned)
+        has_all_images = len(listed) == len(archive.consenting) and not archive.failing
+        self._changes_at_roster = changes if has_all_images else None
 
     def _unary(self, unary, client, method, request, reply_type):
         self._on_call(is_reply=False)
@@ -105,18 +164,35 @@ class Witness:
     def _leaves(self, message):
         if isinstance(message, VectorInfo):
             self._assert_consent(self.images_by_work[message.sha256])
+            self._trained |= self.images_by_work[message.sha256]
         elif isinstance(message, EvaluationReport) and not message.refusal:
             images = self.images_by_work[sha256_of(message)]
             self._assert_consent(images)
+            if message.HasField("validation"):
+                self._assert_independence(message)
             backbone = self._backbones[message.version]
             for field, subject in (("validation", message.version), ("sums", backbone), ("guest", backbone)):
                 if message.HasField(field):
                     earlier = self._images_by_question.setdefault((field, subject), set())
-                    assert not earlier & self._archive.excluded, f"{field} is sent before and after an exclusion"
+                    assert not self._excluded(earlier), f"{field} is sent before and after an exclusion"
                     earlier |= images
 
+    def _assert_independence(self, report):
+        tested = self._tested_by_report[sha256_of(report)]
+        trained_patients = {scan.patient for scan in self._trained if not scan.is_confusable}
+        assert not [scan for scan in tested if scan.patient in trained_patients], "a trained patient is tested"
+        assert not report.touched, "the test split is lost"
+
+    def _excluded(self, scans):
+        """Of equal images that nothing tells apart, any may stand in for the others."""
+
+        def has_stand_in(scan):
+            return scan.is_confusable and bool(self._archive.twins(scan))
+
+        return [scan for scan in scans if scan.is_excluded and not has_stand_in(scan)]
+
     def _assert_consent(self, images):
-        assert not images & self._archive.excluded, "work leaves that has read an excluded image"
+        assert not self._excluded(images), "work leaves that has read an excluded image"
         assert not self._archive.is_away, "work leaves although consent cannot be checked"
 
 

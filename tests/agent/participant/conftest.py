@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
+import datavector.training.train
 from agent.metrics import Metrics
 from agent.participant import Loop, Participant
 from agent.runtime import Agent
@@ -29,6 +30,7 @@ def receiver(start_receiver, tmp_path_factory, monkeypatch):
 
     register_tiny_dinov2(monkeypatch)
     monkeypatch.setattr("agent.training.image_watch.DAY", 0)
+    monkeypatch.setattr("agent.consent.guard.ConsentGuard._wait_for_second_look", lambda _: None)
     return start_receiver(BaseModel.load(build_once("recovery", tmp_path_factory, make)), poll_seconds=60)
 
 
@@ -40,7 +42,7 @@ class Hospital:
         self.folder = agent.settings.data.path
         self._receiver = receiver
         self.objectors = set()
-        self._patients = {}
+        self.patients = {}
         self.restart()
 
     def restart(self, **data) -> None:
@@ -60,7 +62,7 @@ class Hospital:
         self.objectors.update(objectors)
         rows = ["file,label,patient,consent"]
         for file in self.files:
-            patient = self._patients.setdefault(file.read_bytes(), f"patient{len(self._patients)}")
+            patient = self.patients.setdefault(file.read_bytes(), f"patient{len(self.patients)}")
             rows.append(f"{file},{file.parent.name},{patient},{'no' if file in self.objectors else 'yes'}")
         (self.folder / "manifest.csv").write_text("\n".join(rows))
 
@@ -107,3 +109,40 @@ def hospital(receiver, connect, authority, tmp_path):
         return Hospital(Agent(settings, client, Metrics()), receiver)
 
     return make
+
+
+@pytest.fixture
+def trainings(monkeypatch):
+    """The files of each call of the trainer."""
+    files = []
+    train = datavector.training.train.train
+
+    def record(base, images, *arguments, **options):
+        files.append([image.path for image in images.records])
+        return train(base, images, *arguments, **options)
+
+    monkeypatch.setattr(datavector.training.train, "train", record)
+    return files
+
+
+@pytest.fixture
+def consenting(hospital):
+    """A factory for hospitals with a manifest, and a filter on its column `consent`."""
+
+    def make(name, **options):
+        member = hospital(name, **{"watch": False, **options})
+        member.write_manifest()
+        member.restart(filter={"consent": "yes"})
+        return member
+
+    return make
+
+
+@pytest.fixture
+def north(consenting, receiver, trainings):
+    """A hospital that is about to be asked for an evaluation and a retraining. `trainings[0]` is its first one."""
+    north = consenting("north")
+    north.run(1)
+    consenting("south").run(1)
+    receiver.release()
+    return north

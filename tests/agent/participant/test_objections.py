@@ -4,56 +4,20 @@ import shutil
 from unittest.mock import Mock
 
 import pytest
+from PIL import Image
 
 import datavector.training.train
+from agent.consent.errors import ConsentUnknown
 from agent.consent.guard import EARLIER_UPLOADS
-from agent.consent.review import ConsentUnknown
 from agent.participant.preparation import preview_images
 from agent.training import retraining
 from aggregator.resources.version import newest_served
 from datavector.artifacts.base_model import BaseModel
-from datavector.data import ImageDataset
+from datavector.data import ImageDataset, ImageRecord, parallel_decode
 from datavector.utils.fs import write_json
 from datavector.wire.causes import Cause
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture
-def trainings(monkeypatch):
-    """The files of each call of the trainer."""
-    files = []
-    train = datavector.training.train.train
-
-    def record(base, images, *arguments, **options):
-        files.append([image.path for image in images.records])
-        return train(base, images, *arguments, **options)
-
-    monkeypatch.setattr(datavector.training.train, "train", record)
-    return files
-
-
-@pytest.fixture
-def consenting(hospital):
-    """A factory for hospitals with a manifest, and a filter on its column `consent`."""
-
-    def make(name, **options):
-        member = hospital(name, **{"watch": False, **options})
-        member.write_manifest()
-        member.restart(filter={"consent": "yes"})
-        return member
-
-    return make
-
-
-@pytest.fixture
-def north(consenting, receiver, trainings):
-    """A hospital that is about to be asked for an evaluation and a retraining. `trainings[0]` is its first one."""
-    north = consenting("north")
-    north.run(1)
-    consenting("south").run(1)
-    receiver.release()
-    return north
 
 
 def state_files(hospital):
@@ -61,9 +25,15 @@ def state_files(hospital):
     return {str(path.relative_to(root)): path.read_bytes() for path in root.rglob("*") if path.is_file()}
 
 
+def decoded_pixels(hospital, file) -> bytes:
+    base = BaseModel.load(next(hospital.agent.state.root.glob("bases/*/")))
+    images = ImageDataset([ImageRecord(file, (file.parent.name,))], base.classes).decode(base.input)
+    return images.images.numpy().tobytes()
+
+
 def add_image(hospital):
     first = hospital.files[0]
-    first.with_stem("new").write_bytes(first.read_bytes() + b"new")
+    Image.open(first).rotate(90).save(first.with_stem("new"))
     hospital.write_manifest()
 
 
@@ -113,8 +83,8 @@ def test_objection_erases_derived_files_and_refits_the_local_head(north, receive
     north.run(1)
     write_json(north.agent.state.releases, [str(shutil.copytree(receiver.store.release(version), tmp_path / "model"))])
     before = state_files(north)
-    derived = {name for name in before if name.startswith(("images/", "baselines/", "local-heads/", "evaluation."))}
-    assert {name.partition("/")[0] for name in derived} >= {"images", "baselines", "local-heads", "evaluation.html"}
+    derived = {name for name in before if name.startswith(("baselines/", "local-heads/", "evaluation."))}
+    assert {name.partition("/")[0] for name in derived} >= {"baselines", "local-heads", "evaluation.html"}
     north.write_manifest(trainings[0][0])
     north.run_once()
     after = state_files(north)
@@ -216,26 +186,63 @@ def test_training_restarts_only_for_its_own_images(consenting, trainings, caplog
     assert (f"starts from the beginning, because {reason}" in caplog.text) == bool(reason)
 
 
-def test_work_that_read_an_objector_under_another_name_is_not_sent(north, trainings, monkeypatch, tmp_path):
+@pytest.mark.parametrize("is_cached", [True, False])
+def test_task_reads_no_objector_who_takes_another_name_meanwhile(north, trainings, monkeypatch, tmp_path, is_cached):
     objector, other, *_ = trainings[0]
     north.write_manifest(objector)
     fine_tune = retraining.fine_tune
-    vectors = []
+    refused, allowed = (decoded_pixels(north, file) for file in (objector, other))
+    read = set()
 
     def swap_names_and_train(*arguments, **options):
-        if not vectors:
+        if objector in north.objectors:
+            if not is_cached:
+                shutil.rmtree(north.agent.state.images)
             parked = objector.rename(tmp_path / "parked")
             other.rename(objector)
             north.objectors = {parked.rename(other)}
             north.write_manifest()
         images, sha256 = fine_tune(*arguments, **options)
-        vectors.append(sha256)
+        read.update(image.tobytes() for image in images.images.numpy())
         return images, sha256
 
     monkeypatch.setattr(retraining, "fine_tune", swap_names_and_train)
     north.run_once()
-    sent = {sha256 for _, sha256 in north.agent.state.ledger.vectors()}
-    assert [sha256 in sent for sha256 in vectors] == [False, True]
+    assert (refused in read, allowed in read, len(north.agent.state.ledger.vectors())) == (False, True, 2)
+
+
+def test_objection_erases_only_the_objectors_pixels_and_decodes_nothing(north, trainings, monkeypatch):
+    north.run(1)
+    objector, other = (decoded_pixels(north, file) for file in trainings[0][:2])
+    north.write_manifest(trainings[0][0])
+    monkeypatch.delattr(parallel_decode, "read_images")
+    north.run_once()
+    stored = b"".join(state_files(north).values())
+    assert (objector in stored, other in stored) == (False, True)
+    trainings[0][1].rename(north.files[-1].with_stem("relabelled"))
+    north.write_manifest()
+    north.run_once()
+    assert north.first_vectors == 2
+
+
+def test_long_training_ends_at_an_objection_and_reports_the_third_restart(consenting, trainings, monkeypatch, caplog):
+    monkeypatch.setattr("agent.consent.guard.TRAINING_CHECK_SECONDS", 0)
+    north = consenting("north", epochs=2)
+    north.agent.metrics.epoch.set = lambda _: north.write_manifest(trainings[-1][0])
+    north.run(3)
+    assert (len(trainings), "epoch 2 of" in caplog.text, north.status.failure) == (3, False, "")
+    assert caplog.text.count("apply objections in batches") == 1
+
+    failures = []
+    train = datavector.training.train.train
+
+    def note_failure_and_train(*arguments, **options):
+        failures.append(north.status.failure)
+        return train(*arguments, **options)
+
+    monkeypatch.setattr(datavector.training.train, "train", note_failure_and_train)
+    north.run_once()
+    assert (failures, north.first_vectors, north.status.failure) == ([Cause.OTHER], 1, "")
 
 
 def test_objection_between_updates_replaces_the_vector_in_the_next_one(consenting, receiver, trainings):

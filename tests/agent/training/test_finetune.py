@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from google.protobuf.json_format import MessageToJson
 
+from agent.data.training_history import TrainingHistory
 from agent.metrics import Metrics
 from agent.runtime import Agent
 from agent.settings import Training
@@ -21,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 
 def make_inputs(base: BaseModel, records: list[ImageRecord]) -> TrainingInputs:
-    return TrainingInputs(PolicyInfo(), base, ImageDataset(records, base.classes))
+    return TrainingInputs(PolicyInfo(), base, ImageDataset(records, base.classes).identified(base.input))
 
 
 def test_only_requested_split_is_decoded(base, records, tmp_path):
@@ -45,8 +46,8 @@ def test_stale_decoded_images_are_removed_from_cache(base, records, tmp_path):
     load_images(agent, make_inputs(base, valid[1:]), ("train", "val"))
     second = {path.name for path in StateFolder(settings.state).images.iterdir()}
     assert len(second) == 4
-    assert len(second & first) == 2  # the validation images are unchanged
-    assert len(training.images) == 3  # images in use stay readable
+    sizes = [path.stat().st_size for path in StateFolder(settings.state).images.glob("*.pixels")]
+    assert sizes == 2 * [validation.images.numel()]
 
 
 def test_corrupt_image_limit_applies_across_all_splits(base, records, tmp_path):
@@ -60,12 +61,12 @@ def test_corrupt_image_limit_applies_across_all_splits(base, records, tmp_path):
         load_images(Agent(settings, None, Metrics()), inputs, ("train", "val"))
 
 
-def test_stop_interrupts_decoding_and_leaves_no_cache_file(base, records, tmp_path):
+def test_stop_interrupts_decoding_and_leaves_no_cache_entry(base, records, tmp_path):
     agent = Agent(make_agent_settings(tmp_path / "state", tmp_path / "data", max_corrupt=0.5), None, Metrics())
     agent.stop.set()
     with pytest.raises(Interrupted, match="while processing images"):
         load_images(agent, make_inputs(base, records), ("train",))
-    assert list(StateFolder(agent.settings.state).images.glob("*.pixels")) == []
+    assert list(StateFolder(agent.settings.state).images.glob("*.json")) == []
 
 
 def test_unrelated_file_in_image_cache_is_kept(base, records, tmp_path):
@@ -101,6 +102,18 @@ def test_restart_gives_same_vector_after_any_state_file_is_corrupted(base, recor
     for file in files:
         for damage in damages(file):
             assert train_vector(agent, inputs) == first, damage
+
+
+def test_history_stays_complete_if_the_agent_ends_before_the_announcement(base, records, tmp_path, monkeypatch):
+    settings = make_agent_settings(tmp_path / "state", tmp_path / "data")
+    agent = Agent(settings.model_copy(update={"training": Training(epochs=1, device="cpu")}), None, Metrics())
+    train_vector(agent, make_inputs(base, records[2:]))
+    monkeypatch.setattr(agent.state.ledger, "announcements", lambda _: [{"sampleCount": 2}])
+    announcement = agent.state.announcement.read_bytes()
+    train_vector(agent, make_inputs(base, records[1:]))
+    agent.state.announcement.write_bytes(announcement)
+    train_vector(agent, make_inputs(base, records[1:]))
+    assert TrainingHistory.read(agent.state).whole
 
 
 def test_announcement_suppresses_small_class_counts(base, records, tmp_path):

@@ -1,11 +1,12 @@
 from __future__ import annotations
 
-import json
 import os
+import random
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -13,13 +14,15 @@ import torch
 from PIL import Image
 
 from datavector.artifacts.base_model import Input
-from datavector.data import ImageDataset, ImageRecord, decoded_cache
-from datavector.data.decoded_cache import DECODE_BATCH_SIZE, cache_size, unused_caches
-from datavector.errors import DataError, DataErrorCode
+from datavector.data import ImageDataset, ImageRecord, decoded_cache, parallel_decode
+from datavector.data.parallel_decode import DECODE_BATCH_SIZE
+from datavector.errors import DataError, DataErrorCode, ImagesChanged
 from datavector.labels import Classes
+from tests.files.damage import read_errors
 
 CLASSES = Classes("ab")
 INPUT = Input(16, (0.5,) * 3, (0.5,) * 3)
+ROW_BYTES = 3 * 16 * 16
 WriteImage = Callable[..., Path]
 
 
@@ -50,19 +53,12 @@ def test_decode_preserves_record_order_and_labels(records: list[ImageRecord]) ->
     assert torch.equal(decoded.images, ImageDataset(records, CLASSES).decode(INPUT).images.flip(0))
 
 
-def test_cache_stores_error_codes_and_loads_old_metadata_without_them(
-    records: list[ImageRecord], tmp_path: Path
-) -> None:
+def test_cache_stores_error_codes(records: list[ImageRecord], tmp_path: Path) -> None:
     records[3].path.write_bytes(b"")
     images = ImageDataset(records, CLASSES)
     (failure,) = images.decode(INPUT, cache=tmp_path / "cache").corrupt
     assert failure.code is DataErrorCode.EMPTY_FILE
     assert images.decode(INPUT, cache=tmp_path / "cache").corrupt == (failure,)
-    (metadata_file,) = (tmp_path / "cache").glob("*.json")
-    content = json.loads(metadata_file.read_text())
-    del content["codes"]  # as 0.13 wrote it
-    metadata_file.write_text(json.dumps(content))
-    assert images.decode(INPUT, cache=tmp_path / "cache").corrupt == (failure._replace(code=DataErrorCode.OTHER),)
 
 
 def test_corrupt_image_is_reported_and_skipped(records: list[ImageRecord]) -> None:
@@ -120,22 +116,69 @@ def test_cache_files_have_mode_0600(records: list[ImageRecord], tmp_path: Path) 
     assert {path.stat().st_mode & 0o777 for path in (tmp_path / "cache").iterdir()} == {0o600}
 
 
+def for_training(records: list[ImageRecord]) -> ImageDataset:
+    return ImageDataset([replace(record, split="train") for record in records], CLASSES).identified(INPUT)
+
+
+@pytest.fixture
+def decoder(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    monkeypatch.setattr(parallel_decode, "read_images", Mock(wraps=parallel_decode.read_images))
+    return parallel_decode.read_images
+
+
 def test_cache_reports_required_bytes_and_unused_files(records: list[ImageRecord], tmp_path: Path) -> None:
     cache = tmp_path / "cache"
-    assert cache_size(ImageDataset(records).image_refs, INPUT, cache) == 20 * 3 * 16 * 16
-    for subset in (records[:10], records[10:]):
-        ImageDataset(subset, CLASSES).decode(INPUT, cache=cache)
-        assert cache_size(ImageDataset(subset).image_refs, INPUT, cache) == 0
-    assert (
-        unused_caches([ImageDataset(records[:10]).image_refs, ImageDataset(records[10:]).image_refs], INPUT, cache)
-        == []
-    )
-    unused = unused_caches([ImageDataset(records[:10]).image_refs], INPUT, cache)
-    assert sorted(path.suffix for path in unused) == [".json", ".pixels"]
-    for path in unused:
-        path.unlink()
-    assert cache_size(ImageDataset(records[:10]).image_refs, INPUT, cache) == 0
-    assert unused_caches([ImageDataset(records).image_refs], INPUT, tmp_path / "absent") == []
+    assert for_training(records).cache_requirements(INPUT, cache) == (20 * ROW_BYTES, 0)
+    first, second = map(for_training, (records[:10], records[10:]))
+    for subset in (first, second):
+        subset.decode(INPUT, cache=cache)
+    assert for_training(records).cache_requirements(INPUT, cache) == (0, 0)
+    assert first.cache_requirements(INPUT, cache)[1] > 10 * ROW_BYTES
+    first.prune_cache(INPUT, cache)
+    assert sorted(path.suffix for path in cache.iterdir()) == [".json", ".pixels"]
+    assert for_training(records).cache_requirements(INPUT, cache) == (10 * ROW_BYTES, 0)
+
+
+def test_random_lists_of_images_decode_only_what_the_cache_lacks(records, tmp_path, decoder) -> None:
+    truncate(records[0].path)
+    rows = dict(zip(records[1:], ImageDataset(records, CLASSES).decode(INPUT).images.numpy(), strict=True))
+    choose = random.Random(0)
+    cache = tmp_path / "cache"
+    cached = set()
+    for _ in range(40):
+        chosen = choose.choice((sorted, list))(choose.choices(records, k=choose.randint(1, 30)))
+        if choose.random() < 0.7:
+            for_training(chosen).prune_cache(INPUT, cache)
+            cached &= {*chosen}
+            stored = b"".join(map(Path.read_bytes, cache.glob("*.pixels")))
+            assert {record for record, row in rows.items() if row.tobytes() in stored} == cached - {records[0]}
+        decoder.reset_mock()
+        decoded = for_training(chosen).decode(INPUT, cache=cache, max_corrupt=1)
+        assert decoded.images.numpy().tobytes() == b"".join(
+            rows[record].tobytes() for record in chosen if record in rows
+        )
+        assert {call.args[0][0][0] for call in decoder.call_args_list} <= {
+            record.path for record in {records[0], *chosen} - (cached - {records[0]})
+        }
+        cached |= {*chosen}
+
+
+def test_removal_needs_no_room_on_the_disk_but_another_order_does(records, tmp_path, decoder, monkeypatch) -> None:
+    cache = tmp_path / "cache"
+    expected = for_training(records).decode(INPUT, cache=cache).images[1:].clone()
+    monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=0))
+    for_training(records[1:]).prune_cache(INPUT, cache)
+    assert torch.equal(for_training(records[1:]).decode(INPUT, cache=cache).images, expected)
+    assert decoder.call_count == 20
+    assert torch.equal(for_training(records[:0:-1]).decode(INPUT, cache=cache).images, expected.flip(0))
+    assert (decoder.call_count, len([*cache.glob("*.pixels")])) == (39, 1)
+
+
+def test_file_that_is_replaced_after_its_identification_is_not_decoded(records, tmp_path) -> None:
+    images = for_training(records[:2])
+    records[2].path.replace(records[0].path)
+    with pytest.raises(ImagesChanged):
+        images.decode(INPUT, cache=tmp_path / "cache")
 
 
 def test_changed_file_or_input_size_invalidates_cache(
@@ -158,27 +201,12 @@ def test_truncated_cache_file_is_rebuilt(records: list[ImageRecord], tmp_path: P
     assert torch.equal(ImageDataset(records, CLASSES).decode(INPUT, cache=tmp_path / "cache").images, first)
 
 
-@pytest.mark.skipif(not Path("/proc/self/mem").exists(), reason="this system has no file that cannot be read")
-def test_cached_io_error_is_retried_once_file_is_readable(
-    records: list[ImageRecord], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    records[3].path.unlink()
-    records[3].path.symlink_to("/proc/self/mem")  # reading offset 0 is an I/O error, even for root
-    cache = tmp_path / "cache"
-
-    def steps() -> int:
-        steps: list[tuple[int, int]] = []
-        decoded = ImageDataset(records, CLASSES).decode(INPUT, cache=cache, progress=lambda *step: steps.append(step))
-        assert "Input/output error" in decoded.corrupt[0][1]
-        assert len(decoded) == len(records) - 1
-        return len(steps)
-
-    assert [steps(), steps()] == [len(records), 1]
-    monkeypatch.setattr(decoded_cache, "is_readable_file", lambda _: True)
-    assert unused_caches([ImageDataset(records).image_refs], INPUT, cache) == sorted(cache.iterdir()), (
-        "stale cache files are reported as unused"
-    )
-    assert steps() == len(records)
+def test_read_error_is_never_cached(records: list[ImageRecord], tmp_path: Path, decoder: Mock) -> None:
+    images = for_training(records)
+    with read_errors(records[3].path):
+        (failure,) = images.decode(INPUT, cache=tmp_path / "cache").corrupt
+    assert "Input/output error" in failure.reason
+    assert (len(images.decode(INPUT, cache=tmp_path / "cache")), decoder.call_count) == (20, 21)
 
 
 def test_non_utf8_file_names_round_trip_through_cache(records: list[ImageRecord], tmp_path: Path) -> None:
@@ -243,12 +271,11 @@ def test_interrupted_decode_resumes_from_checkpoint(
             assert [failure.path for failure in decoded.corrupt] == [records[2].path]
         return steps[0]
 
-    assert [decode(11), decode(18)] == [1, 9]
-    assert unused_caches([ImageDataset(records).image_refs], INPUT, cache) == []
-    assert cache_size(ImageDataset(records).image_refs, INPUT, cache) < len(records) * 3 * 16 * 16
-    [partial_file] = cache.glob("*.part")
+    assert [decode(11), decode(18)] == [1, 8], "the damaged file is tried again"
+    assert for_training(records).cache_requirements(INPUT, cache) == (6 * ROW_BYTES, 0)
+    [partial_file] = cache.glob("*.pixels")
     partial_file.write_bytes(bytes(partial_file.stat().st_size))  # zeroed, as after a power failure
-    assert [decode(13), decode(0)] == [1, 13]
+    assert [decode(13), decode(0)] == [1, 12]
     assert sorted(path.suffix for path in cache.iterdir()) == [".json", ".pixels"]
 
 
@@ -289,7 +316,7 @@ def test_cache_key_depends_on_resize_mode_but_not_on_mirroring(records: list[Ima
 def test_all_images_decode_when_workers_share_small_pixel_budget(
     write_image: WriteImage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(decoded_cache, "MAX_IMAGE_PIXELS", 1000)
-    monkeypatch.setattr(decoded_cache, "available_cores", lambda: 8)
+    monkeypatch.setattr(parallel_decode, "MAX_IMAGE_PIXELS", 1000)
+    monkeypatch.setattr(parallel_decode, "available_cores", lambda: 8)
     path = write_image("a/1.png", (1, 2, 3), (30, 30))
     assert len(ImageDataset([ImageRecord(path, ("a",))] * 40, CLASSES).decode(INPUT)) == 40

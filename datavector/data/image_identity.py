@@ -1,0 +1,244 @@
+"""One identity for an image: its stored pixels. Names, UIDs, pseudonyms, permissions and times are no part of it.
+
+    known = KnownFiles.load(path)
+    with known.serving_headers():
+        records = read_records(source, options)
+    records = known.identify(records, base.input)
+
+The agent's roster, its training history and the cache of decoded images all go by the resulting `ImageRecord.ids`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import time
+from collections.abc import Sequence, Set
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from importlib import metadata
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+from pydantic import BaseModel, ValidationError
+
+from datavector.artifacts.base_model import Input
+from datavector.data.decode import read_images
+from datavector.data.index.dicom_headers import read_header_if_dicom, reading_headers_with
+from datavector.data.io.dicom import DicomInfo
+from datavector.data.io.stored_pixels import DIGEST_LENGTH, FileDigest, digest_file
+from datavector.data.records import ImageId, ImageRecord
+from datavector.errors import UnreadableData
+from datavector.utils.console import ProgressCallback
+from datavector.utils.cpu_memory import available_cores
+from datavector.utils.fs import atomic_write
+
+BATCH_FILES = 64  # a stop signal takes effect between batches
+SAVE_SECONDS = 60  # how much hashing a killed process loses
+RENDERING_LENGTH = 8  # hexadecimal digits; only the versions of one image must differ in them
+
+
+class _Stamp(NamedTuple):
+    """While these stay the same, a file is not opened again. A copy can keep the first two, but never the last."""
+
+    size: int
+    mtime_ns: int
+    ctime_ns: int
+
+    @classmethod
+    def of(cls, path: Path) -> _Stamp:
+        status = path.stat()
+        return cls(status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+
+
+class _Record(BaseModel):
+    """The stored form of `KnownFiles`. Its keys are digests of paths.
+
+    Attributes:
+        version: of the DataVector that has parsed the headers. Another may find more in them.
+    """
+
+    format: Literal["datavector-files/1"] = "datavector-files/1"
+    version: str = ""
+    digests: dict[str, tuple[_Stamp, FileDigest]] = {}
+    headers: dict[str, tuple[_Stamp, DicomInfo]] = {}
+
+
+class KnownFiles:
+    """The digests and DICOM headers of a hospital's files, as they were last read. No failure is remembered.
+
+    A file that cannot be read now is taken to be what it was, unless its size or modification time has changed.
+
+    Attributes:
+        unreadable: the files that gave a read error, or are damaged.
+        unknown: those of them that are not taken for what they were, each with a digest of its name, size and time.
+    """
+
+    def __init__(self, record: _Record | None = None, save_to: Path | None = None) -> None:
+        self._record = record or _Record()
+        self._saved = self._snapshot()
+        self._save_to = save_to
+        self._identified = dict[str, Path]()
+        self._headers = dict[str, tuple[_Stamp, DicomInfo]]()  # those that an index has asked for
+        self.unreadable = set[Path]()
+        self.unknown = dict[Path, str]()
+
+    @classmethod
+    def load(cls, path: Path, *, read_only: bool = False) -> KnownFiles:
+        """Read what an earlier `identify` has saved. Without it, all files are read again."""
+        try:
+            record = _Record.model_validate_json(path.read_bytes())
+        except (OSError, ValidationError):
+            record = _Record()
+        version = metadata.version("datavector")
+        if record.version != version:
+            record = _Record(version=version, digests=record.digests)
+        return cls(record, None if read_only else path)
+
+    def serving_headers(self) -> AbstractContextManager[None]:
+        """Within the block, an index takes its DICOM headers from here. So a read error changes no patient or case."""
+        return reading_headers_with(self._read_header)
+
+    def identify(
+        self, records: Sequence[ImageRecord], input: Input, progress: ProgressCallback = lambda _done, _total: None
+    ) -> list[ImageRecord]:
+        """Return the records with their `ids`. An interrupted call resumes."""
+        last_frames = dict(image_ref for record in records for image_ref in record.image_refs)
+        keys = {path: path_digest(path) for path in last_frames}
+        files = dict[Path, tuple[_Stamp | None, FileDigest | None]]()
+        for path, key in keys.items():
+            known = self._record.digests.get(key)
+            if known and _try_stamp(path) == known[0]:
+                files[path] = known
+        pending = [path for path in keys if path not in files]
+        self._identified = {key: path for path, key in keys.items()}
+        self._record.headers |= self._needed_headers()
+        saved_at = time.monotonic()
+        try:
+            with ThreadPoolExecutor(available_cores()) as pool:
+                for start in range(0, len(pending), BATCH_FILES):
+                    batch = pending[start : start + BATCH_FILES]
+                    digests = pool.map(lambda path: self._read_digest(path, last_frames[path], input), batch)
+                    files.update(zip(batch, digests, strict=True))
+                    progress(start + len(batch), len(pending))
+                    if time.monotonic() > saved_at + SAVE_SECONDS:
+                        self._save()
+                        saved_at = time.monotonic()
+        finally:
+            self._save()
+        return [
+            replace(record, ids=tuple(_image_id(*files[path], frame, input) for path, frame in record.image_refs))
+            for record in records
+        ]
+
+    def are_untouched(self, path_digests: Set[str]) -> bool:
+        """Whether these files, which are no longer listed, still lie unchanged beside the identified ones."""
+        folders = {path.parent for path in self._identified.values()} if path_digests else ()
+        paths = {path_digest(path): path for folder in folders for path in folder.glob("*")}
+        known = self._record.digests
+        unlisted = (paths.keys() & known.keys()) - self._identified.keys()
+        return path_digests <= unlisted and all(_try_stamp(paths[key]) == known[key][0] for key in path_digests)
+
+    def forget_others(self) -> None:
+        """Forget the files that were not identified, nor belong to the study of one."""
+        record = self._record
+        record.digests = {key: known for key, known in record.digests.items() if key in self._identified}
+        record.headers = self._needed_headers()
+        self._save()
+
+    def _needed_headers(self) -> dict[str, tuple[_Stamp, DicomInfo]]:
+        """A study's other files decide what its case consists of. No header of an unlisted study is stored."""
+        studies = {header.study for key, (_, header) in self._headers.items() if key in self._identified} - {""}
+        return {
+            key: known for key, known in self._headers.items() if key in self._identified or known[1].study in studies
+        }
+
+    def _read_digest(self, path: Path, frame: int, input: Input) -> tuple[_Stamp | None, FileDigest | None]:
+        """Return a file's digest if it is known, with its stamp if it is readable."""
+        key = path_digest(path)
+        try:
+            stamp = _Stamp.of(path)
+            file = digest_file(path)
+        except FileNotFoundError:
+            return None, None
+        except OSError:
+            known_stamp, known_file = self._record.digests.get(key, (None, None))
+            self._note_unreadable(path, known_stamp)
+            return None, None if path in self.unknown else known_file
+        if file.is_malformed and isinstance(next(read_images([(path, frame)], input)), UnreadableData):
+            self._note_unreadable(path, None)
+        if path in self.unknown:  # also if only its header has failed: it may be listed for the wrong patient
+            return None, None
+        self._record.digests[key] = stamp, file
+        return stamp, file
+
+    def _read_header(self, path: Path) -> DicomInfo | None:
+        """Return a file's header; if it has become unreadable, the last one, so that it stays in the index."""
+        key = path_digest(path)
+        known = self._headers.get(key) or self._record.headers.get(key)
+        try:
+            stamp = _Stamp.of(path)
+            header = known[1] if known and known[0] == stamp else read_header_if_dicom(path)
+            if header:
+                known = stamp, header
+            elif known and digest_file(path).is_malformed:
+                self._note_unreadable(path, None)
+            else:
+                return None
+        except FileNotFoundError:
+            return None
+        except OSError:
+            self._note_unreadable(path, known[0] if known else None)
+        if known:
+            self._headers[key] = known
+        return known[1] if known else None
+
+    def _note_unreadable(self, path: Path, known: _Stamp | None) -> None:
+        self.unreadable.add(path)
+        stamp = _try_stamp(path) or known
+        size_and_time = stamp[:2] if stamp else None
+        if known is None or size_and_time != known[:2]:
+            self.unknown[path] = short_digest(str(path), str(size_and_time))
+
+    def _snapshot(self) -> object:
+        return dict(self._record.digests), dict(self._record.headers)
+
+    def _save(self) -> None:
+        if self._save_to and self._snapshot() != self._saved:
+            with atomic_write(self._save_to, mode=0o600) as file:
+                file.write(self._record.model_dump_json().encode())
+            self._saved = self._snapshot()
+
+
+def has_changed(path: Path, frame: int, image: ImageId, input: Input) -> bool:
+    """Whether a file is gone, or has another image than when it was identified. Raise OSError if that is unknown."""
+    try:
+        stamp = _Stamp.of(path)
+        return stamp != image.stamp and _image_id(stamp, digest_file(path), frame, input).key != image.key
+    except FileNotFoundError:
+        return True
+
+
+def short_digest(*parts: str) -> str:
+    """Hash names or labels, to keep them out of stored files. It is unsalted, so a guess can be confirmed."""
+    return hashlib.sha256("\0".join(parts).encode(errors="surrogateescape")).hexdigest()[:DIGEST_LENGTH]
+
+
+def _image_id(stamp: _Stamp | None, file: FileDigest | None, frame: int, input: Input) -> ImageId:
+    if file is None:
+        return ImageId()
+    pixels = short_digest(file.pixels, str(frame)) if frame > 1 else file.pixels
+    window = "" if input.values == "measured" else file.window
+    return ImageId(pixels, short_digest(file.rendering, window, str(frame))[:RENDERING_LENGTH], stamp)
+
+
+def path_digest(path: Path) -> str:
+    return short_digest(os.fspath(path))
+
+
+def _try_stamp(path: Path) -> _Stamp | None:
+    try:
+        return _Stamp.of(path)
+    except OSError:
+        return None

@@ -1,0 +1,62 @@
+"""An agent's roster and training history, across an upgrade and a rollback."""
+
+import json
+
+import pytest
+
+from agent.consent.answers import Answers
+from agent.consent.roster import Roster
+from agent.state_folder import StateFolder
+from tests.integration.processes import ROOT
+from tests.released.conftest import check_out
+from tests.released.deployment import EVALUATOR, Deployment
+
+BEFORE_ROSTERS = "6ade160"
+BEFORE_PIXEL_DIGESTS = "9c8c35c"
+
+
+@pytest.mark.parametrize("recording_name", [BEFORE_PIXEL_DIGESTS])
+def test_rollback_keeps_the_vector_and_the_test_split(recorded: Deployment, tmp_path_factory):
+    old_code = check_out(BEFORE_PIXEL_DIGESTS, tmp_path_factory.mktemp("code"))
+    address = recorded.start_aggregator(ROOT, suspend=True).address
+    state = StateFolder(recorded.folder / "north/state")
+
+    def run(code) -> str:
+        return recorded.run_hospital(code, "north", address, "agent", "--once").succeed()
+
+    def test_split() -> set:
+        return {sample.pixels for sample in Roster.read(state).samples if sample.split == "test"}
+
+    assert "already uploaded" in run(ROOT)
+    before = test_split()
+    assert "already uploaded" in run(old_code)
+    assert "already uploaded" in run(ROOT)
+    assert not Answers(state).has_closed_any()
+
+    run(old_code)
+    for file in recorded.folder.glob("data/centre/*/*0a.png"):
+        file.rename(recorded.folder / "data/north" / file.parent.name / f"new-{file.name}")
+    (recorded.folder / "data/north/nevus/damaged.png").write_bytes(b"no image")
+    assert "delivered: north-" in run(old_code)
+    assert "already uploaded" in run(ROOT)
+    assert test_split() >= before != set()
+    assert json.loads(state.training_history.read_bytes())["whole"]
+
+
+@pytest.mark.parametrize("recording_name", [BEFORE_ROSTERS])
+@pytest.mark.parametrize("change", ["none", "new image", "objection"])
+def test_evaluator_without_a_roster_loses_its_report_only_to_an_objection(
+    recorded: Deployment, tmp_path_factory, change
+):
+    old_code = check_out(BEFORE_ROSTERS, tmp_path_factory.mktemp("code"))
+    images = (recorded.folder / "data/centre").rename(recorded.folder / "data" / EVALUATOR)
+    address = recorded.start_aggregator(ROOT, suspend=True).address
+    recorded.run_hospital(old_code, EVALUATOR, address, "agent", "--once").succeed()
+    state = StateFolder(recorded.folder / EVALUATOR / "state")
+    assert state.page.is_file()
+    if change == "new image":
+        (images / "nevus/new.png").write_bytes((recorded.folder / "data/west/nevus/nevus00a.png").read_bytes())
+    elif change == "objection":
+        (images / "nevus/nevus00a.png").unlink()
+    recorded.run_hospital(ROOT, EVALUATOR, address, "agent", "--once").succeed()
+    assert (not state.page.is_file(), Answers(state).has_closed_any()) == 2 * (change == "objection",)
