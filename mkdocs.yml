@@ -57,6 +57,7 @@ nav:
       - data.md
       - multi-label-and-cases.md
       - consent.md
+      - exports.md
       - validation.md
       - withdrawal.md
       - hospital-controls.md

@@ -22,8 +22,8 @@ logLevel: info
 
 # The images: exactly one of hostPath, nfs and existingClaim. They are mounted read-only.
 data:
-  # Folder on the node, such as /srv/images. Creates a PersistentVolume, which needs cluster-wide rights. With several
-  # nodes, set nodeSelector too.
+  # Folder on the node, such as /srv/export, that is never replaced. Creates a PersistentVolume, which needs
+  # cluster-wide rights. With several nodes, set nodeSelector too.
   hostPath: ""
   # An NFS export. Creates a PersistentVolume, as hostPath does.
   nfs:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import tomllib
+from pathlib import PurePosixPath
 
 from devcluster.pages import blocks, page, section
 from tests.docs.documented_commands import parse_command
@@ -18,7 +19,11 @@ def test_documented_docker_run_mounts_paths_from_settings():
     (settings,) = (tomllib.loads(text) for language, text in code_blocks if language == "toml")
     (run,) = (line for line in docker_commands() if "--detach" in line)
     mounted = {match[1]: match[2] for match in re.finditer(r"--volume \S+?:([\w/]+)(:ro)?", run)}
-    assert mounted == {"/config": ":ro", settings["data"]["path"]: ":ro", settings["state"]: None}
+    assert mounted == {
+        "/config": ":ro",
+        str(PurePosixPath(settings["data"]["path"]).parent): ":ro",
+        settings["state"]: None,
+    }
     assert run.endswith("--config /config/agent.toml")
 
 

@@ -13,8 +13,11 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 import pytest
+from PIL import Image
 
+from agent.consent.roster import Roster
 from aggregator.store.files import STORE_MARKER
+from datavector.data.io.stored_pixels import digest_file
 from devcluster.client import Cluster, KubectlFailed
 from devcluster.images import AGENT, AGGREGATOR
 from devcluster.pages import Terminal, blocks, not_printed, page, section, steps
@@ -74,7 +77,7 @@ def test_installed_agent_trains_and_uploads_vector(
     values = f"--set {data} {QUICK_TRAINING} --set training.retrain=false"
     doc = page(
         "docs/install-the-agent.md",
-        {**TEST_REGISTRY, "--set gpu.count=1 --set data.hostPath=/srv/images": values},
+        {**TEST_REGISTRY, "--set gpu.count=1 --set data.hostPath=/srv/export --set data.path=images": values},
     )
     request, create_secret, install = commands(section(doc, "Certificate") + section(doc, "With Helm"))
     sign_request(platform, hospital, fingerprint=hospital.type(request).split()[-1])
@@ -150,6 +153,41 @@ def test_agent_keeps_its_policy_when_second_one_is_added(
     fetched = hospital.type("kubectl -n north exec deployment/north -- datavector release fetch --output /tmp/model")
     assert ": brain-mri-" in fetched
     platform.type("kubectl -n datavector delete -f second.yaml")
+
+
+def test_replaced_host_folder_restarts_the_agent_and_its_objections_count(
+    hospital: Terminal, aggregator: Space, north: Space
+):
+    if not north.cluster.is_local:
+        pytest.skip("only a local node mounts this machine's folders")
+    folder = hospital.folder / "images"
+
+    def roster() -> Roster:
+        return Roster.model_validate_json(north.kubectl("exec", "deployment/north", "--", "cat", "/state/roster.json"))
+
+    def trained_pixels() -> set[str]:
+        return {sample.pixels[0] for sample in roster().samples if sample.split == "train"}
+
+    def vectors() -> dict[str, int]:
+        specs = (vector["spec"] for vector in aggregator.items("datavectors"))
+        return {spec["artifact"]["digest"]: spec["sampleCount"] for spec in specs}
+
+    earlier_vectors = vectors()
+    export = shutil.copytree(folder, folder.with_name("images.new"))
+    files = {digest_file(path).pixels: path for path in export.glob("*/*.png")}
+    objectors = sorted(trained_pixels())[:3]
+    for pixels in objectors:
+        files[pixels].unlink()
+    Image.open(folder / IMAGE).rotate(90).save(export / "melanoma/new.png")  # so that a new vector is due
+    folder.rename(folder.with_name("images.old"))
+    export.rename(folder)
+
+    (digest,) = aggregator.until(lambda: vectors().keys() - earlier_vectors.keys())
+    assert "/data shows old data" in north.kubectl("logs", "deployment/north", "--previous")
+    assert digest == f"sha256:{roster().vector}"
+    assert vectors()[digest] == len(trained_pixels())
+    assert not {sample.pixels[0] for sample in roster().samples} & {*objectors}
+    aggregator.until(lambda: "outcome" in aggregator.get(POLICY)["status"]["update"])
 
 
 def test_denied_hospital_stays_denied_after_helm_rollback(platform: Terminal, hospital: Terminal, aggregator: Space):
