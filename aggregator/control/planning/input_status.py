@@ -17,6 +17,7 @@ from datavector.artifacts.base_model import BaseModel
 START_REVOKED = "StartRevoked"  # the version that it was retrained from is revoked
 AWAITING_COHORT = "WaitsForCompany"
 
+ERASED: ConditionUpdates = {"Erased": ("True", "Erased", "")}
 QUARANTINE_REMEDY = "accept it with spec.accepted: true, or withdraw it"
 
 
@@ -104,13 +105,15 @@ def mark_erased(vector: DataVector, now: datetime, *, revoked_start: str | None 
     if vector.has_consent and revoked_start:
         message = f"it was trained from {revoked_start}, which is revoked; its hospital retrains from the next model"
         conditions = not_ready_conditions(START_REVOKED, message, stalled=True)
-    return vector.with_status({"Erased": ("True", "Erased", ""), **conditions}, now, erased_at=now)
+    return vector.with_status({**ERASED, **conditions}, now, erased_at=now)
 
 
 def _terminal_conditions(vector: DataVector) -> ConditionUpdates:
     """Return the conditions of a vector that is withdrawn or erased."""
     if not vector.has_consent:
-        return not_ready_conditions("Withdrawn", "its consent was withdrawn", stalled=True)
+        withdrawn = not_ready_conditions("Withdrawn", "its consent was withdrawn", stalled=True)
+        # A replaced vector is erased already, but `kubectl wait` ignores a condition of an earlier generation.
+        return {**ERASED, **withdrawn} if vector.status.erased_at else withdrawn
     ready = vector.condition("Ready")
     if ready.reason == START_REVOKED:
         return not_ready_conditions(START_REVOKED, ready.message, stalled=True)

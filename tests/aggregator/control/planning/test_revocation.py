@@ -8,6 +8,7 @@ from datetime import datetime
 import pytest
 
 from aggregator.control.planning.actions import EraseFeatureStatistics, EraseVersion, StopJob, WakeAt
+from aggregator.control.planning.input_status import mark_erased, with_vector_status
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.revocation import revoke_affected
 from aggregator.control.planning.versions import plan_versions
@@ -119,3 +120,13 @@ def test_withdrawal_triggers_merge_and_erases_statistics_of_revoked_backbone():
     state = after_withdrawal(state, "east", at(1100))
     assert created_vector_sets(state, at(1100)) == [("north-1", "south-1")]
     assert EraseFeatureStatistics(backbone) in erasure_actions(state, now=at(1100))
+
+
+def test_withdrawal_of_a_replaced_vector_renews_its_erased_condition():
+    replaced = mark_erased(NORTH, at(1))
+    spec = replaced.spec.model_copy(update={"consent": Consent.WITHDRAWN})
+    patched = replaced.model_copy(
+        update={"spec": spec, "metadata": replaced.metadata.model_copy(update={"generation": 7})}
+    )
+    erased = with_vector_status(patched, None, None, None, at(2)).condition("Erased")
+    assert (erased.status, erased.observed_generation, erased.last_transition_time) == ("True", 7, at(1))
