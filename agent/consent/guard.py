@@ -41,7 +41,8 @@ from agent.transport.client import Client
 from agent.transport.disclosure_ledger import EntryKind
 from agent.transport.offline_spool import discard_spooled_work
 from datavector.artifacts.base_model import BaseModel
-from datavector.data import ImageDataset, WarningNote, is_image_folder, short_digest
+from datavector.data import ImageDataset, WarningNote, is_image_folder
+from datavector.data.image_identity import short_digest
 from datavector.errors import DataVectorError, ImagesChanged, Interrupted
 from datavector.training.settings import TrainSettings
 from datavector.utils.console import format_count

@@ -17,7 +17,8 @@ from typing import Any, NamedTuple
 from agent.consent.roster_state import Abandoned, Outdated, RosterState, Trained, Training, Untrained
 from agent.consent.samples import NO_PATIENT, Listing, Sample
 from datavector.artifacts.base_model import Input
-from datavector.data import RASTER_EXTENSIONS, VIDEO_EXTENSIONS, VOLUME_EXTENSIONS, ImageRecord, extension, short_digest
+from datavector.data import RASTER_EXTENSIONS, VIDEO_EXTENSIONS, VOLUME_EXTENSIONS, ImageRecord, extension
+from datavector.data.image_identity import short_digest
 from datavector.utils.fs import canonical_json
 
 EXCERPT_BYTES = 1 << 14  # read at the start, the middle and the end of a file

@@ -22,7 +22,8 @@ from agent.data.training_history import TrainingHistory
 from agent.settings import Data
 from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import BaseModel
-from datavector.data import MANIFEST_FILE, ImageDataset, ImageRecord, KnownFiles, is_image_folder, short_digest
+from datavector.data import MANIFEST_FILE, ImageDataset, ImageRecord, is_image_folder
+from datavector.data.image_identity import KnownFiles, short_digest
 from datavector.errors import DataError
 from datavector.labels import Classes
 from datavector.utils.console import format_count, format_list

@@ -9,7 +9,8 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from agent.data.patient_recognition import are_new_pseudonyms
-from datavector.data import ImageId, ImageRecord, path_digest, short_digest
+from datavector.data import ImageId, ImageRecord
+from datavector.data.image_identity import path_digest, short_digest
 
 NO_PATIENT = short_digest("")
 

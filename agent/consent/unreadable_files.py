@@ -12,7 +12,7 @@ from pathlib import Path
 from agent.consent.errors import ConsentUnknown
 from agent.consent.roster import Roster
 from agent.consent.samples import Matching
-from datavector.data import KnownFiles
+from datavector.data.image_identity import KnownFiles
 from datavector.errors import DataErrorCode
 from datavector.utils.console import format_count
 from datavector.utils.names import display_name

@@ -13,7 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from agent.data.patient_recognition import Role
-from datavector.data import ImageRecord, short_digest
+from datavector.data import ImageRecord
+from datavector.data.image_identity import short_digest
 
 TAIL_BYTES = 1 << 14
 MIN_DISTINCT_BYTES = 16  # a tail with fewer distinct values is padding, and identifies nothing

@@ -7,7 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence, Set
 from enum import Enum, auto
 from typing import NamedTuple
 
-from datavector.data import ImageRecord, short_digest
+from datavector.data import ImageRecord
+from datavector.data.image_identity import short_digest
 
 MAX_OWNERS = 2  # two patients with one image may be one who was exported twice; more share a blank or a placeholder
 

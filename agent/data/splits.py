@@ -9,7 +9,8 @@ from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import Input
 from datavector.artifacts.training_recipe import Recipe
-from datavector.data import ImageDataset, ImageRecord, KnownFiles, sufficient_test_fraction
+from datavector.data import ImageDataset, ImageRecord, sufficient_test_fraction
+from datavector.data.image_identity import KnownFiles
 
 
 def is_evaluation_only(settings: AgentSettings) -> bool:

@@ -14,7 +14,8 @@ from agent.data.legacy_history import LegacyDigests
 from agent.data.patient_recognition import Recognition, Role, Use, group_by_patient, uses_of
 from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import EntryKind
-from datavector.data import ImageDataset, ImageRecord, ImageRef, short_digest
+from datavector.data import ImageDataset, ImageRecord, ImageRef
+from datavector.data.image_identity import short_digest
 from datavector.utils.fs import write_json
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 

@@ -1,7 +1,7 @@
 """Load a hospital's dataset: index its files, assign splits, check and decode the images. Start at `ImageDataset`.
 
-Other packages import from here, from `decode`, and from the HTML and CSV reports in `checks`. Data augmentation is in
-`datavector.training`.
+Other packages import from here, from `decode` and `image_identity`, and from the HTML and CSV reports in `checks`. Data
+augmentation is in `datavector.training`.
 """
 
 from datavector.data.case_input import Case as Case
@@ -14,9 +14,6 @@ from datavector.data.checks.result import check_decoded_images as check_decoded_
 from datavector.data.dataset import DecodedImages as DecodedImages
 from datavector.data.dataset import ImageDataset as ImageDataset
 from datavector.data.display_image import DisplayImage as DisplayImage
-from datavector.data.image_identity import KnownFiles as KnownFiles
-from datavector.data.image_identity import path_digest as path_digest
-from datavector.data.image_identity import short_digest as short_digest
 from datavector.data.index.case_grouping import group_paths_by_case as group_paths_by_case
 from datavector.data.index.dicom_headers import find_non_diagnostic_files as find_non_diagnostic_files
 from datavector.data.index.image_folder import is_hidden_or_system_path as is_hidden_or_system_path

@@ -13,7 +13,6 @@ from datavector.case_pooling import CaseSizes
 from datavector.data.case_input import Case, load_case
 from datavector.data.checks.class_counts import DataSummary, can_train, summarise
 from datavector.data.decode import read_images
-from datavector.data.image_identity import KnownFiles
 from datavector.data.index.case_grouping import find_case
 from datavector.data.index.dicom_headers import clear_header_cache
 from datavector.data.index.loader import read_records
@@ -39,6 +38,8 @@ from datavector.utils.fs import is_readable_file
 
 if TYPE_CHECKING:
     import torch
+
+    from datavector.data.image_identity import KnownFiles
 
 
 @dataclass(frozen=True)
@@ -156,6 +157,8 @@ class ImageDataset:
         Args:
             on_batch: called every few files. It may raise, to stop.
         """
+        from datavector.data.image_identity import KnownFiles  # imports pydantic, which predictions do without
+
         if all(record.ids for record in self.records):
             return self
         with progress_bar("identifying images") as show:

@@ -24,6 +24,8 @@ FROZEN_TEXTS = {
         "shows a certificate that is not to be trusted",
         "standing by",
         "waiting for the images",
+        "shows old data",
+        "the images keep changing",
         "waits for the GPU",
         "withdrawn:",
     ),

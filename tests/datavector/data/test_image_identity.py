@@ -11,8 +11,9 @@ from PIL import ExifTags, Image
 from pydicom.uid import DeflatedExplicitVRLittleEndian, ImplicitVRLittleEndian, RLELossless
 
 from datavector.artifacts.base_model import Input
-from datavector.data import ImageDataset, ImageId, ImageRecord, KnownFiles, ManifestOptions, image_identity
+from datavector.data import ImageDataset, ImageId, ImageRecord, ManifestOptions, image_identity
 from datavector.data.decode import decode
+from datavector.data.image_identity import KnownFiles
 from datavector.data.index.dicom_headers import clear_header_cache
 from datavector.data.io.stored_pixels import digest_file
 from datavector.errors import UnreadableData
