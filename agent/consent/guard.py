@@ -366,8 +366,9 @@ def _keep_training_order(samples: Sequence[Sample], earlier: Sequence[Sample]) -
     return (*(new[key]._replace(images=sample.images, files=sample.files) for key, sample in old.items()), *others)
 
 
-def _labels(images: ImageDataset) -> list[tuple[str, ...]]:
-    return [record.labels for record in images if record.pixels]
+def _labels(images: ImageDataset) -> Counter[object]:
+    """Count the labelled images in any order: after a new export, equal ones may have changed places."""
+    return Counter((record.pixels, record.labels) for record in images if record.pixels)
 
 
 def _large_classes(images: ImageDataset, min_patients: int) -> tuple[str, ...]:
