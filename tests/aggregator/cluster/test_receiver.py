@@ -208,7 +208,7 @@ def test_deny_list_config_map_denies_until_admitted_and_fails_closed(
     until(lambda: not is_denied(north, ""), "the list again")
     space.delete(f"configmaps/{DENIED}")
     until(lambda: is_denied(north, "cannot read its deny list"), "the loss of the list")
-    assert "does not exist: EVERYBODY is denied" in operator.tail()
+    space.until(lambda: "does not exist: EVERYBODY is denied" in operator.tail(), why=operator.tail)
 
 
 # --- Starting -------------------------------------------------------------------------------------------------
