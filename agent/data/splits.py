@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
+from agent.data.patient_recognition import group_by_patient
 from agent.data.training_history import EMPTY, TrainingHistory
 from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
@@ -68,10 +70,18 @@ def split_for_training(
         was_trained_on=was_trained_on,
         train_on_validation=recipe is None or recipe.trains_on_validation,
     )
-    if not (held_out and data.test) or len(images.subset("test")):
+    if not data.test or len(images.subset("test")):
         return assigned
-    records = (replace(record, split="test") if record.image_refs[0] in held_out else record for record in assigned)
-    return replace(assigned, records=sorted(records))
+    records = [replace(record, split="test") if record.image_refs[0] in held_out else record for record in assigned]
+    return replace(assigned, records=sorted(_with_twins_in_training(records)))
+
+
+def _with_twins_in_training(records: Sequence[ImageRecord]) -> Iterator[ImageRecord]:
+    """Move the test patients who have only copies of training images: each may be one who was exported twice."""
+    trained = {pixels for record in records if record.split != "test" for pixels in record.pixels}
+    for patient in group_by_patient(records):
+        is_twin = all(record.split == "test" and record.pixels and trained >= {*record.pixels} for record in patient)
+        yield from (replace(record, split="train") if is_twin else record for record in patient)
 
 
 def choose_test_fraction(images: ImageDataset, data: Data, recipe: Recipe | None, state: StateFolder | None) -> float:

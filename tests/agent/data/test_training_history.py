@@ -216,3 +216,14 @@ def test_splits_that_share_patients_stay_the_same_after_training(tmp_path: Path)
         for split in ("train", "val", "test")
     ]
     assert record_training(settings, records) == split_records(records, settings)
+
+
+def test_patient_with_only_a_copy_of_a_training_image_is_in_no_first_test_split(tmp_path: Path) -> None:
+    settings = make_agent_settings(tmp_path, tmp_path / "data")
+    records = [replace(record, ids=(ImageId(record.group, "tags"),)) for record in make_records(tmp_path / "data", 30)]
+    before = split_records(records, settings)
+    twin, *others = before["test"]
+    records = [
+        replace(record, ids=before["train"][0].ids) if record.path == twin.path else record for record in records
+    ]
+    assert split_records(records, settings)["test"] == others

@@ -192,3 +192,17 @@ def test_container_polls_for_ten_minutes_without_its_images_and_then_exits(north
         north.run(30)
     assert 600 <= sum(call.args[0] for call in north.agent.stop.wait.call_args_list) <= 660
     assert poll.call_count >= 10
+
+
+def test_trained_patient_is_known_by_a_new_pseudonym_after_their_image_has_gone(north, trainings):
+    trained = trainings[0][0]
+    tested = min({*north.files} - {*trainings[0]})
+    north.patients = {content: f"new-{patient}" for content, patient in north.patients.items()}
+    north.write_manifest()
+    state = north.agent.state
+    guard = ConsentGuard(north.agent.settings, BaseModel.load(state.base(Roster.read(state).base)), north.agent.stop)
+    guard.check()
+    north.patients[tested.read_bytes()] = north.patients[trained.read_bytes()]
+    trained.unlink()
+    north.write_manifest()
+    assert tested not in {record.path for record in guard.check().remaining.subset("test")}
