@@ -111,7 +111,7 @@ def test_job_builds_verified_release_from_vectors(store, prepare, reference_base
 
 
 def test_release_has_ood_output_only_with_reference_set(store, prepare, reference_base, small_base, monkeypatch):
-    monkeypatch.setattr("aggregator.pipeline.ood_check.MIN_FLAGGED_SHARE", 0)  # this network sees only colours
+    monkeypatch.setattr("datavector.release.graph.ood_self_test.MIN_FLAGGED_SHARE", 0)  # this network sees only colours
     version = prepare(store, reference_base)
     no_reference = prepare(store, small_base, "north", "south")
     build_version(store, version.name)

@@ -32,6 +32,7 @@ from datavector.utils.extras import install_remedy
 BackboneInput = NDArray[np.uint8] | NDArray[np.float16]
 
 BATCH_SIZE = 8  # with 32, a merge Job at 224 pixels would outgrow its memory request
+MAX_PROTOBUF_BYTES = 2**31 - 2**20  # protobuf's message limit, minus room for the graph
 PIXELS = "pixels"  # the resized input before normalisation: float32 from 0 to 255, (batch, 3, size, size)
 WEIGHT_PREFIX = "network."  # a weight's name in the graph is this prefix plus its name in the base model
 
@@ -106,7 +107,7 @@ def extract_features(base: BaseModel, weights: Path, inputs: BackboneInput, bloc
         float32, shape (images, features).
     """
     model = fill_graph(base, weights)
-    features = _expose_features(model, base, block)
+    features = expose_features(model, base, block)
     if inputs.dtype == np.uint8:
         return _run_subgraph(model, PIXELS, features, inputs.transpose(0, 3, 1, 2))
     return _run_subgraph(model, _trainable_input_name(model, base), features, inputs)
@@ -119,15 +120,15 @@ def read_head_and_features(
     model = onnx.load(path, load_external_data=False)
     tensors = {tensor.name: tensor for tensor in model.graph.initializer}
     head = [numpy_helper.to_array(tensors[WEIGHT_PREFIX + name]) for name in base.head_tensors]
-    return head, _run_subgraph(model, PIXELS, _expose_features(model, base, 0), images)
+    return head, _run_subgraph(model, PIXELS, expose_features(model, base, 0), images)
 
 
-def _expose_features(model: onnx.ModelProto, base: BaseModel, block: int) -> str:
+def expose_features(model: onnx.ModelProto, base: BaseModel, block: int, prefix: str = OOD_SCORE) -> str:
     """Return the name of the head's input tensor. For a block, add its mean patch token, and return that name."""
     if not block:
         return _input_of(model, {f"{WEIGHT_PREFIX}{base.head}.weight"})
     tokens = _input_of(model, {f"{WEIGHT_PREFIX}{LAYER_AFTER_BLOCK.format(block)}.weight"})
-    one, end, patches, mean = (f"{OOD_SCORE}.{name}" for name in ("one", "end", "patches", "features"))
+    one, end, patches, mean = (f"{prefix}.{name}" for name in ("one", "end", "patches", "features"))
     for name, value in ((one, 1), (end, np.iinfo(np.int32).max)):
         model.graph.initializer.append(numpy_helper.from_array(np.array([value], dtype=np.int64), name))
     model.graph.node.append(helper.make_node("Slice", [tokens, one, end, one], [patches], name=patches))  # [:, 1:]
@@ -141,7 +142,7 @@ def add_ood_score(model: onnx.ModelProto, base: BaseModel, detector: OodDetector
     For features f, the score is sqrt(relu(scale |f - mean|² - |components (f - mean)|²)). The tensor names are part of
     the released file format; do not rename them.
     """
-    features = _expose_features(model, base, detector.block)
+    features = expose_features(model, base, detector.block)
     prefix = f"{OOD_SCORE}."
     constants: dict[str, NDArray[Any]] = {
         "mean": detector.mean,
@@ -164,6 +165,20 @@ def add_ood_score(model: onnx.ModelProto, base: BaseModel, detector: OodDetector
     graph.node.extend(helper.make_node(op_type, inputs, [output], name=output) for op_type, inputs, output in steps)
 
 
+def add_branch(graph: onnx.GraphProto, weights: Mapping[str, NDArray[np.float32]], prefix: str) -> None:
+    """Add other values of some weights, and a copy of each node that depends on them, all named with a prefix."""
+    graph.initializer.extend(numpy_helper.from_array(values, prefix + name) for name, values in weights.items())
+    copied = set(weights)
+    for node in [*graph.node]:  # in topological order
+        if copied.intersection(node.input):
+            copied.update(filter(None, node.output))  # "" is an omitted input or output
+            graph.node.append(node)
+            copy = graph.node[-1]
+            copy.name = prefix + node.output[0]
+            for names in (copy.input, copy.output):
+                names[:] = [prefix + name if name in copied else name for name in names]
+
+
 def _trainable_input_name(model: onnx.ModelProto, base: BaseModel) -> str:
     """Return the name of the first trainable layer's input tensor."""
     return _input_of(model, {f"{WEIGHT_PREFIX}{spec.name}" for spec in base.trainable_layout.tensors})
@@ -178,25 +193,25 @@ def _run_subgraph(
     model: onnx.ModelProto, input_name: str, output_name: str, inputs: BackboneInput
 ) -> NDArray[np.float32]:
     """Run the subgraph between two named tensors, in batches of fewer than twice BATCH_SIZE. This prunes `model`."""
-    _extract_subgraph(model, input_name, output_name)
+    extract_subgraph(model, input_name, output_name)
     session = open_model(model.SerializeToString())
     batches = np.array_split(inputs, max(1, len(inputs) // BATCH_SIZE))
     return np.concatenate([session.run([output_name], {input_name: batch.astype(np.float32)})[0] for batch in batches])
 
 
-def _extract_subgraph(model: onnx.ModelProto, input_name: str, output_name: str) -> None:
-    """Reduce a graph, in place, to the subgraph between two named tensors.
+def extract_subgraph(model: onnx.ModelProto, input_name: str, *output_names: str) -> None:
+    """Reduce a graph, in place, to the subgraph between named tensors.
 
     Nodes that read the batch size from the original input read it from the new input, which has one row per image.
     """
     graph = model.graph
     original_input_name = graph.input[0].name
-    prune(graph, {output_name}, given={input_name})
+    prune(graph, {*output_names}, given={input_name})
     for node in graph.node:
         node.input[:] = [input_name if name == original_input_name else name for name in node.input]
-    for interface, name in ((graph.input, input_name), (graph.output, output_name)):
+    for interface, names in ((graph.input, (input_name,)), (graph.output, output_names)):
         del interface[:]
-        interface.append(helper.make_tensor_value_info(name, onnx.TensorProto.FLOAT, None))
+        interface.extend(helper.make_tensor_value_info(name, onnx.TensorProto.FLOAT, None) for name in names)
 
 
 def prune(graph: onnx.GraphProto, wanted: Set[str], *, given: Set[str] = frozenset()) -> None:

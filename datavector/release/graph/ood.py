@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray
@@ -80,7 +81,9 @@ class OodDetector:
     block: int = 0
 
     @classmethod
-    def fit(cls, features: FloatArray, options: OodOptions, seed: int = 0) -> OodDetector | None:
+    def fit(
+        cls, features: FloatArray, options: OodOptions, seed: int = 0, patients: NDArray[np.int64] | None = None
+    ) -> OodDetector | None:
         """Fit a detector; None if there are too few images, or their features are constant or not finite.
 
         Images that were used for fitting get smaller distances than new images, so the threshold is cross-validated.
@@ -88,10 +91,12 @@ class OodDetector:
         Args:
             features: those of the reference set, shape (images, features).
             seed: of the noise. It must be secret, and the same for all releases, so that they do not average it out.
+            patients: a number for each image. One patient's images resemble each other, so they share a fold.
         """
         if len(features) < MIN_IMAGES or not np.isfinite(features).all():
             return None
-        folds = np.arange(len(features)) % FOLDS
+        groups = np.arange(len(features)) if patients is None else np.unique(patients, return_inverse=True)[1]
+        folds = groups % FOLDS
         distances = [_fit(features[folds != fold], options).distances(features[folds == fold]) for fold in range(FOLDS)]
         held_out = np.concatenate(distances).astype(np.float64)
         threshold = options.margin * float(held_out.mean() + options.threshold_stds * held_out.std())

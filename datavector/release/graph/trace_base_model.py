@@ -27,13 +27,12 @@ from datavector.case_pooling import SHARPNESS
 from datavector.errors import ReleaseError
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.release import IMAGE_PROBABILITIES, IMAGE_WEIGHTS
-from datavector.release.graph.onnx_graph import PIXELS, WEIGHT_PREFIX
+from datavector.release.graph.onnx_graph import MAX_PROTOBUF_BYTES, PIXELS, WEIGHT_PREFIX
 from datavector.release.graph.onnx_session import onnx_logits, open_model
 from datavector.release.graph.parity_probes import ImageArray, Logits, compare_logits, generate_probes
 from datavector.utils.fs import atomic_write
 
 OPSET = 20
-MAX_PROTOBUF_BYTES = 2**31 - 2**20  # protobuf's message limit, minus room for the graph
 LUMA = (0.299, 0.587, 0.114)  # ITU-R 601, as in Pillow's greyscale conversion
 FLOAT32_RELATIVE_TOLERANCE = 1e-5  # relative to the largest logit
 

@@ -19,7 +19,7 @@ from onnx import numpy_helper
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.errors import ReleaseError
 from datavector.release import LOCAL_PROBABILITIES, MODEL_FILE, local_model_path
-from datavector.release.graph.onnx_graph import WEIGHT_PREFIX
+from datavector.release.graph.onnx_graph import WEIGHT_PREFIX, add_branch
 from datavector.utils.fs import atomic_write
 
 PREFIX = LOCAL_PROBABILITIES.removesuffix("probabilities")  # of the copied tensors
@@ -71,16 +71,7 @@ class LocalHead:
         fits = bool(tensors) and all(shapes.get(name) == values.shape for name, values in tensors.items())
         if _version(model) != self.version or not fits:
             raise ReleaseError(f"the local head of {self.version!r} does not fit {_version(model)}", remedy=REMEDY)
-        graph.initializer.extend(numpy_helper.from_array(values, PREFIX + name) for name, values in tensors.items())
-        copied = set(tensors)
-        for node in [*graph.node]:  # in topological order
-            if copied.intersection(node.input):
-                copied.update(node.output)
-                graph.node.append(node)
-                copy = graph.node[-1]
-                copy.name = PREFIX + node.output[0]
-                for names in (copy.input, copy.output):
-                    names[:] = [PREFIX + name if name in copied else name for name in names]
+        add_branch(graph, tensors, PREFIX)
         graph.output.append(next(output for output in graph.output if output.name == "probabilities"))
         graph.output[-1].name = LOCAL_PROBABILITIES
         return bytes(model.SerializeToString())
