@@ -39,6 +39,7 @@ from datavector.pki.certificate import (
 from datavector.pki.signing_request import PublicKey, load_requested_key
 from datavector.utils.fs import atomic_write
 
+AGENT_SIGNER = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "DataVector personalised models")])
 CA_VALIDITY_DAYS = 3650
 CERTIFICATE_VALIDITY_DAYS = 365
 _DNS_NAME = re.compile(r"(\*\.)?([\w-]{1,63}\.)*(?!\d+\.?$)[\w-]{1,63}\.?", re.ASCII)  # the last label is no number
@@ -120,6 +121,15 @@ def issue_aggregator(folder: Path, *, server_names: Sequence[str], days: float =
         Path of the certificate.
     """
     return issue(folder, AGGREGATOR, server_names=server_names, days=days)
+
+
+def create_agent_signer(certificate: Path, key_path: Path) -> None:
+    """Create the key with which an agent signs personalised models, and its self-signed certificate."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    builder = _certificate_builder(AGENT_SIGNER, key.public_key(), CA_VALIDITY_DAYS, issuer=AGENT_SIGNER, ca=False)
+    builder = builder.add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CODE_SIGNING]), critical=False)
+    write_key(key_path, key)
+    _write_certificate(certificate, builder.sign(key, hashes.SHA256()), None)
 
 
 def server_names(certificate: Path) -> list[str]:

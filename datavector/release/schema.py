@@ -238,6 +238,15 @@ class BaseModelInfo(TypedDict):
     training: NotRequired[str]  # its recipe, as text
 
 
+class Personalisation(TypedDict):
+    """What a hospital has changed. Its `evaluation` then has only the thresholds; other keys describe the release."""
+
+    release: str  # the version with which it is revoked
+    vector: str  # SHA-256 of the vector whose network it contains; "" for none
+    scores: str  # "mean", or why they are the release's
+    detector: str  # "local", or why it is the release's
+
+
 class ReleaseInfo(Lineage):
     """The content of `release.json`."""
 
@@ -247,6 +256,7 @@ class ReleaseInfo(Lineage):
     classes: list[str]  # in the order of the outputs
     input: dict[str, Any]  # the input specification; see `datavector.artifacts.base_model`
     opset: int
+    personalised: NotRequired[Personalisation]
     multilabel: NotRequired[bool]
     referenceCounts: NotRequired[list[tuple[int, int]]]  # like `trainingCounts`, for the reference set
     maxImages: NotRequired[int]  # case-level only: the maximum images per case; counts of images then count cases

@@ -3,6 +3,8 @@
 The format is OpenSSF's model signing 1.0 with a certificate (https://github.com/sigstore/model-transparency), which
 `model_signing verify certificate` reads, too: a Sigstore bundle of the signer's certificates and a signed list of the
 other files, each with its SHA-256.
+
+A personalised model is signed by its hospital's agent instead. No CA vouches for that key, so a client must pin it.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ import json
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from cryptography import x509
@@ -22,10 +24,12 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from datavector.errors import CertificateError, ReleaseError
+from datavector.pki.authority import AGENT_SIGNER
 from datavector.pki.certificate import RELEASES, load_certificates, load_chain_and_key, parse_identity, san_uris
 from datavector.pki.chain import is_issued_by
 from datavector.release import SIGNATURE_FILE
-from datavector.utils.fs import atomic_write
+from datavector.release.personalised import PERSONALISED_FOLDER, SIGNER_FILE
+from datavector.utils.fs import atomic_write, user_path
 
 # The type identifiers that the format prescribes.
 BUNDLE = "application/vnd.dev.sigstore.bundle.v0.3+json"
@@ -33,8 +37,26 @@ PAYLOAD = "application/vnd.in-toto+json"
 STATEMENT = "https://in-toto.io/Statement/v1"
 PREDICATE = "https://model_signing/signature/v1.0"
 
+_UNREADABLE = (OSError, ValueError, KeyError, TypeError, IndexError)
 # The hash to sign with, by the size of the key's curve in bits.
 _HASHES: Mapping[int, hashes.HashAlgorithm] = {256: hashes.SHA256(), 384: hashes.SHA384(), 521: hashes.SHA512()}
+
+
+class Signers(NamedTuple):
+    """PEM files of the trusted CAs, for the aggregator's releases, and of an agent's certificate, for its models."""
+
+    ca: Path | None
+    agent: Path | None
+
+
+Trust = Path | Signers
+"""Whose signatures are accepted. A path alone is that of the CAs."""
+
+
+def trust_in(ca: str | Path | None, signer: str | Path | None) -> Trust | None:
+    """Combine the arguments of a public function; None if they name nobody."""
+    ca_path = None if ca is None else user_path(ca)
+    return ca_path if signer is None else Signers(ca_path, user_path(signer))
 
 
 def write_signature(folder: Path, files: Mapping[str, str], *, certificate: Path, key: Path) -> None:
@@ -42,7 +64,7 @@ def write_signature(folder: Path, files: Mapping[str, str], *, certificate: Path
 
     Args:
         files: SHA-256 of every file but the signature, by path in the folder.
-        certificate, key: PEM files of the signer, whose identity must be `spiffe://<trust-domain>/releases`.
+        certificate, key: PEM files of the signer, whose identity is an agent's or `spiffe://DOMAIN/releases`.
 
     Raises:
         CertificateError: the key is not ECDSA, or the certificate is not for signing releases.
@@ -50,7 +72,7 @@ def write_signature(folder: Path, files: Mapping[str, str], *, certificate: Path
     chain, private_key = load_chain_and_key(certificate, key)
     if not isinstance(private_key, ec.EllipticCurvePrivateKey):
         raise CertificateError(f"{key} is not an ECDSA key", remedy="make one: `datavector certs issue --releases`")
-    if parse_identity(chain[0]).role != RELEASES:
+    if chain[0].subject != AGENT_SIGNER and parse_identity(chain[0]).role != RELEASES:
         raise CertificateError(
             f"{certificate} is not for signing releases (it is for {parse_identity(chain[0]).uri})",
             remedy="use the one that `datavector certs issue --releases` makes, with its key",
@@ -71,17 +93,25 @@ def write_signature(folder: Path, files: Mapping[str, str], *, certificate: Path
         file.write(json.dumps(bundle).encode())
 
 
-def read_signature(folder: Path, ca: Path) -> dict[str, str]:
+def is_signed_by_agent(folder: Path) -> bool:
+    """Whether a release claims an agent's signature. Nothing is verified."""
+    try:
+        chain, _, _ = _parse(json.loads((folder / SIGNATURE_FILE).read_bytes()))
+    except _UNREADABLE:
+        return False
+    return chain[0].subject == AGENT_SIGNER
+
+
+def read_signature(folder: Path, trust: Trust) -> dict[str, str]:
     """Verify a release's signature, and return the signed SHA-256 digests by file path.
 
     The files themselves are not read: the caller must compare them with these digests.
 
-    Args:
-        ca: a PEM file of the trusted CAs.
     Raises:
-        ReleaseError: there is no valid signature by `spiffe://<trust-domain>/releases` of a trusted CA.
+        ReleaseError: there is no valid signature by the agent, or by `spiffe://DOMAIN/releases` of a trusted CA.
     """
-    authorities = load_certificates(ca)
+    ca, agent = trust if isinstance(trust, Signers) else (trust, None)
+    authorities = load_certificates(ca) if ca else []
     path = folder / SIGNATURE_FILE
     try:
         chain, payload, signature = _parse(json.loads(path.read_bytes()))
@@ -90,9 +120,14 @@ def read_signature(folder: Path, ca: Path) -> dict[str, str]:
             f"{folder} is not signed: it has no {SIGNATURE_FILE}",
             remedy="take a release from where it was signed; --unsigned accepts it without verification",
         ) from None
-    except (OSError, ValueError, KeyError, TypeError, IndexError) as error:
+    except _UNREADABLE as error:
         raise _signature_error(path, f"cannot be read ({type(error).__name__}: {error})") from error
-    _require_signer(chain, authorities, path, ca)
+    if chain[0].subject == AGENT_SIGNER:
+        _require_agent(chain[0], agent, folder)
+    elif ca:
+        _require_signer(chain, authorities, path, ca)
+    else:
+        raise ReleaseError(f"{folder} is no personalised model", remedy="give the collaboration's CA with --ca")
     public_key = chain[0].public_key()
     try:
         if not isinstance(public_key, ec.EllipticCurvePublicKey):
@@ -105,6 +140,14 @@ def read_signature(folder: Path, ca: Path) -> dict[str, str]:
         return {resource["name"]: resource["digest"] for resource in resources if resource["algorithm"] == "sha256"}
     except (InvalidSignature, ValueError, KeyError, TypeError) as error:
         raise _signature_error(path, "was altered, or signs something else") from error
+
+
+def _require_agent(signer: x509.Certificate, trusted: Path | None, folder: Path) -> None:
+    remedy = f"give --signer with {PERSONALISED_FOLDER}/{SIGNER_FILE} of your own agent's state folder"
+    if trusted is None:
+        raise ReleaseError(f"{folder} is a personalised model, which no CA has signed", remedy=remedy)
+    if signer not in load_certificates(trusted):
+        raise ReleaseError(f"{folder} is signed by another agent than that of {trusted}", remedy=remedy)
 
 
 def _require_signer(chain: list[x509.Certificate], authorities: list[x509.Certificate], path: Path, ca: Path) -> None:

@@ -24,7 +24,9 @@ from datavector.release.graph.resize import replace_antialiased_resize
 from datavector.release.inference.predict import Model
 from datavector.release.inference.results import named_thresholds
 from datavector.release.lineage import read_description
+from datavector.release.personalised import PRIVACY_WARNING
 from datavector.release.schema import ReleaseInfo
+from datavector.release.signature import Trust, trust_in
 from datavector.release.verify import verify_release
 from datavector.utils.fs import atomic_write, user_path
 
@@ -32,7 +34,9 @@ NOTICE = "This file is unsigned. It will not notice a revocation or new threshol
 STANDARD_NAMES = {OOD_SCORE: "ood_score", IMAGE_PROBABILITIES: "image_probabilities", IMAGE_WEIGHTS: "image_weights"}
 
 
-def export_release(release: str | Path, file: str | Path, *, ca: str | Path | None = None) -> list[str]:
+def export_release(
+    release: str | Path, file: str | Path, *, ca: str | Path | None = None, signer: str | Path | None = None
+) -> list[str]:
     """Verify a release, write it as one ONNX file, and return the names of that file's outputs.
 
     The file is unsigned, learns of no revocation, and never holds a local head.
@@ -40,16 +44,21 @@ def export_release(release: str | Path, file: str | Path, *, ca: str | Path | No
     Args:
         release: the release folder.
         ca: the CA certificate against which the release's signature is verified. Without it, none is verified.
+        signer: for a personalised model, the certificate of the agent that has signed it.
 
     Raises:
         DataVectorError: the release does not verify, or the file cannot be at that path.
     """
-    folder, output = user_path(release), user_path(file)
+    return export_trusted(user_path(release), user_path(file), trust_in(ca, signer))
+
+
+def export_trusted(folder: Path, output: Path, trust: Trust | None) -> list[str]:
+    """Do the work of `export_release`."""
     if output.is_dir() or output.resolve().is_relative_to(folder.resolve()):
         raise UsageError(f"{output} is a folder, or inside the release", remedy="name a file such as model.onnx")
     if output.is_file() and output.suffix != ".onnx":
         raise UsageError(f"{output} exists, and is no ONNX file", remedy="name a file such as model.onnx")
-    for check in verify_release(folder, None if ca is None else user_path(ca)).checks:
+    for check in verify_release(folder, trust).checks:
         if not check.ok:
             raise ReleaseError(f"{folder} does not verify: {check.detail}", remedy="fetch or create the release again")
     exported = _build(folder)
@@ -57,9 +66,13 @@ def export_release(release: str | Path, file: str | Path, *, ca: str | Path | No
     images, logits = load_probes(folder / PROBES_FILE)
     if not compare_logits(logits, onnx_logits(open_model(content), images)).difference_ok:
         raise ReleaseError(f"the export of {folder} gives other logits", remedy=f"use its {MODEL_FILE} instead")
-    with atomic_write(output, mode=0o644) as stream:
+    with atomic_write(output, mode=0o600 if "personalised" in read_description(folder) else 0o644) as stream:
         stream.write(content)
     return [value.name for value in exported.graph.output]
+
+
+def notice(description: ReleaseInfo) -> str:
+    return f"{NOTICE} {PRIVACY_WARNING}" if "personalised" in description else NOTICE
 
 
 def _build(folder: Path) -> onnx.ModelProto:
@@ -78,7 +91,7 @@ def _build(folder: Path) -> onnx.ModelProto:
     used = {name for node in graph.node for name in node.input}
     for tensor in [tensor for tensor in graph.initializer if tensor.name not in used]:  # runtimes warn about them
         graph.initializer.remove(tensor)
-    exported.doc_string = NOTICE
+    exported.doc_string = notice(description)
     helper.set_model_props(exported, _metadata(model, description))
     return exported
 
@@ -97,6 +110,6 @@ def _metadata(model: Model, description: ReleaseInfo) -> dict[str, str]:
         "version": model.version,
         "task": "multilabel" if model.is_multilabel else "multiclass",
         "intended_use": model.intended_use,
-        "notice": NOTICE,
+        "notice": notice(description),
         **{key: json.dumps(value, ensure_ascii=False) for key, value in structured.items()},
     }

@@ -31,7 +31,7 @@ from datavector.release.graph.onnx_session import onnx_logits, open_model
 from datavector.release.graph.parity_probes import Parity, compare_logits, load_probes
 from datavector.release.lineage import RELEASE_2, model_metadata, parse_description, read_description
 from datavector.release.schema import ReleaseInfo
-from datavector.release.signature import read_signature
+from datavector.release.signature import Signers, Trust, is_signed_by_agent, read_signature
 
 
 @dataclass(frozen=True)
@@ -59,11 +59,11 @@ class VerificationReport:
         return all(check.ok for check in self.checks)
 
 
-def verify_release(path: Path, ca: Path | None = None) -> VerificationReport:
+def verify_release(path: Path, ca: Trust | None = None) -> VerificationReport:
     """Verify a release folder. If the signature or a checksum is wrong, the model is not loaded or checked further.
 
     Args:
-        ca: a PEM file of the CA whose signature is required; None skips the signature check.
+        ca: whose signature is required; None skips the signature check.
 
     Raises:
         ReleaseError: `SHA256SUMS` is missing or malformed. Other faults of the release are returned as failed checks.
@@ -80,14 +80,16 @@ def verify_release(path: Path, ca: Path | None = None) -> VerificationReport:
     return VerificationReport((*integrity, *(_run(name, check, release) for name, check in _CHECKS.items())))
 
 
-def _check_signature(path: Path, ca: Path, actual: Mapping[str, str]) -> Check:
+def _check_signature(path: Path, ca: Trust, actual: Mapping[str, str]) -> Check:
     try:
         differences = Differences.between(read_signature(path, ca), actual)
     except ReleaseError as error:
         return Check("signature", False, str(error))
     if differences:
         return Check("signature", False, f"the release was altered after it was signed: {differences}")
-    return Check("signature", True, f"every file matches the signature, which the CA in {ca} issued")
+    signers = ca if isinstance(ca, Signers) else Signers(ca, None)
+    issuer = f"the agent of {signers.agent}" if is_signed_by_agent(path) else f"the CA in {signers.ca}"
+    return Check("signature", True, f"every file matches the signature, which {issuer} issued")
 
 
 class _CheckFailed(Exception):

@@ -1,0 +1,96 @@
+"""Writes a personalised model as a release folder, with its own card and report. The caller signs it."""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+from dataclasses import asdict
+from pathlib import Path
+from typing import cast
+
+import numpy as np
+
+from datavector.evaluation.paired import PairedTest
+from datavector.evaluation.patient_ids import PatientIds
+from datavector.evaluation.roc import OLD_THRESHOLD_NAMES
+from datavector.personalisation.choice import MASKED_LOGIT, ScoreSource
+from datavector.personalisation.cross_validation import FOLDS, CrossValidation
+from datavector.personalisation.fitting import PersonalisedModel
+from datavector.personalisation.overview import OWN_MODEL, PERSONALISED, RELEASE, Overview
+from datavector.release import CARD_FILE, DESCRIPTION_FILE, LABELS_FILE, REPORT_FILE, TRITON_CONFIG_FILE
+from datavector.release.checksums import write_checksums
+from datavector.release.formatting import model_warning
+from datavector.release.lineage import read_description, with_released_keys
+from datavector.release.personalised import personalised_version
+from datavector.release.pooled_results import evaluate_reference_set
+from datavector.release.schema import ClassResults, ReleaseInfo
+from datavector.release.write import fsync_tree, save_model, write_probes
+from datavector.templates import render
+from datavector.utils.fs import canonical_json, translate_disk_full, write_json
+
+RELEASE_CARD_FILE = "RELEASE_CARD.md"
+
+
+def describe_model(model: PersonalisedModel) -> ReleaseInfo:
+    """Return the model's `release.json`. Its version changes with whatever changes a result."""
+    release = read_description(model.ensemble.release)
+    has_network = model.choice.scores is ScoreSource.MEAN
+    by_class = []
+    for label in release["classes"]:
+        points = {name: {"threshold": value} for name, value in model.choice.threshold_values.get(label, {}).items()}
+        points |= {old: points[name] for old, name in OLD_THRESHOLD_NAMES.items() if name in points}
+        by_class.append(cast(ClassResults, {"points": points, "calibration": None}))
+    description: ReleaseInfo = {
+        **release,
+        "evaluation": {**evaluate_reference_set(None), "byClass": by_class},
+        "hasOodDetector": bool(model.detector or release.get("hasOodDetector")),
+        "personalised": {
+            "release": release["version"],
+            "vector": model.own_model.sha256 if model.own_model and has_network else "",
+            "scores": model.choice.scores.name.lower(),
+            "detector": model.detector_source.name.lower(),
+        },
+    }
+    digest = hashlib.sha256(canonical_json(description) + (model.detector.pack() if model.detector else b""))
+    return {**description, "version": personalised_version(release["version"], digest.hexdigest())}
+
+
+def write_personalised_model(folder: Path, model: PersonalisedModel) -> None:
+    """Write all files but the signature into a new folder, which only its owner can read."""
+    description = describe_model(model)
+    ensemble = model.ensemble
+    is_averaged = model.test.is_trained & (model.choice.scores is ScoreSource.MEAN)
+    with translate_disk_full(folder):
+        folder.mkdir(mode=0o700)
+        save_model(folder, ensemble.build(is_averaged, model.detector), description)
+        description["parity"] = asdict(write_probes(folder, ensemble.base.input))
+        write_json(folder / DESCRIPTION_FILE, with_released_keys(description))
+        for name in (LABELS_FILE, TRITON_CONFIG_FILE):
+            shutil.copyfile(ensemble.release / name, folder / name)
+        shutil.copyfile(ensemble.release / CARD_FILE, folder / RELEASE_CARD_FILE)
+        _write_pages(folder, model, description)
+        write_checksums(folder)
+        fsync_tree(folder)
+
+
+def _write_pages(folder: Path, model: PersonalisedModel, description: ReleaseInfo) -> None:
+    test = model.test
+    validation = CrossValidation.run(test)
+    logits = {RELEASE: test.release_logits, PERSONALISED: validation.logits}
+    is_shared = np.ones_like(test.is_trained)
+    if test.own_logits is not None and test.is_trained.any():
+        is_shared = test.is_trained
+        logits = {OWN_MODEL: np.where(is_shared, test.own_logits, MASKED_LOGIT), **logits}
+    values = {
+        "release": description,
+        "model": model,
+        "validation": validation,
+        "overview": Overview(
+            PairedTest(test.classes, test.labels_without(validation.refused), test.patients, is_shared), logits
+        ),
+        "noun": PatientIds.from_ids(test.patients).noun(test.classes.unit),
+        "warning": model_warning(description.get("untrained", ()), is_provisional=False),
+        "folds": FOLDS,
+    }
+    for name, template in ((CARD_FILE, "card.md"), (REPORT_FILE, "report.html")):
+        (folder / name).write_text(render(Path(__file__).with_name(template), **values), encoding="utf-8")
