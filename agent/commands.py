@@ -23,6 +23,7 @@ from datavector.commands.groups import (
     PercentilesOption,
     PredictionsOption,
     SetOption,
+    SignerOption,
     TaskOption,
     UncertainOption,
     UnsignedOption,
@@ -31,6 +32,7 @@ from datavector.commands.groups import (
     parse_settings,
     release_app,
     resolve_signature_ca,
+    resolve_trust,
     with_legacy_flags,
 )
 from datavector.errors import DataError, UsageError
@@ -148,6 +150,7 @@ def evaluate_release(
     ] = False,
     config: Annotated[Path | None, typer.Option(help="The agent's TOML file, for `data` and `state`.")] = None,
     ca: CaOption = None,
+    signer: SignerOption = None,
     unsigned: UnsignedOption = False,
     device: DeviceOption = None,
 ) -> None:
@@ -157,14 +160,18 @@ def evaluate_release(
     overrides = {"data.path": data, "training.device": device}
     settings = _settings(config, PLACEHOLDER_CONNECTION | {name: value for name, value in overrides.items() if value})
     from agent.evaluation.evaluate import evaluate
+    from agent.state_folder import StateFolder
+    from datavector.release.signature import is_signed_by_agent
     from datavector.utils.names import show_file_paths
 
     if names:
         show_file_paths()
 
     columns = [name.strip() for name in by.split(",") if name.strip()]
-    ca = resolve_signature_ca(ca, unsigned)
-    evaluate(release, settings, by=columns, use_all=use_all, page=report, ca=ca, predictions=predictions)
+    if config and not signer and is_signed_by_agent(release):
+        signer = StateFolder(settings.state).signer_certificate
+    trust = resolve_trust(release, ca, signer, unsigned)
+    evaluate(release, settings, by=columns, use_all=use_all, page=report, ca=trust, predictions=predictions)
 
 
 @agent_app.callback(invoke_without_command=True)
@@ -304,7 +311,9 @@ def release_fetch(
         verify_download = partial(verify_and_log, ca=resolve_signature_ca(settings.tls.ca, unsigned))
         watch_releases(settings, output, verify_download, newest=newest, triton=triton, triton_header=triton_header)
     else:
-        fetch_release(settings, output, lambda release: verify(release, settings.tls.ca, unsigned), newest=newest)
+        fetch_release(
+            settings, output, lambda release: verify(release, settings.tls.ca, unsigned=unsigned), newest=newest
+        )
 
 
 def _settings(config: Path | None, flags: dict[str, Any]) -> Any:

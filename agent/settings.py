@@ -283,6 +283,11 @@ class AgentSettings(Section):
         description="Let `release fetch` write this hospital's number of patients by class beside the release, with "
         "small classes as 0. These numbers can be computed from any prediction. false: write none, and remove them.",
     )
+    personalised_model: bool = Field(
+        default=False,
+        description="Adapt each served release to this hospital, in the state folder's personalised/current. That "
+        "model is never uploaded, and reveals who was a patient. Not for guests.",
+    )
     export_local_head: bool = Field(
         default=False,
         description="Let `release fetch` write the model with this hospital's local head beside the release. It "
@@ -331,6 +336,13 @@ class AgentSettings(Section):
         if self.data is None:
             raise UsageError("no images are named", remedy="give their folder or manifest, or set data.path")
         return self.data
+
+    @field_validator("privacy")
+    @classmethod
+    def _refuse_personalising_guest(cls, privacy: PrivacySettings, info: ValidationInfo) -> PrivacySettings:
+        if privacy.as_guest and info.data.get("personalised_model"):
+            raise ValueError("a guest has no test split, so turn personalised_model off, or remove dp_max_auroc")
+        return privacy
 
     @field_validator("evaluation")
     @classmethod

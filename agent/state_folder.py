@@ -20,8 +20,11 @@ visit/                  weights of the release that is being evaluated
 frequencies.json        number of patients per class
 releases.json           the folders into which releases were fetched
 evaluation.*            local report on the newest release, as HTML, JSON and CSV
-baselines/              cached logits of the local model and the base model, for that report
+baselines/              cached outputs of networks, for that report and for the personalised model
 local-heads/            a head for each evaluated release, fitted on the hospital's images; never sent
+personalised/           the model to serve in this hospital: see agent.personalised_folder; never sent
+personalised.json       what it was fitted from
+signer.key              signs it
 post/                   an air-gapped hospital's pending requests and replies: see agent.transport.offline_spool
 lock                    held by the running agent
 .datavector-agent       marks the folder as an agent's
@@ -38,6 +41,7 @@ from google.protobuf.json_format import Parse, ParseError
 
 from agent.transport.disclosure_ledger import Ledger
 from datavector.errors import UsageError
+from datavector.release.personalised import PERSONALISED_FOLDER, SIGNER_FILE
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
 logger = logging.getLogger(__name__)
@@ -53,6 +57,7 @@ BACKUP_FILES = (
     "uses-manifest",
     "answers.json",
 )
+UNCLAIMED_FILES = (*BACKUP_FILES, PERSONALISED_FOLDER)  # may precede the first start; a server may have begun earlier
 
 Stored = TypeVar("Stored", PolicyInfo, VectorInfo)
 
@@ -84,6 +89,11 @@ class StateFolder:
         self.page = root / "evaluation.html"
         self.baselines = root / "baselines"
         self.local_heads = root / "local-heads"
+        self.personalised = root / PERSONALISED_FOLDER
+        self.personalised_outputs = self.baselines / PERSONALISED_FOLDER
+        self.last_fit = root / "personalised.json"
+        self.signer_key = root / "signer.key"
+        self.signer_certificate = self.personalised / SIGNER_FILE
         self.lock = root / "lock"
 
     @property

@@ -8,9 +8,10 @@ from contextlib import suppress
 
 from agent.downloads.releases import delete_local_heads
 from agent.identity import RENAMING_GUIDE, Identity, SentVector, find_unlisted, record_withdrawn
+from agent.personalised_folder import PersonalisedFolder
 from agent.runtime import connect, open_agent
 from agent.settings import AgentSettings
-from agent.state_folder import AGENT, BACKUP_FILES, StateFolder
+from agent.state_folder import AGENT, UNCLAIMED_FILES, StateFolder
 from agent.transport.disclosure_ledger import EntryKind
 from agent.transport.privacy_budget import PrivacyBudget
 from datavector.artifacts.base_model import DIGEST_PATTERN
@@ -41,6 +42,8 @@ def withdraw(
         return
     state.ledger.decide(EntryKind.WITHDRAWAL, base_digest)
     shutil.rmtree(state.local_heads, ignore_errors=True)
+    personalised = PersonalisedFolder(state.personalised)
+    personalised.erase_withdrawn(state.ledger.vectors(withdrawn=True))
     scope = f" for {base_digest}" if base_digest else ""
     nothing_leaves = f"nothing{scope} leaves from here any more"
     try:
@@ -54,6 +57,7 @@ def withdraw(
             f"{first_step}run `datavector withdraw` again, until it says what was withdrawn",
         ) from error
     delete_local_heads(state, reply.revoked_versions)
+    personalised.erase_revoked(reply.revoked_versions)
     unlisted = find_unlisted(state, agent.client.hospital, reply.vectors, base_digest)
     with suppress(DiskFull):  # only a later change of name needs this record
         record_withdrawn(state, agent.client.hospital, reply.vectors)
@@ -153,4 +157,4 @@ def _validate_arguments(state: StateFolder, base_digest: str) -> None:
             f"--base {base_digest} is no digest of a base model",
             remedy="give sha256: and 64 digits, as `datavector agent ledger --json` shows; leave --base out for all",
         )
-    claim_folder(state.root, AGENT, allowed=BACKUP_FILES)
+    claim_folder(state.root, AGENT, allowed=UNCLAIMED_FILES)

@@ -18,11 +18,12 @@ from datavector.commands.groups import (
     ConfigOption,
     PrevalenceOption,
     SetOption,
+    SignerOption,
     UnsignedOption,
     app,
     base_app,
     parse_assignments,
-    resolve_signature_ca,
+    resolve_trust,
     with_legacy_flags,
 )
 from datavector.utils.child_python import python_module
@@ -172,11 +173,12 @@ def base_import(
 def serve(
     source: Annotated[
         Path,
-        typer.Argument(help="A release, the folder of `release fetch --watch`, or the store of an aggregator."),
+        typer.Argument(help="A release, the folder of `release fetch --watch`, an agent's `personalised`, or a store."),
     ],
     listen: Annotated[str, typer.Option(metavar="HOST:PORT", help="HTTP listen address.")] = "127.0.0.1:8000",
     grpc: Annotated[str, typer.Option(metavar="HOST:PORT", help="gRPC listen address; by default gRPC is off.")] = "",
     ca: CaOption = None,
+    signer: SignerOption = None,
     unsigned: UnsignedOption = False,
     token: Annotated[
         Path | None, typer.Option(help="File with bearer tokens, one per line; every request must present one.")
@@ -189,7 +191,8 @@ def serve(
         Path | None,
         typer.Option(
             help="Settings file with which to run `release fetch --watch`, which keeps the folder at the aggregator's "
-            "current release. Its tls.ca is the default for --ca."
+            "current release, or in an agent's folder only removes revoked models. It names the defaults for --ca "
+            "and --signer."
         ),
     ] = None,
     prevalence: PrevalenceOption = None,
@@ -214,14 +217,17 @@ def serve(
     log_format: Annotated[LogFormatName, typer.Option(help="Log as text, or as one JSON object per line.")] = "text",
 ) -> None:
     """Serve predictions over HTTP and gRPC. New versions are loaded and revoked ones unloaded automatically."""
-    from datavector.config import load_settings, read_ca_path
+    from datavector.config import load_settings, read_ca_path, read_state_path
+    from datavector.release.personalised import PERSONALISED_FOLDER, SIGNER_FILE
     from datavector.serving.server import BackgroundTask, ServerOptions, run
     from datavector.serving.web_ui import make_web_routes
 
     if ca is None and config is not None:
         ca = read_ca_path(config)
+    if not signer and config and source.resolve() == (read_state_path(config) / PERSONALISED_FOLDER).resolve():
+        signer = source / SIGNER_FILE
     options = ServerOptions(
-        resolve_signature_ca(ca, unsigned),
+        resolve_trust(source, ca, signer, unsigned),
         listen,
         grpc,
         max_request_mib,

@@ -195,6 +195,16 @@ def read_ca_path(file: Path) -> Path | None:
     return None
 
 
+def read_state_path(file: Path) -> Path:
+    """Return the state folder of the agent that has this settings file and this process's environment."""
+    if state := os.environ.get("DATAVECTOR_AGENT_STATE"):
+        return Path(state).expanduser()
+    match _read_file(file):
+        case {"state": str(state)}:
+            return file.parent / Path(state).expanduser()
+    return Path("datavector-state")
+
+
 def _read_file(file: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(read_text(file))

@@ -67,9 +67,6 @@ class Answers:
         outdated = [version for version, index in positions.items() if index < record.corrected_entries]
         return [version for version in outdated[-MAX_CORRECTED_VERSIONS:] if not self.is_version_closed(version)]
 
-    def has_closed_any(self) -> bool:
-        return self._read().closed_entries > 0
-
     def is_version_closed(self, version: str) -> bool:
         return any(entry.version == version for entry in self._closed_with("validation", "sums", "guest"))
 

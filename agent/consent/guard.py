@@ -35,6 +35,7 @@ from agent.consent.roster_state import Trained, Training
 from agent.consent.samples import Sample, list_records
 from agent.data.splits import assign_splits
 from agent.data.training_history import TrainingHistory
+from agent.personalised_folder import PersonalisedFolder
 from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
@@ -44,6 +45,7 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.data import ImageDataset, WarningNote, is_image_folder
 from datavector.data.image_identity import short_digest
 from datavector.errors import DataVectorError, ImagesChanged, Interrupted
+from datavector.release.personalised import is_personalised
 from datavector.training.settings import TrainSettings
 from datavector.utils.console import format_count
 from datavector.utils.fs import atomic_write
@@ -53,6 +55,10 @@ logger = logging.getLogger(__name__)
 EARLIER_UPLOADS = (
     "earlier uploads still contain the excluded patients, and so do the models built from them: `datavector lineage` "
     "lists these, and `datavector withdraw` withdraws them"
+)
+MODEL_IN_USE = (
+    "the personalised model stays in use. Later thresholds and detectors read no excluded image, but this hospital's "
+    "own model in it still holds the patients that it was trained on, as the delivered vector does"
 )
 UNRECOGNISED_IMAGES = (
     "over a fifth of the images that were trained on are gone, and there are unknown patients, as after an export in "
@@ -298,6 +304,8 @@ class ConsentGuard:
         ledger = self._state.ledger
         if ledger.active_vectors() or any(entry.what == EntryKind.EVALUATION for entry in ledger.entries()):
             logger.warning(EARLIER_UPLOADS)
+        if is_personalised(PersonalisedFolder(self._state.personalised).served):
+            logger.warning(MODEL_IN_USE)
 
     def _adopt_state_folder(self, review: Review, assigned: ImageDataset) -> None:
         """Without a roster, as after an upgrade or a restore, assume an exclusion unless all earlier images are there.

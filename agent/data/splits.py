@@ -25,6 +25,12 @@ def all_for_testing(images: ImageDataset) -> ImageDataset:
     return replace(images, records=[replace(record, split="test") for record in images.records])
 
 
+def is_test_split_independent(records: Sequence[ImageRecord]) -> bool:
+    """Whether no patient is in both the test split and another."""
+    training_patients = {record.group for record in records if record.group and record.split != "test"}
+    return not any(record.split == "test" and record.group in training_patients for record in records)
+
+
 def identify_for_history(images: ImageDataset, input: Input, state: StateFolder | None) -> ImageDataset:
     """Identify the images if there is a training history to compare them with, and leave the state folder as it is."""
     if state is None or not state.training_history.is_file():

@@ -17,7 +17,7 @@ from agent.transport.disclosure_ledger import EntryKind
 from datavector.data import ImageDataset, ImageRecord, ImageRef
 from datavector.data.image_identity import short_digest
 from datavector.utils.fs import write_json
-from datavector.wire.v1.exchange_pb2 import PolicyInfo
+from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
 logger = logging.getLogger(__name__)
 
@@ -188,6 +188,12 @@ def has_ever_delivered(state: StateFolder) -> bool:
     """Whether the aggregator has confirmed a vector or an evaluation report of this hospital, withdrawn or not."""
     has_reported = any((entry.what, entry.state) == (EntryKind.EVALUATION, "sent") for entry in state.ledger.entries())
     return has_reported or bool(delivered_vectors(state))
+
+
+def has_complete_history(state: StateFolder, policy: PolicyInfo, vector: VectorInfo) -> bool:
+    """Whether all patients that were ever trained on are known. `vector` is empty if the hospital sends none."""
+    is_lost = not vector.sha256 and policy.HasField("last_vector")  # one that has trained since has noted this
+    return TrainingHistory.read(state).whole and not is_lost
 
 
 def has_foreign_vector(state: StateFolder, policy: PolicyInfo) -> bool:

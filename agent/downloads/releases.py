@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import logging
 import shutil
-import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -17,8 +16,10 @@ from functools import partial
 from pathlib import Path
 from threading import Event
 
+from agent.downloads.confirmation import write_confirmation
 from agent.downloads.release_download import ReleaseDownload, Verify, staging_folder
 from agent.downloads.triton import Triton
+from agent.personalised_folder import PersonalisedFolder
 from agent.runtime import Agent, connect, open_agent, policy_name, require_connection
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
@@ -37,7 +38,6 @@ from datavector.errors import (
     UsageError,
 )
 from datavector.release import (
-    CONFIRMATION_FILE,
     CURRENT_LINK,
     DESCRIPTION_FILE,
     local_model_path,
@@ -45,6 +45,7 @@ from datavector.release import (
 from datavector.release.checksums import compare_checksums
 from datavector.release.inference.prevalence import Prevalence
 from datavector.release.lineage import read_description
+from datavector.release.personalised import SIGNER_FILE
 from datavector.utils.console import print_line
 from datavector.utils.fs import claim_folder, replace_symlink, write_json
 from datavector.utils.log import configure_logging
@@ -55,7 +56,6 @@ logger = logging.getLogger(__name__)
 
 FETCH_RETRY_SECONDS = 120  # how long to retry; partial downloads are kept, so giving up loses nothing
 POLL_SECONDS = 3.0  # between polls for a newer release and for revocations
-CONFIRMATION_INTERVAL_SECONDS = 60  # between rewrites of the file that records the last successful poll
 MAX_DOWNLOAD_ATTEMPTS = 5
 SIGNING_SECONDS = 1.0  # longer than the aggregator takes to sign a release again after updating its reports
 MODELS = "models"  # Triton's model repository in a watched folder
@@ -83,15 +83,21 @@ def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newe
                 delete_local_heads(agent.state, revoked, output)
         version = _download_served(agent, fetched, output, verify, newest=newest)
     print_line(f"{output}: {version}")
-    state = StateFolder(settings.state)
-    if state.ledger.path.is_file():  # an agent uses this state folder, and will report revocations
-        write_json(state.releases, sorted({*state.release_folders(), str(output)}), mode=0o600)
-    else:
+    if not _register(agent.state, output):
         logger.warning(
             "no agent works in %s, so a revocation will not be reported: fetch again regularly", settings.state
         )
     _export_class_counts(settings, output)
     export_local_head(agent, output, version)
+
+
+def _register(state: StateFolder, release: Path) -> bool:
+    """Tell the agent of a fetched release; False if no agent uses this state folder."""
+    if not state.ledger.path.is_file():
+        return False
+    if str(release) not in (folders := state.release_folders()):
+        write_json(state.releases, sorted([*folders, str(release)]), mode=0o600)
+    return True
 
 
 def fetched_releases(state: StateFolder) -> dict[str, Path]:
@@ -149,14 +155,14 @@ def delete_local_heads(state: StateFolder, revoked: Collection[str], *folders: P
             path.unlink()
 
 
-def verify_and_log(release: Path, ca: Path | None) -> None:
+def verify_and_log(release: Path, ca: Path | None, level: int = logging.INFO) -> None:
     """Verify a release like `datavector release verify`, but log the checks. `ca=None` skips the signer check."""
     from datavector.release.verify import verify_release
 
     report = verify_release(release, ca)
     for check in report.checks:
         if check.ok:
-            logger.info("ok    %-12s %s", check.name, check.detail)
+            logger.log(level, "ok    %-12s %s", check.name, check.detail)
         else:
             logger.error("FAIL  %-12s %s", check.name, check.detail)
     if not report.ok:
@@ -176,7 +182,7 @@ def watch_releases(
 
     The link moves to a new release once that is complete and verified, and older releases are deleted. A revoked
     release is deleted at the next poll, even if there is no newer one. A refused certificate ends the loop with an
-    error; other errors are retried.
+    error; other errors are retried. In an agent's folder `personalised`, revoked models are deleted, and none is added.
 
     Args:
         newest: follow the newest Ready release, even if the policy's gate holds it back.
@@ -189,7 +195,14 @@ def watch_releases(
     output.mkdir(parents=True, exist_ok=True)
     if triton is None and (output / MODELS).is_dir():
         raise UsageError(f"{output / MODELS} is for a Triton", remedy="name it with --triton, or remove that folder")
-    claim_folder(output, "watch", allowed=[MODELS])
+    agents_folder = StateFolder(settings.state).personalised
+    is_agents_folder = output == agents_folder.resolve() or (output / SIGNER_FILE).is_file()
+    if is_agents_folder and (newest or triton is not None):
+        raise UsageError(f"only the agent puts models into {output}", remedy="for --newest or --triton, give another")
+    if not is_agents_folder:
+        claim_folder(output, "watch", allowed=[MODELS])
+        if settings.personalised_model:
+            logger.warning("%s gets the release itself; the personalised model is in %s", output, agents_folder)
     with open_agent(settings, patience_seconds=0, reading=True) as agent:
         server = None
         if triton is not None:
@@ -204,7 +217,9 @@ def watch_releases(
         while not agent.stop.is_set():
             pause = POLL_SECONDS
             try:
-                if _poll(agent, output, verify, server, newest=newest):
+                if is_agents_folder:
+                    _poll_for_agent(agent, PersonalisedFolder(output))
+                elif _poll(agent, output, verify, server, newest=newest):
                     pause = 0
                 agent.status.clear("poll")
                 failing_since = None
@@ -232,6 +247,9 @@ def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, 
     _remove_revoked(agent, agent.client, current, triton)
     _export_class_counts(agent.settings, current)
     installed = _linked_version(current)
+    if agent.settings.export_local_head:  # only the agent can fit it again, as after an objection
+        with suppress(OSError, DataVectorError):
+            _register(agent.state, current)
     if installed:
         export_local_head(agent, output / installed, installed)
     release = None
@@ -264,6 +282,13 @@ def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, 
         logger.info("%s: %s is updated", current, offered)
     _delete_releases_except(output, _linked_version(current))
     return True
+
+
+def _poll_for_agent(agent: Agent, folder: PersonalisedFolder) -> None:
+    """Erase revoked models within seconds, also while the agent trains or is off."""
+    if releases := folder.releases():
+        folder.erase_revoked(agent.client.poll(agent.settings.policy or "", releases, trains=False).revoked)
+        _record_confirmation(agent, folder.root)
 
 
 def _export_class_counts(settings: AgentSettings, release: Path) -> None:
@@ -317,12 +342,7 @@ def export_local_head(agent: Agent, release: Path, version: str) -> None:
 def _record_confirmation(agent: Agent, output: Path) -> None:
     """Record a successful poll for revocations: in a metric, and periodically in a file for `datavector serve`."""
     agent.metrics.last_poll.set_to_current_time()
-    # This is the marker file that `claim_folder` created, so it exists, and is empty until the first confirmation.
-    path = output / CONFIRMATION_FILE
-    stat = path.stat()
-    if not stat.st_size or abs(time.time() - stat.st_mtime) > CONFIRMATION_INTERVAL_SECONDS:
-        now = datetime.now(UTC).isoformat(timespec="seconds")
-        write_json(path, {"format": "datavector-watch/1", "confirmed": now})
+    write_confirmation(output)
 
 
 @contextmanager

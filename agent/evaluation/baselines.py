@@ -8,13 +8,14 @@ import numpy as np
 import torch
 
 from agent.evaluation.last_result import cached_array
-from agent.evaluation.prevalence_adjusted import BASE, LOCAL
+from agent.evaluation.prevalence_adjusted import BASE
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.local_layers import local_layers_path
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.backbones.factory import build_model
 from datavector.case_pooling import CaseSizes
 from datavector.merge.apply_vector import read_local_weights
+from datavector.personalisation.overview import OWN_MODEL
 from datavector.training.inference import run_inference
 from datavector.utils.digest_cache import cached_sha256
 
@@ -44,4 +45,4 @@ def run_baselines(
     files = filter(Path.is_file, (vector, local_layers_path(vector)) if vector else ())
     digests = np.array([base.digest, *map(cached_sha256, files)])
     logits = cached_array(folder, (digests, inputs.numpy(), np.array(sizes)), run)
-    return dict(zip((LOCAL, BASE) if vector else (BASE,), logits, strict=True))
+    return dict(zip((OWN_MODEL, BASE) if vector else (BASE,), logits, strict=True))

@@ -7,14 +7,21 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.evaluation.model_comparison import Comparison
-from agent.evaluation.prevalence_adjusted import BASE, LOCAL, LOCAL_HEAD, RELEASE, interval
+from agent.evaluation.prevalence_adjusted import BASE, LOCAL_HEAD, interval
 from datavector.evaluation.decisions import ClassDecisions
 from datavector.evaluation.roc import wilson_estimate
+from datavector.personalisation.overview import OWN_MODEL, PERSONALISED, RELEASE
 from datavector.utils.csv_text import write_table
 from datavector.utils.fs import write_json
 
 FORMAT = "datavector-evaluation/1"
-MODEL_KEYS = {RELEASE: "release", LOCAL_HEAD: "local_head", LOCAL: "own", BASE: "base"}
+MODEL_KEYS = {
+    RELEASE: "release",
+    LOCAL_HEAD: "local_head",
+    OWN_MODEL: "own",
+    BASE: "base",
+    PERSONALISED: "personalised",
+}
 ON_OWN_CLASSES = "release_on_own_classes"
 
 
@@ -49,7 +56,8 @@ def table_paths(page: Path) -> tuple[Path, Path]:
 def write_tables(comparison: Comparison, page: Path) -> None:
     """Write both files, readable only by their owner, since small classes are not suppressed."""
     json_path, csv_path = table_paths(page)
-    figures = [*_overall(comparison), *_by_class(comparison)]
+    figures = [*_overall(comparison), *_by_class(comparison), *_overview(comparison)]
+    changes = comparison.personalised.changes if comparison.personalised else ()
     content = {
         "format": FORMAT,
         "version": comparison.version,
@@ -58,6 +66,7 @@ def write_tables(comparison: Comparison, page: Path) -> None:
         "own_model_lacks": comparison.untrained_classes(),
         "decisions": _to_json(comparison.decisions),
         "image_decisions": _to_json(comparison.image_decisions),
+        "personalised_decisions": _to_json([change.after for change in changes]),
         "figures": [figure._asdict() for figure in figures],
     }
     write_json(json_path, content, mode=0o600)
@@ -93,12 +102,25 @@ def _overall(comparison: Comparison) -> Iterator[Figure]:
         yield from _proportion(name, "adjusted_accuracy", adjusted, total)
     if gain := comparison.gain():
         model = ON_OWN_CLASSES if comparison.untrained_classes() else MODEL_KEYS[RELEASE]
-        yield Figure(model, "balanced_accuracy", *interval(gain), minus=MODEL_KEYS[LOCAL])
+        yield Figure(model, "balanced_accuracy", *interval(gain), minus=MODEL_KEYS[OWN_MODEL])
     for (name, baseline), gain in comparison.adjusted.gains().items():
         yield Figure(MODEL_KEYS[name], "adjusted_accuracy", *interval(gain), minus=MODEL_KEYS[baseline])
     for subgroup, patients, auroc, classes in comparison.subgroups():
         if auroc:
             yield Figure(MODEL_KEYS[RELEASE], "auroc", *auroc, samples=patients, classes=classes, subgroup=subgroup)
+
+
+def _overview(comparison: Comparison) -> Iterator[Figure]:
+    """Yield the figures of the report's first table. `shared_auroc` is over the classes that the own model has."""
+    overview = comparison.overview
+    for title, errors, auroc in overview.rows:
+        name = RELEASE if title == comparison.subject else title
+        yield from _proportion(name, "error_rate", errors, overview.test.predictions)
+        if auroc:
+            yield Figure(MODEL_KEYS[name], "shared_auroc", *auroc)
+        for metric, gain in zip(("accuracy", "shared_auroc"), overview.gains.get(title, (None, None)), strict=True):
+            if gain:
+                yield Figure(MODEL_KEYS[name], metric, *gain, minus=MODEL_KEYS[OWN_MODEL])
 
 
 def _by_class(comparison: Comparison) -> Iterator[Figure]:

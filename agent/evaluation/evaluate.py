@@ -17,12 +17,12 @@ from numpy.typing import NDArray
 from rich.table import Table
 from rich.text import Text
 
-from agent.data.splits import assign_splits, identify_for_history
+from agent.data.splits import assign_splits, identify_for_history, is_test_split_independent
 from agent.data.training_history import TrainingHistory
 from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import MODEL_KEYS, table_paths, write_tables
 from agent.evaluation.model_comparison import Comparison
-from agent.evaluation.prevalence_adjusted import LOCAL_HEAD, RELEASE, format_points
+from agent.evaluation.prevalence_adjusted import LOCAL_HEAD, format_points
 from agent.evaluation.threshold_check import OperatingPoints
 from agent.identity import Identity
 from agent.settings import AgentSettings
@@ -36,6 +36,7 @@ from datavector.errors import BaseModelError, DataError, UsageError
 from datavector.evaluation.classification import format_with_margin
 from datavector.evaluation.decisions import ClassDecisions, DecisionCounts
 from datavector.evaluation.roc import format_percent_interval
+from datavector.personalisation.overview import RELEASE
 from datavector.release import (
     DESCRIPTION_FILE,
     IMAGE_WEIGHTS,
@@ -46,10 +47,17 @@ from datavector.release.inference.heatmap import compute_heatmap
 from datavector.release.inference.predict import Model
 from datavector.release.inference.prevalence import Prevalence
 from datavector.release.lineage import read_description, results_by_class
+from datavector.release.personalised import is_personalised
+from datavector.release.signature import Trust
 from datavector.training.activation_cache import compute_shared_activations
 from datavector.training.device import choose_device
 from datavector.utils.console import format_count, print_line, progress, wide_console
 from datavector.wire.v1.exchange_pb2 import VectorInfo
+
+CHOSEN_ON_TEST_SPLIT = (
+    "This model's thresholds were chosen on its hospital's test split, and look too good on those patients. "
+    "The report.html in its folder has cross-validated figures."
+)
 
 
 def evaluate(
@@ -59,7 +67,7 @@ def evaluate(
     by: Sequence[str],
     use_all: bool,
     page: Path,
-    ca: Path | None,
+    ca: Trust | None,
     predictions: bool = True,
 ) -> Comparison:
     """Evaluate a release, compare it with the local model if there is one, print the results and write the HTML page.
@@ -69,7 +77,7 @@ def evaluate(
         by: manifest columns that define subgroups; empty for sex, age and device.
         use_all: evaluate on all images instead of the held-out ones.
         page: the HTML report to write. Its disk holds the decoded images meanwhile, since /tmp may be in memory.
-        ca: the CA that must have issued the release's signing certificate; None skips that check.
+        ca: who must have signed the release; None skips that check.
         predictions: write each image's probabilities beside the page; otherwise remove those of an earlier run.
     """
     data = settings.require_data()
@@ -88,6 +96,9 @@ def evaluate(
     )
     if by and not any(record.subgroups for record in selected.records):
         raise UsageError(f"{data.path} has no columns for subgroups", remedy="give a manifest, or leave out --by")
+    may_personalise = not (caveats or use_all or model.is_provisional or is_personalised(model.version))
+    if is_personalised(model.version):
+        caveats.append(CHOSEN_ON_TEST_SPLIT)
     for caveat in caveats:
         print_line(caveat)
     with progress("reading images") as on_progress:
@@ -110,11 +121,14 @@ def evaluate(
         explain=partial(compute_heatmap, model),
         critical=model.critical,
         model_warning=model.warning,
+        suppressed=model.untrained,
+        may_personalise=may_personalise and is_test_split_independent(dataset.records),
     )
     if base:
         comparison = _add_baselines(comparison, base, state, device, page.parent)
     for warning in filter(None, (comparison.model_warning, comparison.contradiction_warning)):
         print_line(f"warning: {warning}")
+    _print_overview(comparison)
     _print_decisions(comparison)
     _print_comparison(comparison)
     comparison.write(page)
@@ -243,6 +257,17 @@ def _find_base_model(state: StateFolder, model: Model) -> BaseModel | None:
         return None
 
 
+def _print_overview(comparison: Comparison) -> None:
+    console = wide_console()
+    overview = comparison.overview
+    table = Table("model", f"errors, of {overview.test.predictions}", "mean AUROC")
+    for model, errors, auroc in overview.rows:
+        table.add_row(model, str(errors), format_percent_interval(auroc))
+    console.print(table)
+    for paragraph in (overview.legend, *(f"{title}.\n{text}".strip() for _, title, text in comparison.verdicts())):
+        console.print(f"{paragraph}\n", markup=False, highlight=False)
+
+
 def _print_decisions(comparison: Comparison) -> None:
     console = wide_console()
     _, title, text = comparison.decision_summary()
@@ -252,6 +277,9 @@ def _print_decisions(comparison: Comparison) -> None:
     if comparison.is_averaged:
         console.print(_decision_table(f"{comparison.total_noun}s, by average score", comparison.decisions))
     console.print(_decision_table(f"{comparison.classes.unit}s", comparison.image_decisions))
+    if comparison.personalised:
+        for line in ("With the personalised model, cross-validated:", *map(str, comparison.personalised.changes)):
+            console.print(line, markup=False, highlight=False)
 
 
 def _decision_table(heading: str, decisions: Sequence[ClassDecisions]) -> Table:
@@ -275,7 +303,7 @@ def _print_comparison(comparison: Comparison) -> None:
         console.print(sentence, markup=False, highlight=False)
     if results := comparison.threshold_results():
         averaged = ", by each patient's average score" if comparison.is_averaged else ""
-        console.print(f"\nAt the release's thresholds, without refused images{averaged}:")
+        console.print(f"\nAt {comparison.subject}'s thresholds, without refused images{averaged}:")
         table = Table("threshold", "sensitivity", "false positives", "PPV")
         for result in results:
             sensitivity = format_percent_interval(result.true_positives.rate)
@@ -290,21 +318,21 @@ def _print_comparison(comparison: Comparison) -> None:
         auroc = format_percent_interval(score["auroc"])
         if score["auroc"] and score["aurocClasses"] < score["classes"]:
             auroc += f" over {score['aurocClasses']}"
-        table.add_row(name, balanced, comparison.format_coverage(score["classes"]), auroc)
+        table.add_row(comparison.name_subject(name), balanced, comparison.format_coverage(score["classes"]), auroc)
     console.print(table)
     if subgroups := comparison.subgroups():
-        table = Table("subgroup", f"{comparison.total_noun}s", "mean AUROC of the release", f"{plural} included")
+        table = Table(
+            "subgroup", f"{comparison.total_noun}s", f"mean AUROC of {comparison.subject}", f"{plural} included"
+        )
         for name, patients, estimate, class_count in subgroups:
             table.add_row(
                 Text(name), str(patients), format_percent_interval(estimate), comparison.format_coverage(class_count)
             )
         console.print(table)
     table = Table("model", f"correct, of {comparison.adjusted.is_compared.sum()}", "prevalence-adjusted")
-    for row in comparison.adjusted.rows():
-        table.add_row(*map(str, row))
+    for name, *counts in comparison.adjusted.rows():
+        table.add_row(comparison.name_subject(name), *map(str, counts))
     console.print(table)
     for (model, baseline), gain in comparison.adjusted.gains().items():
-        console.print(f"{model} minus {baseline}: {format_points(gain, 'adjusted accuracy')}", highlight=False)
-    verdict = comparison.verdict()
-    for sentence in (f"\n{verdict.title}", verdict.text):
-        console.print(sentence, markup=False, highlight=False)
+        difference = comparison.name_subject(f"{model} minus {baseline}")
+        console.print(f"{difference}: {format_points(gain, 'adjusted accuracy')}", highlight=False)

@@ -26,11 +26,12 @@ import torch
 from numpy.typing import NDArray
 
 from agent.consent.answers import Answers
+from agent.data.splits import is_test_split_independent
 from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import write_tables
 from agent.evaluation.local_heads import LocalHeads
 from agent.evaluation.model_comparison import Comparison
-from agent.evaluation.prevalence_adjusted import LOCAL_HEAD, RELEASE
+from agent.evaluation.prevalence_adjusted import LOCAL_HEAD
 from agent.identity import Identity
 from agent.settings import PrivacySettings
 from agent.state_folder import StateFolder
@@ -61,6 +62,7 @@ from datavector.head.linear import features_by_label, is_one_vs_rest, one_vs_res
 from datavector.head.nested_statistics import allowed_dimensions, leading_dimensions, pad
 from datavector.head.ridge import FeatureStatistics, compute_row_statistics
 from datavector.labels import UNKNOWN, Classes, encode_labels, keep_classes
+from datavector.personalisation.overview import RELEASE
 from datavector.release.formatting import model_warning
 from datavector.release.graph.ood import OodDetector
 from datavector.release.inference.heatmap import Heatmap, occlude
@@ -265,6 +267,8 @@ class ReleaseEvaluator:
             key_images=key_images,
             explain=explain,
             model_warning=model_warning(untrained, is_provisional=poll.is_provisional),
+            suppressed=untrained,
+            may_personalise=self._is_test_set_independent and not poll.is_provisional,
         )
         comparison.write(self.page)
         write_tables(comparison, self.page)
@@ -316,9 +320,7 @@ class ReleaseEvaluator:
 
     @property
     def _is_test_set_independent(self) -> bool:
-        training_patients = {record.group for record in self.records if record.group and record.split != "test"}
-        has_overlap = any(record.split == "test" and record.group in training_patients for record in self.records)
-        return self.held_out == "test" and self.has_complete_history and not has_overlap
+        return self.held_out == "test" and self.has_complete_history and is_test_split_independent(self.records)
 
     def _patient_flow(self, reported: int) -> PatientFlow:
         """Count the patients for a CONSORT-style flow diagram: not held out, held out, and held out but in no result.

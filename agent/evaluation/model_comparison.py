@@ -21,14 +21,9 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from agent.evaluation.prevalence_adjusted import (
-    LOCAL,
     LOCAL_HEAD,
-    RELEASE,
     AdjustedAccuracy,
     Gain,
-    box_style,
-    describe_winner,
-    format_points,
     most_probable,
     paired_difference,
 )
@@ -38,6 +33,7 @@ from datavector.data import DecodedImages
 from datavector.evaluation.classification import format_with_margin
 from datavector.evaluation.contradictions import describe_contradiction, find_contradicted_classes
 from datavector.evaluation.decisions import MIN_GOOD_SENSITIVITY, ClassDecisions, DecisionCounts, describe_averaging
+from datavector.evaluation.paired import PairedTest
 from datavector.evaluation.patient_counts import (
     EvaluationResults,
     PatientIndex,
@@ -50,8 +46,12 @@ from datavector.evaluation.patient_counts import (
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.evaluation.roc import Estimate, auroc, count_auroc_classes, format_rate, mean_auroc
 from datavector.labels import Classes, Labels, keep_classes, known_labels
+from datavector.personalisation.choice import MASKED_LOGIT, HeldOut, find_trained_classes
+from datavector.personalisation.cross_validation import CrossValidation
+from datavector.personalisation.overview import OWN_MODEL, PERSONALISED, RELEASE, Overview, Verdict
 from datavector.release.inference.heatmap import Heatmap
 from datavector.release.inference.prevalence import Prevalence
+from datavector.release.personalised import is_personalised
 from datavector.release.pooled_results import evaluate_reference_set
 from datavector.templates import confusion_cells, png_data_url, render
 from datavector.utils.console import format_count, format_list
@@ -60,7 +60,6 @@ from datavector.utils.names import display_name
 
 MAX_ERROR_EXAMPLES = 60
 MAX_HEATMAPS = 12
-MASKED_LOGIT = np.float32(-1e9)  # for a class that a model must not predict
 
 
 class ClassResult(NamedTuple):
@@ -86,14 +85,6 @@ class ClassResult(NamedTuple):
     false_positives: int
     expected: float
     aurocs: Sequence[Estimate | None]
-
-
-class Verdict(NamedTuple):
-    """The box at the top of the page. `style` is its CSS class."""
-
-    style: str
-    title: str
-    text: str
 
 
 class ErrorExample(NamedTuple):
@@ -136,6 +127,8 @@ class Comparison:
         explain: computes the release's heat map for a network input and the index of an output; None omits the maps.
         critical: the class that must not be overlooked; "" if there is none, or it is unknown.
         model_warning: says that the release is provisional, or which classes it never predicts.
+        suppressed: those classes.
+        may_personalise: whether it is a final release, and the images are an independent test split.
     """
 
     version: str
@@ -151,6 +144,8 @@ class Comparison:
     explain: Callable[[NDArray[np.uint8], int], Heatmap] | None = None
     critical: str = ""
     model_warning: str = ""
+    suppressed: Sequence[str] = ()
+    may_personalise: bool = False
 
     @property
     def patients(self) -> list[str]:
@@ -192,7 +187,7 @@ class Comparison:
     @property
     def compared_models(self) -> list[str]:
         """The names of the release and, if they exist, of its local head and the local model."""
-        return [name for name in (RELEASE, LOCAL_HEAD, LOCAL) if name in self.logits]
+        return [name for name in (RELEASE, LOCAL_HEAD, OWN_MODEL) if name in self.logits]
 
     @property
     def class_nouns(self) -> tuple[str, str]:
@@ -220,7 +215,7 @@ class Comparison:
         refused_by_group = refused.reshape(-1, self.classes.softmax_size).sum(axis=1)
         decisions = []
         for label, is_positive, scores in self._patient_scores():
-            if thresholds := {name: point["threshold"] for name, point in self.points.get(label, {}).items()}:
+            if thresholds := self._thresholds.get(label):
                 index = self.classes.index(label)
                 refused_others = refused_by_group[index // self.classes.softmax_size] - refused[index]
                 with_class, without_class = (
@@ -248,7 +243,9 @@ class Comparison:
     def decision_summary(self) -> Verdict:
         """State the decisions on the leading class, or why there are none."""
         if self.is_ood is None:
-            return Verdict("warn", "The release makes no decisions", "It has no out-of-distribution detector.")
+            return Verdict(
+                "warn", f"{self.subject.capitalize()} makes no decisions", "It has no out-of-distribution detector."
+            )
         if not self.decisions:
             text = (
                 "They need thresholds, which come from the hospitals' evaluations. Once the release has some, fetch it "
@@ -295,15 +292,14 @@ class Comparison:
             total = format_count(patients, self.total_noun)
             if self.total_noun != self.noun:
                 total += f" of {format_count(count_patients(self.images.labels, self.patients), self.noun)}"
-            sentences.append(f"The release is correct for {correct} of {total}.")
+            sentences.append(f"{self.subject.capitalize()} is correct for {correct} of {total}.")
             sentences.append(f"Always predicting {majority.label} would be correct for {majority.patients}.")
         if absent := [result.label for result in results if not result.patients]:
             sentences.append(f"No evaluated {self.noun} has {format_list(absent)}.")
         if self.is_ood is not None:
             images = format_count(len(self.images), self.classes.unit)
-            sentences.append(
-                f"The release flags {int(self.is_ood.sum()) or 'none'} of {images} as out of distribution."
-            )
+            flagged = int(self.is_ood.sum()) or "none"
+            sentences.append(f"{self.subject.capitalize()} flags {flagged} of {images} as out of distribution.")
             if self.is_ood.any():
                 sentences.append(f"The models are compared on the other {(~self.is_ood).sum():,}.")
         return sentences
@@ -324,7 +320,7 @@ class Comparison:
         for index, (label, is_positive, probabilities) in enumerate(self._patient_scores()):
             aurocs: list[Estimate | None] = []
             for name, model_counts in counts.items():
-                if model_counts.scores is None or (name == LOCAL and label in untrained):
+                if model_counts.scores is None or (name == OWN_MODEL and label in untrained):
                     aurocs.append(None)
                 else:
                     aurocs.append(auroc(*model_counts.scores[reported_classes][index]))
@@ -362,10 +358,10 @@ class Comparison:
         """
         rows = []
         for name in self.logits:
-            if name == LOCAL and self.untrained_classes():
+            if name == OWN_MODEL and self.untrained_classes():
                 restricted = self._restrict_to_trained()
                 rows.append((self._restricted_release, restricted._count(RELEASE)))
-                rows.append((LOCAL, restricted._count(LOCAL)))
+                rows.append((OWN_MODEL, restricted._count(OWN_MODEL)))
             else:
                 rows.append((name, self._count(name)))
         # The aggregator's own scoring function is reused; it returns its metrics under the key "site".
@@ -400,10 +396,12 @@ class Comparison:
     def gain(self) -> Gain | None:
         """Compute the release's gain in balanced accuracy over the local model, on the local model's classes.
 
+        No command serves a release that is restricted like this, so it is only a stored figure, and no verdict.
+
         Returns:
             The paired difference and the half-width of its 95% confidence interval; None without a local model.
         """
-        if LOCAL not in self.logits:
+        if OWN_MODEL not in self.logits:
             return None
         restricted = self._restrict_to_trained()
         patients = PatientIndex.from_labels(restricted.images.labels, self.patients)
@@ -417,45 +415,69 @@ class Comparison:
         is_present = patients.reportable_classes(len(self.classes), 1)
         if is_present.sum() < 2:  # a single class, or no finding with both positive and negative patients
             return 0.0, 1.0  # no difference, with the widest possible margin
-        differences = is_correct(RELEASE).astype(float) - is_correct(LOCAL)
+        differences = is_correct(RELEASE).astype(float) - is_correct(OWN_MODEL)
         included = is_present[patients.labels]
         return paired_difference(differences[included], patients.labels[included], softmax_size)
 
+    @property
+    def subject(self) -> str:
+        """The name of the evaluated model, which has the key RELEASE."""
+        return PERSONALISED if is_personalised(self.version) else RELEASE
+
+    def name_subject(self, text: str) -> str:
+        """Rename the release in a title or sentence without users' text, if the evaluated model is personalised."""
+        return text.replace(RELEASE, self.subject).replace(RELEASE.capitalize(), self.subject.capitalize())
+
+    @cached_property
+    def personalised(self) -> CrossValidation | None:
+        """The scores and thresholds that the setting `personalised_model` would give; None if it would give none."""
+        if not self.may_personalise:
+            return None
+        test = HeldOut(
+            self.classes,
+            self.images.labels.numpy(),
+            self.patients,
+            self.logits[RELEASE],
+            self.logits.get(OWN_MODEL),
+            find_trained_classes(self.classes, self.training_counts, self.suppressed),
+            {} if self.is_ood is None else self._thresholds,
+            release_refuses=self.is_ood,
+        )
+        return None if test.why_unusable() else CrossValidation.run(test)
+
+    @cached_property
+    def overview(self) -> Overview:
+        logits = {OWN_MODEL: self.model_logits(OWN_MODEL)} if OWN_MODEL in self.logits else {}
+        logits[self.subject] = self.logits[RELEASE]
+        if self.personalised:
+            logits[PERSONALISED] = self.personalised.logits
+        return Overview(PairedTest(self.classes, self._labels, self.patients, self._is_trained()), logits)
+
     def verdict(self) -> Verdict:
-        """Answer whether the release beats the local model in balanced accuracy.
+        """Answer whether the evaluated model, as it is served, beats the local model.
 
         Without `decisions`, which tell more, it also names the class with the lowest sensitivity.
         """
         weakest = "" if self.decisions else f"Lowest sensitivity: {next(iter(self.class_sentences()), '')}"
-        gain = self.gain()
-        if gain is None:
-            return Verdict("plain", "There is no own model to compare the release with", weakest)
-        title = describe_winner(gain)
-        text = f"The release has {format_points(gain, 'balanced accuracy')}."
-        if untrained := self.untrained_classes():
-            remaining = format_count(len(self.classes.output_names) - len(untrained), *self.class_nouns)
-            title = f"Restricted to your {remaining}: {title[0].lower()}{title[1:]}"
-            text = (
-                f"As shipped, the release has a balanced accuracy of {self._format_score(RELEASE)}, and your own model "
-                f"{self._format_score(LOCAL)}. Your model had too few patients to learn {format_list(untrained)}. "
-                f"Limited to your {remaining}, the release has "
-                f"{self._format_score(self._restricted_release)}: {format_points(gain, 'balanced accuracy')}."
-            )
-        if box_style(self.adjusted.gain()) == "bad":
-            text += " With both adjusted to your prevalence, your own model is correct more often."
-        style = box_style(gain).replace("good", "plain")  # a model that beats another may still miss many patients
+        style, title, text = self.overview.verdict(self.subject)
         return Verdict(style, title, f"{text} {weakest}".strip())
+
+    def verdicts(self) -> list[Verdict]:
+        if not (self.personalised and self.overview.gains):
+            return [self.verdict()]
+        style, title, text = self.overview.verdict(PERSONALISED)
+        text += " It is cross-validated here, and the setting personalised_model builds it."
+        return [self.verdict(), Verdict(style, title, text)]
+
+    @property
+    def _thresholds(self) -> dict[str, dict[str, float]]:
+        return {
+            label: {name: point["threshold"] for name, point in points.items()} for label, points in self.points.items()
+        }
 
     @property
     def _restricted_release(self) -> str:
         return f"{RELEASE}, restricted to your {self.class_nouns[1]}"
-
-    def _format_score(self, title: str) -> str:
-        """Format the balanced accuracy in a row of `scores`."""
-        score = dict(self.scores()).get(title)
-        if not score or score["balancedAccuracy"] is None:
-            return "an unknown value"
-        return f"{100 * score['balancedAccuracy']:.1f} % over {format_count(score['classes'], *self.class_nouns)}"
 
     def error_examples(self) -> list[ErrorExample]:
         """List the release's most confident errors. A case is represented by its most influential image."""
@@ -539,7 +561,7 @@ class Comparison:
 
     def model_logits(self, name: str) -> FloatArray:
         """Return a model's logits, for the local model with its untrained classes masked."""
-        return self._mask_untrained(self.logits[name]) if name == LOCAL else self.logits[name]
+        return self._mask_untrained(self.logits[name]) if name == OWN_MODEL else self.logits[name]
 
     def _mask_untrained(self, logits: FloatArray) -> FloatArray:
         return np.where(self._is_trained(), logits, MASKED_LOGIT)
@@ -547,7 +569,7 @@ class Comparison:
     def _restrict_to_trained(self) -> Comparison:
         """Restrict the labels, and the predictions of release and local model, to the local model's classes."""
         labels = torch.from_numpy(keep_classes(self._labels, self._is_trained()))
-        logits = {name: self._mask_untrained(self.logits[name]) for name in (RELEASE, LOCAL)}
+        logits = {name: self._mask_untrained(self.logits[name]) for name in (RELEASE, OWN_MODEL)}
         return replace(self, images=replace(self.images, labels=labels), logits=logits)
 
 

@@ -15,12 +15,11 @@ from numpy.typing import NDArray
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.evaluation.patient_counts import PatientIndex, softmax
 from datavector.labels import Classes, Labels, competing_classes
+from datavector.personalisation.overview import OWN_MODEL, RELEASE
 from datavector.release.inference.prevalence import Prevalence
 
-# The models' names in reports.
-RELEASE = "the release"
+# The names in reports of the models that cannot be served.
 LOCAL_HEAD = "the release with your local head"
-LOCAL = "your own model"
 BASE = "the base model"
 
 Gain = tuple[float, float]
@@ -86,7 +85,7 @@ class AdjustedAccuracy:
         """Return each model's name and its numbers of correct predictions, unadjusted and adjusted."""
         return [(name, *mask[:, self.is_compared].sum(axis=1).tolist()) for name, mask in self.is_correct.items()]
 
-    def gain(self, model: str = RELEASE, baseline: str = LOCAL) -> Gain | None:
+    def gain(self, model: str = RELEASE, baseline: str = OWN_MODEL) -> Gain | None:
         """Compute a model's gain in prevalence-adjusted accuracy over another; None if one is missing."""
         if not {model, baseline} <= self.is_correct.keys():
             return None
@@ -98,7 +97,7 @@ class AdjustedAccuracy:
 
     def gains(self) -> dict[tuple[str, str], Gain]:
         """Return the gains of the release and its local head, by (model, baseline)."""
-        pairs = ((RELEASE, LOCAL), (LOCAL_HEAD, LOCAL), (LOCAL_HEAD, RELEASE))
+        pairs = ((RELEASE, OWN_MODEL), (LOCAL_HEAD, OWN_MODEL), (LOCAL_HEAD, RELEASE))
         return {pair: gain for pair in pairs if (gain := self.gain(*pair))}
 
     def sentences(self) -> list[str]:
@@ -136,23 +135,13 @@ def paired_difference(differences: NDArray[np.float64], strata: NDArray[np.int64
     return mean, margin
 
 
-def box_style(gain: Gain | None) -> str:
-    """Choose a verdict's CSS class: good (better), bad (worse), warn (the interval includes 0) or plain (None)."""
-    if gain is None:
-        return "plain"
-    difference, margin = gain
-    if abs(difference) > margin:
-        return "good" if difference > 0 else "bad"
-    return "warn"
-
-
 def interval(gain: Gain) -> tuple[float, float, float]:
     """Return a gain with the ends of its confidence interval."""
     difference, margin = gain
     return difference, max(difference - margin, -1), min(difference + margin, 1)
 
 
-def describe_winner(gain: Gain, model: str = RELEASE, baseline: str = LOCAL) -> str:
+def describe_winner(gain: Gain, model: str = RELEASE, baseline: str = OWN_MODEL) -> str:
     """Say which of two models is better, in a sentence without a full stop."""
     difference, margin = gain
     if abs(difference) <= margin:
@@ -165,5 +154,5 @@ def format_points(gain: Gain, metric: str) -> str:
     return f"{difference:+.1f} points of {metric}, from {low:+.1f} to {high:+.1f}"
 
 
-def describe_gain(gain: Gain, metric: str, model: str = RELEASE, baseline: str = LOCAL) -> str:
+def describe_gain(gain: Gain, metric: str, model: str = RELEASE, baseline: str = OWN_MODEL) -> str:
     return f"{describe_winner(gain, model, baseline)} ({format_points(gain, metric)})"

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from agent.consent.answers import Answers
 from agent.consent.guard import ConsentGuard
 from agent.consent.roster import ALL_SPLITS, TRAINING_SPLITS
-from agent.data.training_history import TrainingHistory
+from agent.data.training_history import has_complete_history
 from agent.downloads.releases import export_local_head, fetched_releases
 from agent.identity import Identity
 from agent.participant.phases import (
@@ -61,10 +61,10 @@ def _must_skip(agent: Agent, evaluator: ReleaseEvaluator | GuestEvaluator, poll:
 
 
 def fit_missing_local_heads(agent: Agent, inputs: TrainingInputs, guard: ConsentGuard) -> None:
-    """Fit the heads of fetched releases, if they are to be exported, or if an exclusion may have erased them."""
+    """Fit the heads of fetched releases, if they are to be exported."""
     from agent.evaluation.local_heads import LocalHeads
 
-    if not (agent.settings.export_local_head or Answers(agent.state).has_closed_any()):
+    if not agent.settings.export_local_head:
         return
 
     @cache
@@ -103,8 +103,6 @@ def create_evaluator(
             report_progress=partial(report_progress, agent),
             device=device,
         )
-    # A hospital that has trained since has noted this in its history.
-    has_lost_history = not vector_info.sha256 and inputs.policy.HasField("last_vector")
     return ReleaseEvaluator(
         settings=settings.privacy,
         max_per_day=settings.evaluation.max_per_day,
@@ -116,7 +114,7 @@ def create_evaluator(
         load_images=lambda split: load_images(agent, inputs, (split,))[0],
         held_out="test" if len(inputs.images.subset("test")) else "val",
         records=inputs.images.records,
-        has_complete_history=TrainingHistory.read(agent.state).whole and not has_lost_history,
+        has_complete_history=has_complete_history(agent.state, inputs.policy, vector_info),
         page=agent.state.page,
         device=device,
         about=read_about(settings.datasheet).stated() if settings.datasheet else {},

@@ -48,6 +48,7 @@ class Activity(Enum):
     EVALUATION = "the evaluation", "the newest release could not be evaluated"
     RETRAINING = "retraining", "retraining will be retried"
     LOCAL_HEADS = "the local head", "the local head will be retried"
+    PERSONALISATION = "the personalised model", "the personalised model will be retried"
 
 
 class Task(NamedTuple):
@@ -125,7 +126,7 @@ RULES = (
     Rule(Activity.CONTRIBUTION, AggregatorError | DiskFull, RETRY,      EXIT,       EXIT),
     Rule(Activity.CONTRIBUTION, Exception,                  START_OVER, EXIT,       EXIT),
 
-    # Polls, scans, evaluations, retrainings and local heads
+    # Polls, scans, evaluations, retrainings, local heads and personalised models
     Rule(ANY,                   WorkOutdated,               RETRY,      RETRY,      RETRY),
     Rule(ANY,                   ConsentUnknown,             RETRY,      EXIT,       FAIL),
     Rule(ANY,                   GpuBusy,                    RETRY,      RETRY,      RETRY_BRIEFLY),

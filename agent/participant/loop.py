@@ -20,6 +20,7 @@ from agent.participant.failures import Activity, NotTrained, Reaction, Retry, Ta
 from agent.participant.phases import Participating, Paused, StandingBy, Starting, Uploading
 from agent.participant.polling import RETRYABLE_ERRORS, poll_aggregator, repeat_withdrawals
 from agent.participant.tasks import Participant
+from agent.personalised_folder import PersonalisedFolder
 from agent.training.retraining import delete_retraining_files
 from datavector.errors import (
     AlreadyWithdrawn,
@@ -35,6 +36,7 @@ from datavector.wire.poll_reply import PollReply
 logger = logging.getLogger(__name__)
 
 DEFAULT_POLL_SECONDS = 60.0  # until the aggregator has named its interval
+UNREPORTED = (Activity.POLL, Activity.PERSONALISATION)  # their failures hold up no other hospital
 
 
 class Loop:
@@ -92,7 +94,7 @@ class Loop:
         participant = self._participant
         if agent.settings.offline_dir and not isinstance(participant.phase, Participating):
             return  # a bundle's poll must follow its vector
-        causes = (retry.cause for activity, retry in reversed(self._retries.items()) if activity is not Activity.POLL)
+        causes = (retry.cause for activity, retry in reversed(self._retries.items()) if activity not in UNREPORTED)
         limits = participant.limits(failure=next(filter(None, causes), ""))
         agent.client.retries_while_busy = self._once
         needs_connection = isinstance(participant.phase, Uploading | Participating | StandingBy)  # training needs none
@@ -228,7 +230,7 @@ class Loop:
     def _poll_before_exit(self) -> None:
         """Ask what is revoked, which an agent that fails at every start would otherwise never learn."""
         with suppress(DataVectorError, OSError), self._agent.client.single_attempts():
-            if fetched_releases(self._agent.state):
+            if fetched_releases(self._agent.state) or PersonalisedFolder(self._agent.state.personalised).releases():
                 self._poll()
 
     def _diagnose_gpu(self, name: str, retry: Retry, error: GpuBusy) -> DataVectorError:

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import logging
+import shutil
+from contextlib import suppress
 
 from agent.consent.answers import Answers
+from agent.downloads.confirmation import write_confirmation
 from agent.downloads.releases import delete_local_heads, fetched_releases, log_revoked
 from agent.identity import Identity
 from agent.participant.notices import report_notices
+from agent.personalised_folder import PersonalisedFolder
 from agent.runtime import Agent
 from datavector.errors import ArtifactError, DiskFull, InternalError, Refused, TryAgain, Unreachable
 from datavector.wire.poll_reply import PollReply
@@ -28,14 +32,15 @@ def poll_aggregator(
 ) -> PollReply:
     """Poll the aggregator once, and return its reply, which names the release to evaluate if there is a new one.
 
-    Also log newly revoked releases, record the vectors that the aggregator has withdrawn, and schedule a replay of
+    Also act on revoked releases, record the vectors that the aggregator has withdrawn, and schedule a replay of
     withdrawals that the aggregator lacks, as it may after a restore from backup.
     """
     fetched = fetched_releases(agent.state)
     settings = agent.settings
     agent.status.update("certificate", agent.client.expiry_warning(), logging.WARNING)
     trains = settings.accepts_retraining and can_train
-    versions = {*fetched}
+    personalised = PersonalisedFolder(agent.state.personalised)
+    versions = {*fetched, *personalised.releases()}
     # Older aggregators take a poll that names versions without `trains` for `release fetch`, which confirms no restore.
     # In offline bundles, further versions could crowd out the fetched ones.
     if trains and not settings.offline_dir:
@@ -53,6 +58,7 @@ def poll_aggregator(
     poll = PollReply.from_message(message)
     agent.metrics.last_poll.set_to_current_time()
     logger.debug("release to evaluate: %s; revoked: %s", poll.version or "none", ", ".join(poll.revoked) or "none")
+    personalised.erase_revoked(poll.revoked)
     delete_local_heads(agent.state, set(poll.revoked) - agent.revoked)
     revoked_releases = fetched.keys() & poll.revoked
     if revoked_releases != agent.revoked:
@@ -67,6 +73,13 @@ def poll_aggregator(
         unconfirmed -= Identity.read(agent.state).former_vectors
         has_withdrawn_results = not poll.evaluated.isdisjoint(ledger.withdrawn_results())
         agent.withdrawal_replay.update(is_missing=bool(unconfirmed) or has_withdrawn_results)
+    if personalised.releases():
+        personalised.erase_withdrawn(agent.state.ledger.vectors(withdrawn=True))
+        if not settings.offline_dir:  # a bundle's reply may be weeks old
+            with suppress(DiskFull, OSError):
+                write_confirmation(personalised.root)
+    else:
+        shutil.rmtree(agent.state.personalised_outputs, ignore_errors=True)
     report_notices(agent, poll.notices)
     return poll
 

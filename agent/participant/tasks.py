@@ -88,6 +88,8 @@ class Participant:
             yield Task(Activity.SCAN, partial(self._scan, self.phase))
         if isinstance(self.phase, Paused) and not must_wait(self.agent, "training"):
             self.phase = Training(self.phase.inputs)
+        if poll and not isinstance(self.phase, Participating):
+            yield from self._personalisation()
         if isinstance(self.phase, Preparing | Training | Uploading):
             yield Task(Activity.CONTRIBUTION, partial(self._contribute, has_polled=poll is not None))
         elif poll:
@@ -103,6 +105,17 @@ class Participant:
         if isinstance(self.phase, Participating) and self.phase.vector.sha256 and self.phase.inputs.base.head:
             fit = partial(fit_missing_local_heads, self.agent, self.phase.inputs, self._guard(self.phase))
             yield Task(Activity.LOCAL_HEADS, fit)
+        if isinstance(self.phase, Participating):
+            yield from self._personalisation()
+
+    def _personalisation(self) -> Iterator[Task]:
+        """Once the folder is in use, it is kept current even without the setting: a server may still follow it."""
+        if self.agent.settings.personalised_model or self.agent.state.signer_certificate.is_file():
+            from agent.participant.personalisation import follow_served_release  # imports ONNX Runtime
+
+            yield Task(
+                Activity.PERSONALISATION, partial(follow_served_release, self.agent, self.phase, self.policy_name)
+            )
 
     # --- Changes of phase after an error
 

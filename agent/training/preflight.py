@@ -15,7 +15,7 @@ from agent.downloads.base_models import load_or_fetch_base
 from agent.identity import require_same_hospital
 from agent.runtime import policy_name
 from agent.settings import AgentSettings, PrivacySettings
-from agent.state_folder import AGENT, BACKUP_FILES, StateFolder
+from agent.state_folder import AGENT, UNCLAIMED_FILES, StateFolder
 from agent.training.time_window import is_within_hours
 from agent.transport.client import Client
 from agent.transport.connection import require_hospital
@@ -171,7 +171,7 @@ def check_state(settings: AgentSettings) -> str:
         if not os.access(settings.state, os.W_OK):
             raise UsageError(f"{settings.state} is not writable", remedy="mount it writable for this user")
         with translate_disk_full(settings.state):
-            claim_folder(settings.state, AGENT, allowed=BACKUP_FILES)
+            claim_folder(settings.state, AGENT, allowed=UNCLAIMED_FILES)
         if settings.state.stat().st_uid == os.geteuid():
             settings.state.chmod(0o700)  # it holds decoded patient images
     except OSError as error:

@@ -17,6 +17,7 @@ from datavector.release.inference.prevalence import Prevalence
 from datavector.release.inference.result_text import summarize
 from datavector.release.inference.result_types import ClassificationResult
 from datavector.release.inference.results import file_result
+from datavector.release.signature import trust_in
 from datavector.utils.fs import user_path
 
 
@@ -79,12 +80,19 @@ class Release:
         return predict_with_model(self._model, paths, self._prevalence, series)
 
 
-def load_release(path: str | Path, *, ca: str | Path | None = None, prevalence: str | Path | None = None) -> Release:
+def load_release(
+    path: str | Path,
+    *,
+    ca: str | Path | None = None,
+    prevalence: str | Path | None = None,
+    signer: str | Path | None = None,
+) -> Release:
     """Load a release for inference, on a GPU if one works.
 
     Args:
         path: the release folder.
         ca: the CA certificate against which the release's signature is verified. Without it, none is verified.
+        signer: for a personalised model, the certificate of the agent that has signed it.
         prevalence: a JSON file with the local number of patients per class, for prevalence-adjusted probabilities.
             By default the file that `datavector release fetch` puts next to the release, if there is one.
 
@@ -99,5 +107,5 @@ def load_release(path: str | Path, *, ca: str | Path | None = None, prevalence: 
     folder = user_path(path)
     if not folder.is_dir():
         raise UsageError(f"{folder} is not a folder", remedy="give the folder of a release, which holds release.json")
-    model = Model.open(folder, None if ca is None else user_path(ca))
+    model = Model.open(folder, trust_in(ca, signer))
     return Release(model, Prevalence.find(folder, None if prevalence is None else user_path(prevalence), model.classes))

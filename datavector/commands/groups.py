@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
@@ -14,6 +14,9 @@ from datavector.errors import UsageError
 from datavector.utils.choices import (
     TaskChoice,
 )
+
+if TYPE_CHECKING:
+    from datavector.release.signature import Trust
 
 app = typer.Typer(
     name="datavector",
@@ -73,6 +76,14 @@ CaOption = Annotated[
         "--ca", envvar="DATAVECTOR_CA", help="CA certificate against which to verify the release's signature."
     ),
 ]
+SignerOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--signer",
+        envvar="DATAVECTOR_SIGNER",
+        help="For a personalised model: personalised/signer.crt of the agent's state folder.",
+    ),
+]
 PrevalenceOption = Annotated[
     Path | None,
     typer.Option(
@@ -123,6 +134,16 @@ def resolve_signature_ca(ca: Path | None, unsigned: bool) -> Path | None:
             err=True,
         )
     return ca
+
+
+def resolve_trust(source: Path, ca: Path | None, signer: Path | None, unsigned: bool) -> Trust | None:
+    """Resolve --signer too. Unlike a release, a personalised model in `source` is refused if no option is given."""
+    from datavector.release.personalised import SIGNER_FILE
+    from datavector.release.signature import Signers, is_signed_by_agent
+
+    if not unsigned and (signer or is_signed_by_agent(source) or (source / SIGNER_FILE).is_file()):
+        return Signers(ca, signer)
+    return resolve_signature_ca(ca, unsigned)
 
 
 def parse_assignments(assignments: list[str] | None, flag: str = "--set") -> dict[str, str]:

@@ -14,10 +14,11 @@ from datavector.commands.groups import (
     ANYWHERE_PANEL,
     CaOption,
     PrevalenceOption,
+    SignerOption,
     UnsignedOption,
     app,
     release_app,
-    resolve_signature_ca,
+    resolve_trust,
 )
 from datavector.errors import DataError, ReleaseError, UsageError
 
@@ -25,11 +26,13 @@ ReleaseArgument = Annotated[Path, typer.Argument(help="A release folder.")]
 
 
 @app.command(rich_help_panel=ANYWHERE_PANEL)
-def verify(release: ReleaseArgument, ca: CaOption = None, unsigned: UnsignedOption = False) -> None:
+def verify(
+    release: ReleaseArgument, ca: CaOption = None, signer: SignerOption = None, unsigned: UnsignedOption = False
+) -> None:
     """Verify a release: signature, checksums, metadata, and ONNX Runtime's outputs against the stored ones."""
     from datavector.release.verify import verify_release
 
-    report = verify_release(release, resolve_signature_ca(ca, unsigned))
+    report = verify_release(release, resolve_trust(release, ca, signer, unsigned))
     for check in report.checks:
         typer.echo(f"{'ok  ' if check.ok else 'FAIL'}  {check.name:<12} {check.detail}")
     if not report.ok:
@@ -41,6 +44,7 @@ def predict(
     release: ReleaseArgument,
     images: Annotated[list[Path], typer.Argument(help="Image files; for a case-level model also study folders.")],
     ca: CaOption = None,
+    signer: SignerOption = None,
     unsigned: UnsignedOption = False,
     series: Annotated[
         str, typer.Option(help="SeriesDescription to use in each study. Default: the series with the most images.")
@@ -82,7 +86,7 @@ def predict(
     format = format or ("table" if sys.stdout.isatty() else "legacy")
     failures = 0
     predictions = []
-    trusted_ca = resolve_signature_ca(ca, unsigned)
+    trusted_ca = resolve_trust(release, ca, signer, unsigned)
     log = partial(typer.echo, err=True)
     model, class_counts = open_with_prevalence(release, trusted_ca, prevalence, on_provider=log)
     require_label(model, heatmap_class)
@@ -116,13 +120,15 @@ def release_export(
     release: ReleaseArgument,
     file: Annotated[Path, typer.Argument(help="The ONNX file to write.")],
     ca: CaOption = None,
+    signer: SignerOption = None,
     unsigned: UnsignedOption = False,
 ) -> None:
     """Verify a release, and write one plain ONNX file with all its outputs, classes and thresholds."""
-    from datavector.release.standalone_onnx import NOTICE, export_release
+    from datavector.release.lineage import read_description
+    from datavector.release.standalone_onnx import export_trusted, notice
 
-    outputs = export_release(release, file, ca=resolve_signature_ca(ca, unsigned))
-    typer.echo(f"{file} has the outputs {', '.join(outputs)}.\n{NOTICE}")
+    outputs = export_trusted(release, file, resolve_trust(release, ca, signer, unsigned))
+    typer.echo(f"{file} has the outputs {', '.join(outputs)}.\n{notice(read_description(release))}")
     if "ood_score" not in outputs:
         typer.echo("warning: this model has no out-of-distribution detector, and so no ood_score", err=True)
 
@@ -132,7 +138,7 @@ def results(
     source: Annotated[
         Path, typer.Argument(help="Settings file of the DICOM listener, or the output folder of `predict --dicom`.")
     ],
-    version: Annotated[str, typer.Option(help="Only list results of this model version.")] = "",
+    version: Annotated[str, typer.Option(help="Only results of this version, and of its personalised models.")] = "",
     revoke: Annotated[
         bool, typer.Option("--revoke", help="Mark this version's results as revoked in the PACS.")
     ] = False,
@@ -141,6 +147,7 @@ def results(
     from datavector.config import load_settings
     from datavector.pacs.settings import PACS_ENV_PREFIX, ArchiveSettings
     from datavector.pacs.study_spool import ResultLog
+    from datavector.release.personalised import release_of
 
     if revoke and (source.is_dir() or not version):
         raise UsageError("--revoke needs the settings file of the DICOM listener, and --version", remedy="give both")
@@ -152,5 +159,5 @@ def results(
             typer.echo(message)
         return
     for record in ResultLog(settings.spool_dir if settings else source).latest_records():
-        if version in ("", record.version):
+        if version in ("", record.version, release_of(record.version)):
             typer.echo(json.dumps(record._asdict()))

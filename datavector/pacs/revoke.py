@@ -21,10 +21,11 @@ from datavector.pacs.result_page import draw_note
 from datavector.pacs.settings import ArchiveSettings
 from datavector.pacs.store_statuses import Outcome
 from datavector.pacs.study_spool import ResultLog, ResultRecord
+from datavector.release.personalised import release_of
 
 
 def revoke(settings: ArchiveSettings, version: str) -> Iterator[str]:
-    """Mark all results of a version that are not marked yet, and yield one status line per study.
+    """Mark the remaining results of a version and of its personalised models, and yield one line per study.
 
     From then on, the listener postpones new studies until another version is served.
 
@@ -34,7 +35,7 @@ def revoke(settings: ArchiveSettings, version: str) -> Iterator[str]:
     """
     results = ResultLog(settings.spool_dir)
     failures = 0
-    if not any(record.version == version for record in results.latest_records()):
+    if not any(_is_of(record, version) for record in results.latest_records()):
         raise UsageError(
             f"{results.path} has no result of {version}", remedy="see `datavector results` for the versions"
         )
@@ -43,7 +44,7 @@ def revoke(settings: ArchiveSettings, version: str) -> Iterator[str]:
     records = [
         record
         for record in results.latest_records()
-        if record.version == version and record.state not in ("revoked", "refused")
+        if _is_of(record, version) and record.state not in ("revoked", "refused")
     ]
     if records:
         check_connection(settings)
@@ -61,6 +62,10 @@ def revoke(settings: ArchiveSettings, version: str) -> Iterator[str]:
             f"{failures} of {len(records)} results are not marked",
             remedy="mark by hand what is still in the PACS, or run this again",
         )
+
+
+def _is_of(record: ResultRecord, version: str) -> bool:
+    return version in (record.version, release_of(record.version))
 
 
 def _now() -> str:

@@ -27,6 +27,7 @@ from datavector.release import (
 )
 from datavector.release.inference.predict import Model
 from datavector.release.inference.prevalence import Prevalence
+from datavector.release.signature import Trust
 from datavector.serving.metrics import CONFIRMED, LAST_POLL
 from datavector.serving.model_pool import ModelPool, ServedModel
 from datavector.serving.status_overview import OVERVIEW_FILE, read_default_model
@@ -71,11 +72,11 @@ class ReleaseWatcher:
 
     Args:
         path: a release, a folder that `datavector release fetch --watch` maintains, or an aggregator's store.
-        ca: PEM file of the CA that must have signed the releases; None skips verification.
+        ca: who must have signed the releases; None skips verification.
         frequencies: a file with the local class prevalence; by default the one beside each release.
     """
 
-    def __init__(self, path: Path, ca: Path | None, frequencies: Path | None = None) -> None:
+    def __init__(self, path: Path, ca: Trust | None, frequencies: Path | None = None) -> None:
         if not path.is_dir():
             raise UsageError(f"{path} is no folder", remedy="give a release, or the store of an aggregator")
         self._is_store = False

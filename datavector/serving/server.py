@@ -27,6 +27,7 @@ from starlette.types import ASGIApp
 from datavector.errors import CertificateError, ReleaseError, UsageError
 from datavector.release import MODEL_FILE
 from datavector.release.inference.prevalence import Prevalence
+from datavector.release.signature import Trust
 from datavector.serving.auth import Certificate, Tokens
 from datavector.serving.http import make_app
 from datavector.serving.memory_budget import release_freed_memory_early
@@ -52,7 +53,7 @@ class ServerOptions:
     """Options of the server.
 
     Attributes:
-        ca: PEM file of the CA that must have signed the releases; None skips verification.
+        ca: who must have signed the releases; None skips verification.
         listen, grpc: HOST:PORT for HTTP and for gRPC. An empty `grpc` disables gRPC.
         max_request_mib: the size limit of a request.
         tokens: a file with the valid bearer tokens; None disables authentication.
@@ -62,7 +63,7 @@ class ServerOptions:
         frequencies: a file with the local class prevalence; by default the one beside each release.
     """
 
-    ca: Path | None = None
+    ca: Trust | None = None
     listen: str = "127.0.0.1:8000"
     grpc: str = ""
     max_request_mib: int = 64

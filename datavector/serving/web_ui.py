@@ -19,6 +19,7 @@ from datavector.release.lineage import RELEASE_2, has_provisional_head, read_des
 from datavector.release.pages.leading_auroc import describe_mean_auroc, pooling_warning
 from datavector.release.pages.population import separation_warning
 from datavector.release.pages.report_summary import describe_failed_detector, headline
+from datavector.release.personalised import PRIVACY_WARNING
 from datavector.release.schema import ReleaseInfo
 from datavector.serving.model_pool import ModelPool
 from datavector.serving.prediction_page import HEADERS, PredictionPage
@@ -110,6 +111,9 @@ def _read_release(folder: Path) -> ReleaseInfo | None:
 
 def _summarize_release(description: ReleaseInfo) -> str:
     """Return a release's AUROC and the headline of its report, with their warnings."""
+    if "personalised" in description:
+        limits = model_warning(description.get("untrained", ()), is_provisional=False)
+        return f"{limits} {PRIVACY_WARNING} Its report has the results on this hospital's patients."
     auroc = f"{describe_mean_auroc(description)} {pooling_warning(description)}"
     warnings = f"{separation_warning(description)} {describe_failed_detector(description)}"
     limits = model_warning(description.get("untrained", ()), is_provisional=has_provisional_head(description))

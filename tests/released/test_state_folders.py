@@ -31,7 +31,7 @@ def test_rollback_keeps_the_vector_and_the_test_split(recorded: Deployment, tmp_
     before = test_split()
     assert "already uploaded" in run(old_code)
     assert "already uploaded" in run(ROOT)
-    assert not Answers(state).has_closed_any()
+    assert not Answers(state)._read().closed_entries
 
     run(old_code)
     for file in recorded.folder.glob("data/centre/*/*0a.png"):
@@ -59,4 +59,4 @@ def test_evaluator_without_a_roster_loses_its_report_only_to_an_objection(
     elif change == "objection":
         (images / "nevus/nevus00a.png").unlink()
     recorded.run_hospital(ROOT, EVALUATOR, address, "agent", "--once").succeed()
-    assert (not state.page.is_file(), Answers(state).has_closed_any()) == 2 * (change == "objection",)
+    assert (not state.page.is_file(), Answers(state)._read().closed_entries > 0) == 2 * (change == "objection",)

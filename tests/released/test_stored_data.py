@@ -121,7 +121,7 @@ def test_upgrade_is_no_objection(recorded: Deployment, hospital: str):
     report = state.page.read_bytes()
     aggregator = recorded.start_aggregator(ROOT, suspend=True)
     recorded.run_hospital(ROOT, hospital, aggregator.address, "agent", "--once").succeed()
-    assert (state.page.read_bytes(), Answers(state).has_closed_any()) == (report, False)
+    assert (state.page.read_bytes(), Answers(state)._read().closed_entries > 0) == (report, False)
 
 
 def test_operator_decodes_resources_written_by_released_version(recorded: Deployment):

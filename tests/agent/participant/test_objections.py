@@ -80,6 +80,7 @@ def test_renamed_files_are_no_objection(north, trainings, caplog):
 
 def test_objection_erases_derived_files_and_refits_the_local_head(north, receiver, trainings, tmp_path):
     version = receiver.release().name
+    north.agent.settings = north.agent.settings.model_copy(update={"export_local_head": True})
     north.run(1)
     write_json(north.agent.state.releases, [str(shutil.copytree(receiver.store.release(version), tmp_path / "model"))])
     before = state_files(north)

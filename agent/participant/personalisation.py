@@ -1,0 +1,191 @@
+"""The task that keeps the folder `personalised` at the served release: personalised if it may be, or else as it is."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Literal
+
+from pydantic import BaseModel, ValidationError
+
+from agent.consent.guard import ConsentGuard
+from agent.consent.roster import ALL_SPLITS
+from agent.data.splits import is_test_split_independent
+from agent.data.training_history import delivered_vectors, has_complete_history
+from agent.downloads.confirmation import write_confirmation
+from agent.downloads.release_download import ReleaseDownload
+from agent.downloads.releases import verify_and_log
+from agent.evaluation.personalised_model import install_model, run_cached
+from agent.participant.phases import Participating, Phase, StandingBy
+from agent.participant.polling import poll_aggregator
+from agent.personalised_folder import PersonalisedFolder
+from agent.runtime import Agent
+from agent.state_folder import StateFolder
+from agent.training.finetune import load_images
+from agent.transport.client import safe_join
+from datavector.data import ImageDataset
+from datavector.data.image_identity import short_digest
+from datavector.errors import CertificateError, NotReady
+from datavector.personalisation.fitting import OwnModel, fit_personalised_model
+from datavector.pki.authority import create_agent_signer
+from datavector.pki.certificate import load_chain_and_key
+from datavector.release import REPORT_FILE
+from datavector.release.lineage import has_provisional_head, read_description, thresholds
+from datavector.release.personalised import is_personalised
+from datavector.release.schema import ReleaseInfo
+from datavector.utils.digest_cache import cached_sha256
+from datavector.utils.fs import canonical_json, write_json
+
+logger = logging.getLogger(__name__)
+
+
+class LastFit(BaseModel):
+    """The file `personalised.json`, which tells whether another fit is due.
+
+    Attributes:
+        version: that of the release, if the test split gave a `reason` against a personalised model.
+        sources: a digest of the release's thresholds, the vector and the signing key.
+        samples: digests of the labelled test images. New ones call for a fit; an objection only removes some.
+    """
+
+    format: Literal["datavector-personalised/1"] = "datavector-personalised/1"
+    version: str = ""
+    reason: str = ""
+    sources: str = ""
+    samples: frozenset[str] = frozenset()
+
+    @classmethod
+    def read(cls, state: StateFolder) -> LastFit:
+        try:
+            return cls.model_validate_json(state.last_fit.read_bytes())
+        except (FileNotFoundError, ValidationError):
+            return cls()
+
+
+def follow_served_release(agent: Agent, phase: Phase, policy: str) -> None:
+    """Download the served release, personalise it if that is due, and only then switch to it."""
+    state = agent.state
+    folder = PersonalisedFolder(state.personalised)
+    awaits_vector = agent.settings.personalised_model and not isinstance(phase, Participating | StandingBy)
+    if awaits_vector and is_personalised(folder.served):
+        return
+    _require_signing_key(state)
+    try:
+        release = _download(agent, policy)
+    except NotReady:  # there is no release yet, or the aggregator is being restored
+        return
+    version, reason = _choose_model(agent, phase, release)
+    if version != folder.served:
+        if not _is_still_served(agent, policy, release.name):
+            return
+        folder.switch_to(version)
+        folder.erase_withdrawn(state.ledger.vectors(withdrawn=True))  # `withdraw` may have run meanwhile
+        if not agent.settings.offline_dir:
+            write_confirmation(folder.root)
+    if reason:
+        message = f"{folder.current}: the release {version} itself is served, because {reason}"
+    else:
+        message = f"{folder.current}: the personalised model {version} is served; see its {REPORT_FILE}"
+    agent.status.update("personalised model", message, logging.WARNING if reason else logging.INFO)
+
+
+def _require_signing_key(state: StateFolder) -> None:
+    try:
+        load_chain_and_key(state.signer_certificate, state.signer_key)
+    except CertificateError:
+        create_agent_signer(state.signer_certificate, state.signer_key)
+        logger.info("%s: the certificate of a new key, which signs personalised models", state.signer_certificate)
+
+
+def _download(agent: Agent, policy: str) -> Path:
+    release = agent.client.describe_release(policy)
+    download = ReleaseDownload(release, safe_join(agent.state.personalised, release.version))
+    if not download.is_installed():
+        download.reuse_installed_files()
+        download.fetch(agent.client, partial(verify_and_log, ca=agent.settings.tls.ca, level=logging.DEBUG))
+        if download.folder.is_dir():
+            download.update_folder()
+        else:
+            download.replace_folder()
+    return download.folder
+
+
+def _is_still_served(agent: Agent, policy: str, release: str) -> bool:
+    """A fit takes minutes, in which the release may be revoked. Offline, this makes the next bundle ask about it."""
+    if agent.settings.offline_dir:
+        return release not in poll_aggregator(agent, policy).revoked
+    return agent.client.describe_release(policy).version == release
+
+
+def _choose_model(agent: Agent, phase: Phase, release: Path) -> tuple[str, str]:
+    """Return the version to serve, and the reason if that is the release itself."""
+    description = read_description(release)
+    if not agent.settings.personalised_model:
+        return release.name, "personalised_model is off"
+    if isinstance(phase, StandingBy):
+        return release.name, "this hospital has withdrawn"
+    if has_provisional_head(description):
+        return release.name, "it is provisional"
+    if not isinstance(phase, Participating):
+        return release.name, "the agent has yet to read its images, or to deliver its vector"
+    last = LastFit.read(agent.state)
+    is_installed = last.version.startswith(release.name) and release.with_name(last.version).is_dir()
+    if description["base"]["digest"] != phase.inputs.base.digest:  # until the new base model has a release
+        return (last.version, last.reason) if is_installed else (release.name, "it is of another base model")
+    if reason := _why_unusable(agent.state, phase, phase.inputs.images):
+        return release.name, reason
+    own_model = _find_own_model(agent.state, phase)
+    sources = _digest_sources(agent.state, description, own_model)
+    samples = frozenset(short_digest(*record.pixels, *record.labels) for record in phase.inputs.images.subset("test"))
+    if not (is_installed and last.sources == sources and samples <= last.samples):
+        version, reason = _fit(agent, phase, release, own_model)
+        last = LastFit(version=version, reason=reason, sources=sources, samples=samples)
+        write_json(agent.state.last_fit, last.model_dump(mode="json"), mode=0o600)
+    return last.version, last.reason
+
+
+def _why_unusable(state: StateFolder, phase: Participating, images: ImageDataset) -> str:
+    if not len(images.subset("test")):
+        return "this hospital has no test split"
+    if not (
+        has_complete_history(state, phase.inputs.policy, phase.vector) and is_test_split_independent(images.records)
+    ):
+        return "patients of the test split may have been trained on"
+    return ""
+
+
+def _find_own_model(state: StateFolder, phase: Participating) -> OwnModel | None:
+    """Return the network of the first vector, if that is delivered and not withdrawn."""
+    sha256 = phase.vector.sha256
+    is_withdrawn = (phase.vector.base_digest, sha256) in state.ledger.vectors(withdrawn=True)
+    is_stored = state.vector.is_file() and cached_sha256(state.vector) == sha256
+    if is_withdrawn or not is_stored or sha256 not in delivered_vectors(state):
+        return None
+    return OwnModel(state.vector, sha256, [*phase.vector.class_counts])
+
+
+def _digest_sources(state: StateFolder, release: ReleaseInfo, own_model: OwnModel | None) -> str:
+    return short_digest(
+        canonical_json([release["version"], thresholds(release), release.get("about")]).decode(),
+        own_model.sha256 if own_model else "",
+        cached_sha256(state.signer_certificate),
+    )
+
+
+def _fit(agent: Agent, phase: Participating, release: Path, own_model: OwnModel | None) -> tuple[str, str]:
+    base = phase.inputs.base
+    guard = ConsentGuard(agent.settings, base, agent.stop, phase.watch.update.number)
+    permit = guard.permit(ALL_SPLITS)
+    if reason := _why_unusable(agent.state, phase, permit.images):
+        return release.name, reason
+    training, test = load_images(agent, replace(phase.inputs, images=permit.images), ("train", "test"))
+    if not len(test):
+        return release.name, "no image of the test split can be decoded"
+    model = fit_personalised_model(release, base, own_model, training, test, partial(run_cached, agent))
+    if reason := model.test.why_unusable():
+        return release.name, reason
+    version = install_model(agent.state, model, lambda: permit.require_valid(guard.check()))
+    logger.info("%s has these scores: %s; and this detector: %s", version, model.choice.scores, model.detector_source)
+    return version, ""

@@ -1,0 +1,188 @@
+"""Real agents keep their folder `personalised` at the served release, and a real server follows it."""
+
+import json
+import shutil
+from contextlib import suppress
+from urllib.error import HTTPError
+from urllib.request import Request, urlopen
+
+import pytest
+from pydantic import ValidationError
+
+from agent.consent.guard import MODEL_IN_USE
+from agent.data.training_history import TrainingHistory
+from agent.participant import personalisation
+from agent.personalised_folder import PersonalisedFolder
+from agent.settings import AgentSettings, Training
+from agent.transport.disclosure_ledger import EntryKind
+from datavector.demo.deployment import write_toml
+from datavector.pki.authority import issue_hospital
+from datavector.release.lineage import read_description
+from datavector.release.personalised import is_personalised, release_of
+from tests.integration.processes import Process, until
+from tests.peers.serving import policy_for_base
+
+pytestmark = pytest.mark.slow
+
+
+def configure(hospital, **changes):
+    hospital.agent.settings = hospital.agent.settings.model_copy(update=changes)
+    hospital.restart()
+
+
+def folder_of(hospital):
+    return PersonalisedFolder(hospital.agent.state.personalised)
+
+
+def uploads(hospital):
+    """A restarted agent announces its vector again, and learns that it has arrived."""
+    return [entry for entry in hospital.agent.state.ledger.entries() if entry.what != EntryKind.ANNOUNCEMENT]
+
+
+@pytest.fixture
+def take_turns(receiver):
+    def run(*hospitals, rounds=3):
+        for _ in range(rounds):
+            for hospital in hospitals:
+                hospital.run(1)
+            release = receiver.release().name
+        return release
+
+    return run
+
+
+@pytest.fixture
+def members(consenting, receiver, take_turns):
+    """North and south, which have both evaluated a final release."""
+    (policy,) = receiver.registry.policies()
+    base = receiver.store.base(policy.spec.base_model_ref)
+    receiver.registry.set_policies([policy_for_base(base, generations={"most": 0})])
+    hospitals = consenting("north"), consenting("south")
+    take_turns(*hospitals)
+    configure(hospitals[0], personalised_model=True)
+    return hospitals
+
+
+@pytest.fixture
+def fits(monkeypatch):
+    """The files that each fit has read."""
+    files = []
+    fit = personalisation.fit_personalised_model
+
+    def record(release, base, own_model, training, test, run):
+        files.append([image.path for image in training.records + test.records])
+        return fit(release, base, own_model, training, test, run)
+
+    monkeypatch.setattr(personalisation, "fit_personalised_model", record)
+    return files
+
+
+def test_served_model_survives_an_objection_follows_releases_and_ends_with_a_withdrawal(
+    members, consenting, take_turns, fits, authority, tmp_path, caplog, request
+):
+    issue_hospital(authority, "east")
+    north, south = members
+    folder = folder_of(north)
+    settings = north.agent.settings.model_dump(include={"aggregator", "state", "tls"})
+    write_toml(tmp_path / "agent.toml", settings)
+    options = ["--config=agent.toml", "--listen=127.0.0.1:0", "--max-stale-days=1", "--web"]
+    server = Process(["serve", folder.root, *options], tmp_path / "server.log")
+    request.addfinalizer(server.clear)
+    address = server.wait_for("listening on ")
+
+    def answering():
+        image = Request(f"{address}/api/v1/predict", north.files[1].read_bytes(), {"Content-Type": "image/png"})
+        with suppress(HTTPError), urlopen(image) as response:
+            return json.load(response)["model"]["version"]
+        return ""
+
+    sent = uploads(north)
+    north.run_once()
+    first = until(answering, "a model", process=server, interval=0.2)
+    assert (first, is_personalised(first), uploads(north)) == (folder.served, True, sent)
+    server.wait_for(f"small: {first} is served")
+    with urlopen(address) as page:
+        assert b"reveals who was a patient" in page.read()
+
+    objectors = fits[0][0], fits[0][-1]
+    north.write_manifest(*objectors)
+    north.run_once()
+    assert (answering(), len(fits), MODEL_IN_USE in caplog.text) == (first, 1, True)
+
+    release = take_turns(consenting("west"), consenting("east"), south, north, rounds=4)
+    assert (release_of(folder.served), is_personalised(folder.served)) == (release, True)
+    assert release != release_of(first)
+    assert all({*objectors}.isdisjoint(files) for files in fits[1:])
+    until(lambda: answering() == folder.served, "the successor", process=server, interval=0.2)
+
+    south.agent.client.withdraw("")  # north's agent is off
+    until(lambda: not (answering() or folder.releases()), "the revocation", process=server, interval=0.2)
+
+
+def test_evaluator_gets_a_model_which_moves_the_thresholds_that_others_follow(members, consenting, take_turns):
+    north, south = members
+    north.run_once()
+    first = folder_of(north).served
+    west = consenting("west")
+    configure(west, personalised_model=True, training=Training(enabled=False, device="cpu"))
+    take_turns(west, north, rounds=2)
+    origin = read_description(folder_of(west).current)["personalised"]
+    assert origin == {"release": release_of(first), "vector": "", "scores": "no_network", "detector": "local"}
+    assert (folder_of(north).served != first, folder_of(north).releases()) == (True, {release_of(first)})
+
+    south.agent.client.withdraw("")
+    shutil.rmtree(north.folder)  # an agent without its images still polls
+    north.restart()
+    for hospital in (north, west):
+        hospital.run(2)
+        assert (folder_of(hospital).releases(), hospital.agent.state.personalised_outputs.exists()) == (set(), False)
+
+
+def test_release_itself_is_served_while_it_is_provisional(north, receiver, caplog):
+    release = receiver.release().name
+    configure(north, personalised_model=True)
+    north.run_once()
+    assert (folder_of(north).served, "because it is provisional" in caplog.text) == (release, True)
+
+
+def test_release_itself_returns_without_the_setting_without_independence_and_after_a_withdrawal(members, caplog):
+    north, _ = members
+    state = north.agent.state
+    history = TrainingHistory.read(state)
+    changes = {
+        "personalised_model is off": lambda: configure(north, personalised_model=False),
+        "may have been trained on": lambda: history.model_copy(update={"whole": False}).write(state),
+        "this hospital has withdrawn": lambda: state.ledger.decide(EntryKind.WITHDRAWAL, ""),
+    }
+    for reason, change in changes.items():
+        history.write(state)
+        configure(north, personalised_model=True)
+        north.run(1)
+        version = folder_of(north).served
+        assert read_description(state.personalised / version)["personalised"]["vector"] == history.delivered
+        change()
+        north.agent.withdrawal_replay.replay_if_due = lambda _: False  # the release stays, as if it lacked the vector
+        north.run(2)
+        assert (folder_of(north).served, (state.personalised / version).exists()) == (release_of(version), False)
+        assert reason in caplog.text
+
+
+def test_objection_during_a_fit_discards_it_and_a_revocation_prevents_the_switch(members, fits, monkeypatch):
+    north, south = members
+    fit = personalisation.fit_personalised_model
+    events = [lambda: south.agent.client.withdraw(""), lambda: north.write_manifest(fits[0][-1])]
+
+    def fit_and_interfere(*arguments):
+        model = fit(*arguments)
+        events.pop()()
+        return model
+
+    monkeypatch.setattr(personalisation, "fit_personalised_model", fit_and_interfere)
+    north.run_once()
+    assert (fits[1], folder_of(north).served) == (fits[0][:-1], "")
+
+
+def test_guest_refuses_the_setting():
+    tls = dict.fromkeys(("certificate", "key", "ca"), ".")
+    with pytest.raises(ValidationError, match="turn personalised_model off"):
+        AgentSettings(aggregator="a:1", tls=tls, personalised_model=True, privacy={"dp_max_auroc": 0.7})
