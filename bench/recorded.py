@@ -4,7 +4,7 @@
     python -m bench.recorded DATA/knee --recipe RECIPE   # the matrix, the verdict and the other tables
 
 Rows may come from separate runs, which must have the default settings. Another seed gets the folder RECIPE-seed-N.
-Local heads, FedAvg and pooled training are added only from a run with one retraining.
+Personalised models, local heads, FedAvg and pooled training are added only from a run with one retraining.
 The files hold no labels; those are read from the data set.
 """
 
@@ -30,7 +30,7 @@ from datavector.simulation.experiment import PLAIN_SUM, POOLED_TRAINING, ZERO_VE
 from datavector.simulation.inputs.workspace import INPUTS_FILE
 from datavector.simulation.options import FedAvgOptions, PolicyOptions, RowKind
 from datavector.simulation.report.chart import draw_chart
-from datavector.simulation.report.cross_site import LOCAL_HEADS, CrossSite, ModelLogits
+from datavector.simulation.report.cross_site import LOCAL_HEADS, PERSONALISED, CrossSite, ModelLogits
 from datavector.simulation.report.results import Row, SimulationResult
 from datavector.simulation.report.verdict import write_verdict
 from datavector.simulation.report.within_hospitals import StratifiedSamples
@@ -43,6 +43,7 @@ SHARED_MODELS = {
     PLAIN_SUM: RowKind.SUM,
     merged_name(0): RowKind.MERGED,
     merged_name(1): RowKind.MERGED,
+    PERSONALISED: None,
     LOCAL_HEADS: None,
     FULL_HEAD: RowKind.FED3R,
     FEDAVG: RowKind.FEDAVG,
@@ -137,7 +138,7 @@ def add_models(simulation: Path, predictions: Path, data: Path) -> str:
         if model:
             labels_by_model[model].append(label)
     if _trained_epochs(simulation) != 2 * base.recipe.epochs:  # these rows' names do not say how long they trained
-        for model in (LOCAL_HEADS, FEDAVG, POOLED_TRAINING):
+        for model in (PERSONALISED, LOCAL_HEADS, FEDAVG, POOLED_TRAINING):
             labels_by_model.pop(model, None)
     recipe = f"{base.input.size}px-{base.recipe.epochs}-epochs-{base.recipe.min_steps}-steps"
     folder = RESULTS / data.name / (f"{recipe}-seed-{seed}" if seed else recipe)

@@ -19,9 +19,10 @@ from datavector.simulation.inputs.hospital import Hospital
 from datavector.simulation.options import FedAvgOptions, RowKind
 from datavector.simulation.pooled import PooledTraining
 from datavector.simulation.progress import TotalProgress
-from datavector.simulation.report.cross_site import LOCAL_HEADS, CrossSite, ModelLogits
+from datavector.simulation.report.cross_site import LOCAL_HEADS, PERSONALISED, CrossSite, ModelLogits
 from datavector.simulation.report.curves import load_curve
 from datavector.simulation.report.own_patients import compare_adjusted, local_head_logits
+from datavector.simulation.report.personalised import personalised_logits
 from datavector.simulation.report.results import (
     AdjustedComparison,
     HospitalGain,
@@ -137,11 +138,11 @@ class Experiment:
         return replace(result, verdict=write_verdict(result))
 
     def logits(self, kinds: Collection[RowKind]) -> list[ModelLogits]:
-        """Load the test logits of the finished rows and of the local heads, in the table's order."""
+        """Load the test logits of the finished rows, personalised models and local heads, in the table's order."""
         models = [
             ModelLogits(step.label, step.kind, np.load(step.result), step.hospital)
             for step in self._steps(kinds)
-            if (step.kind or step.result == self._local_heads_file) and step.result.is_file()
+            if (step.kind or step.label in (PERSONALISED, LOCAL_HEADS)) and step.result.is_file()
         ]
         return sorted(models, key=lambda model: [*RowKind].index(model.kind or RowKind.MERGED))
 
@@ -212,6 +213,17 @@ class Experiment:
         with atomic_write(self._local_heads_file) as file:
             np.save(file, logits)
 
+    def _personalisation(self) -> Step:
+        federation = self.federation
+        path = federation.folder / "logits" / f"Personalised, generation {federation.last_generation}.npy"
+
+        def run(_show: ProgressCallback) -> None:
+            logits = personalised_logits(federation, self.generation(federation.last_generation))
+            with atomic_write(path) as file:
+                np.save(file, logits)
+
+        return Step(PERSONALISED, len(federation.evaluator.test.images), path, run)
+
     def _title(self, hospital: str) -> str:
         return self.titles.get(hospital, hospital)
 
@@ -245,6 +257,7 @@ class Experiment:
         has_own_patients = any(map(federation.evaluator.test_indices, federation.hospitals))
         if RowKind.MERGED in kinds and federation.base.head and has_own_patients:
             yield Step(LOCAL_HEADS, MERGE_COST, self._local_heads_file, self._fit_local_heads)
+            yield self._personalisation()
         if RowKind.SUM in kinds:
             step = self._evaluation(RowKind.SUM, PLAIN_SUM, lambda: (controls.plain_sum(federation), []))
             yield replace(step, uploads=partial(self._uploads, 0))

@@ -16,13 +16,14 @@ from datavector.simulation.report.bootstrap import AUROC_WITHIN, Bootstrap, Esti
 from datavector.simulation.report.within_hospitals import StratifiedSamples
 
 LOCAL_HEADS = "Merged, with local heads"
+PERSONALISED = "Personalised, at home"
 
 
 class ModelLogits(NamedTuple):
     """A model's logits on the test set.
 
     Attributes:
-        kind: None for the local heads, which are no single model.
+        kind: None for the personalised models and the local heads, which are no single model.
         hospital: whose own model it is.
     """
 
@@ -54,6 +55,7 @@ class Question(StrEnum):
     """A comparison of the last merged model. The values are keys of results.json."""
 
     HOME = "at_home"
+    PERSONALISED = "at_home_with_personalised_model"
     LOCAL_HEAD = "at_home_with_local_head"
     ELSEWHERE = "at_other_hospitals"
     POOLED = "against_pooled_training"
@@ -108,6 +110,15 @@ class CrossSite:
         }
         return cls(sites, rows, len(test.ranked_classes), gains)
 
+    @property
+    def shown_rows(self) -> list[MatrixRow]:
+        """The rows of the first table and of the chart. Local heads change no decision, so only files have theirs."""
+        return [row for row in self.rows if row.model != LOCAL_HEADS]
+
+    @property
+    def shown_gains(self) -> dict[Question, Gain]:
+        return {question: gain for question, gain in self.gains.items() if question is not Question.LOCAL_HEAD}
+
     def format_cells(self, row: MatrixRow) -> list[str]:
         """Format a model's AUROCs in %, with a star at home."""
         return [
@@ -124,8 +135,10 @@ def _compute_gains(test: StratifiedSamples, models: Sequence[ModelLogits]) -> di
     gains = {}
     if alone := {model.hospital: model.logits for model in models if model.hospital}:
         gains[Question.HOME] = _gain_at_home(test, merged, alone)
-        if None in last_of_kind:
-            gains[Question.LOCAL_HEAD] = _gain_at_home(test, last_of_kind[None], alone)
+        adaptations = {PERSONALISED: Question.PERSONALISED, LOCAL_HEADS: Question.LOCAL_HEAD}
+        for model in models:
+            if model.kind is None:
+                gains[adaptations[model.model]] = _gain_at_home(test, model.logits, alone)
         gains[Question.ELSEWHERE] = _gain_elsewhere(test, merged, alone)
     if RowKind.POOLED in last_of_kind:
         gains[Question.POOLED] = _to_gain(_difference(test, merged, last_of_kind[RowKind.POOLED]), {})

@@ -15,7 +15,7 @@ from datavector.evaluation.class_pairs import ClassPair
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.simulation.options import RowKind
 from datavector.simulation.report.bootstrap import AUROC_WITHIN, METRICS, Bootstrap, Estimate
-from datavector.simulation.report.cross_site import LOCAL_HEADS, CrossSite, MatrixRow
+from datavector.simulation.report.cross_site import CrossSite, MatrixRow
 from datavector.simulation.report.curves import CurvePoint
 from datavector.simulation.report.refusals import Refusals
 from datavector.simulation.report.tables import Table, align_columns
@@ -284,7 +284,7 @@ class SimulationResult:
 
     def matrix_cells(self, matrix: CrossSite, row: MatrixRow) -> list[str]:
         """Format a row of the matrix. The release gets no figure at a hospital where it refuses most images."""
-        is_released = self.merged is not None and row.model in (self.merged.model, LOCAL_HEADS)
+        is_released = self.merged is not None and row.model == self.merged.model
         refused = {entry.hospital for entry in self.refusals if entry.is_majority and is_released}
         cells = zip(matrix.sites, matrix.format_cells(row), strict=True)
         return ["refused" if site.title in refused else cell for site, cell in cells]
@@ -292,7 +292,7 @@ class SimulationResult:
     def _matrix_table(self, matrix: CrossSite) -> Table:
         sites = matrix.sites
         samples = f"{self.patient_ids.noun(self.unit)}s"
-        lines = [[row.model, *self.matrix_cells(matrix, row), format_estimate(row.within)] for row in matrix.rows]
+        lines = [[row.model, *self.matrix_cells(matrix, row), format_estimate(row.within)] for row in matrix.shown_rows]
         lines.append([f"Test {samples}", *(f"{site.patients:,}" for site in sites), ""])
         lines.append(["Scored classes", *(str(site.classes) for site in sites), str(matrix.classes)])
         if refusals := {entry.hospital: str(entry) for entry in self.refusals}:

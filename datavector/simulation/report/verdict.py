@@ -15,7 +15,7 @@ from datavector.utils.console import format_list
 
 BASELINES = {
     Question.HOME: "the hospitals' own models",
-    Question.LOCAL_HEAD: "the hospitals' own models",
+    Question.PERSONALISED: "the hospitals' own models",
     Question.ELSEWHERE: "a hospital's own model, on average",
     Question.POOLED: "one trained on all images",
 }
@@ -33,7 +33,7 @@ def write_verdict(result: SimulationResult) -> list[str]:
     if merged is None:
         return ["Whether joining helps cannot be answered without the row merged: see --rows, and any notes."]
     metric = "AUROC within hospitals" if result.cross_site else "AUROC on all test images"
-    questions = [*Question] if result.cross_site else [Question.POOLED]
+    questions = [*BASELINES] if result.cross_site else [Question.POOLED]
     answers = [f"{question.heading}: {_answer(result, merged, question)}" for question in questions]
     if not result.cross_site:
         reason = NOTHING_TO_RANK if merged.auroc_within else "the test images name no hospital."
@@ -80,8 +80,8 @@ def _answer(result: SimulationResult, merged: Row, question: Question) -> str:
         return f"not compared, as there is no model `{kind}`: see --rows."
     if not result.cross_site:
         return _compare(merged.difference(baseline, "auroc"), BASELINES[question])
-    if question is Question.LOCAL_HEAD and Question.HOME in gains:
-        return "cannot be answered, as no local heads were fitted."
+    if question is Question.PERSONALISED and Question.HOME in gains:
+        return "cannot be answered, as no model was personalised."
     hospitals = "the other hospitals" if question is Question.ELSEWHERE else "the hospitals that train"
     return f"cannot be answered, as {hospitals} have too few test patients with and without a class."
 
@@ -133,9 +133,8 @@ def _other_losses(result: SimulationResult, merged: Row) -> Iterator[str]:
         differences["pooled training in balanced accuracy"] = merged.difference(pooled, "balanced_accuracy")
     if result.adjusted:
         at_home = result.adjusted[-1]  # all hospitals together
-        for head, model in (("without", at_home.merged), ("with", at_home.local_head)):
-            comparison = f"the own models in prevalence-adjusted accuracy at home, {head} the local head"
-            differences[comparison] = (model - at_home.alone).estimate("accuracy")
+        comparison = "the own models in prevalence-adjusted accuracy at home, before personalisation"
+        differences[comparison] = (at_home.merged - at_home.alone).estimate("accuracy")
     for comparison, difference in differences.items():
         if difference.high < 0:
             yield f"It is worse than {comparison}: {format_difference(difference)}."
