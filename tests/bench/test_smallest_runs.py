@@ -11,6 +11,7 @@ import pytest
 import bench
 from bench.common.consortia import CONSORTIA, KNEE
 from bench.recorded import RESULTS
+from datavector import simulate
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.backbones.pretrained import DEFAULT_REPOSITORIES
 from datavector.demo.images.synthetic import synthesise
@@ -45,6 +46,8 @@ SMALLEST = {
     "safeguards.near_copies": ("{data}/knee", {"MAX_IMAGES": 40}, "knee"),
     "speed.network": ("", {"NETWORKS": {"small": ("squeezenet1_1", 32, None)}}, "On the CPU"),
     "safeguards.ood": ("{release} {data}/knee/manifest.csv", {}, "Flagged"),
+    "safeguards.ood_margin": ("{release}/../base {data}/knee {data}/knee", {"FITTED_IMAGES": [50]}, "knee, 50"),
+    "models.personalised": ("{data}/simulation --foreign {data}/knee", {}, "Elsewhere", "Decisions", "knee accepted"),
     "speed.operator": ("20", {"POLICIES": 4, "LATE_VECTORS": 1, "REST_SECONDS": 1, "IDLE_SECONDS": 1}, "requests each"),
     "privacy.attacks": (f"{RUNS} --hospitals north --attacks pool", {}, "north"),
     "models.recipes": (f"{RUNS} --recipes default", {}, "default"),
@@ -95,6 +98,8 @@ def test_benchmark_prints_its_table(name, data, tiny_release, monkeypatch, capsy
     monkeypatch.setattr("bench.privacy.pool_attack.SOFT_RANK", 8)
     monkeypatch.delitem(DEFAULT_REPOSITORIES, "dinov2_small")
     monkeypatch.setitem(CONSORTIA, "knee", replace(KNEE, aggregator_images=60, sizes={"north": 150, "south": 150}))
+    if name == "models.personalised":
+        simulate(data / "knee/manifest.csv", output=data / "simulation", rows="merged", size=42, epochs=1)
     arguments = arguments.format(data=data, release=tiny_release, image=min(data.rglob("*.jpg")))
     monkeypatch.setattr(sys, "argv", [name, *arguments.split()])
     module.main()
