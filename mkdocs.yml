@@ -59,6 +59,8 @@ nav:
       - consent.md
       - exports.md
       - validation.md
+      - personalised-model.md
+      - serve-in-the-hospital.md
       - withdrawal.md
       - hospital-controls.md
       - guests.md

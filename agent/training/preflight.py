@@ -174,6 +174,10 @@ def check_state(settings: AgentSettings) -> str:
             claim_folder(settings.state, AGENT, allowed=UNCLAIMED_FILES)
         if settings.state.stat().st_uid == os.geteuid():
             settings.state.chmod(0o700)  # it holds decoded patient images
+        personalised = StateFolder(settings.state).personalised
+        if personalised.is_dir() and not os.access(personalised, os.W_OK):
+            personalised.rmdir()  # as root, a container runtime has created it for a server, which now mounts it again
+            personalised.mkdir()
     except OSError as error:
         raise UsageError(
             f"{settings.state} cannot be made ({error.strerror})", remedy="set state to a folder on a writable volume"

@@ -291,3 +291,86 @@ networkPolicy:
   # Additional egress ports. Add the proxy's port with proxy.existingSecret, and 8443 where the aggregator is
   # in this cluster behind a Service with another port.
   extraPorts: []
+
+# Adapt each served release to this hospital; see docs/personalised-model.md. That model is never uploaded, and reveals
+# who was a patient.
+personalisedModel: false
+
+# An inference server on CPUs, for the personalised model if that is on, and otherwise for the release. It follows
+# revocations in every mode. See docs/serve-in-the-hospital.md.
+serving:
+  # Create the Deployment and Service <release>-serving, with HTTP on port 8000 and gRPC on 8001.
+  enabled: false
+  # Name of a Secret with a read-only client's tls.crt, tls.key and ca.crt; by default <release>-serving-tls.
+  readerSecret: ""
+  # Allowed clients, as a list of NetworkPolicyPeers; by default none.
+  from: []
+  # Name of a Secret whose key `token` holds bearer tokens, one per line. By default requests need no token.
+  token: ""
+  # Name of a Secret with tls.crt and tls.key, for HTTP and gRPC; by default TLS is off.
+  tls: ""
+  # Maximum request size in MiB.
+  maxRequestMib: 64
+  # Stop serving after this many days without contact with the aggregator, since a revocation would go unnoticed; 0 for
+  # no limit.
+  maxStaleDays: 0
+  # The Service through which clients and the PACS reach the server.
+  service:
+    # ClusterIP, NodePort or LoadBalancer.
+    type: ClusterIP
+    # Annotations of the Service, e.g. for an internal load balancer.
+    annotations: {}
+  # A DICOM listener on port 11112; see docs/pacs.md.
+  pacs:
+    # Receive studies, and store their results in the PACS.
+    enabled: false
+    # AE title of the listener.
+    aeTitle: DATAVECTOR
+    # Allowed senders: AE titles, each with its address, such as {PACS: 10.0.0.7}.
+    senders: {}
+    # The PACS that receives the results.
+    results:
+      # Its AE title.
+      aeTitle: ""
+      # Its host:port, such as 10.0.0.7:104.
+      address: ""
+    # The PACS as a list of NetworkPolicyPeers, if it has host names or runs in this cluster; by default the addresses
+    # above.
+    peers: []
+    # Name of a Secret with tls.crt, tls.key and ca.crt, for mutual TLS with the PACS; by default TLS is off.
+    tls: ""
+    # SeriesDescription of the series to classify; by default the largest.
+    series: ""
+    # A study is complete when none of its files has arrived for this many seconds.
+    quietSeconds: 60
+  # The volume with the release, waiting studies of patients, and the list of results. Uninstalling keeps it.
+  volume:
+    # Size of the volume.
+    size: 10Gi
+    # StorageClass; by default that of the state volume.
+    storageClassName: ""
+    # Name of a PersistentVolumeClaim to use instead of a new one.
+    existingClaim: ""
+  # CPU and memory, for the default model. Images in requests need memory too.
+  resources:
+    requests:
+      cpu: 100m
+      memory: 1Gi
+    limits:
+      memory: 4Gi
+  # More environment variables of the server, as a list of {name: ..., value: ...}.
+  extraEnv: []
+
+# Scraping by the Prometheus Operator.
+podMonitor:
+  # Create a PodMonitor for the agent and the server.
+  enabled: false
+  # Labels by which your Prometheus selects it.
+  labels: {}
+
+# Alerts on the server's predictions, for the Prometheus Operator; see docs/monitoring.md.
+prometheusRule:
+  # Create a PrometheusRule.
+  enabled: false
+  # Labels by which your Prometheus selects it.
+  labels: {}

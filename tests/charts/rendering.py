@@ -64,6 +64,27 @@ AGENTS: dict[str, Json] = {
     "mirror": {**AGENT, **MIRROR},
     "user of the cluster's choice": {**AGENT, **ANY_USER},
     "scheduled cronjob": {**AGENT, **SCHEDULING, "mode": "cronjob"},
+    "serving": {
+        **AGENT,
+        **SCHEDULING,
+        "mode": "cronjob",
+        "gpu": {"count": 1},
+        "personalisedModel": True,
+        "serving": {
+            "enabled": True,
+            "token": "serving-token",
+            "tls": "https",
+            "from": [{"podSelector": {"matchLabels": {"app": "viewer"}}}],
+            "service": {"type": "NodePort"},
+            "pacs": {
+                "enabled": True,
+                "senders": {"PACS": "10.0.0.7", 'CT "2"': "10.0.0.8"},
+                "results": {"aeTitle": "PACS", "address": "10.0.0.7:104"},
+                "series": 'T1 <Schädel> "KM"',
+                "tls": "pacs",
+            },
+        },
+    },
     "proxy": {
         **AGENT,
         "proxy": {"https": "http://proxy:3128", "noProxy": "10.0.0.0/8"},

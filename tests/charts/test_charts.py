@@ -646,8 +646,8 @@ def test_values_of_older_charts_keep_their_meaning(helm: Path):
 
 def agent_pod(objects: list[Json]) -> Json:
     """The agent's Pod, of whatever mode."""
-    (template,) = (pod_of(manifest) for manifest in objects if manifest["kind"] in ("Deployment", "Job", "CronJob"))
-    assert template is not None
+    pods = filter(None, map(pod_of, objects))
+    (template,) = (pod for pod in pods if pod["metadata"]["labels"]["app.kubernetes.io/component"] == "agent")
     return template
 
 

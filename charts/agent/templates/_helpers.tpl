@@ -178,6 +178,10 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end }}
 {{- include "agent.renamedSettings" $root }}
 {{- /* Defaults are left out, because an older image refuses settings that it does not know. */}}
+{{- if .personalisedModel }}
+- name: DATAVECTOR_AGENT_PERSONALISED_MODEL
+  value: "true"
+{{- end }}
 {{- if .data.watch }}
 - name: DATAVECTOR_AGENT_DATA__WATCH
   value: "true"
@@ -262,9 +266,9 @@ annotations:
 {{- end }}
 {{- end -}}
 
-{{/* A Pod's spec without its containers, for restricted Pod Security. The Pod has no API token. The values
+{{/* A Pod's spec without containers and volumes, for restricted Pod Security. The Pod has no API token. The values
      imagePullSecrets and supplementalGroups come from older charts. */}}
-{{- define "agent.pod" -}}
+{{- define "agent.podWithoutVolumes" -}}
 {{- $groups := concat (.Values.podSecurityContext.supplementalGroups | default list) (.Values.supplementalGroups | default list) | uniq -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
@@ -288,6 +292,10 @@ nodeSelector:
 tolerations:
   {{- toYaml . | nindent 2 }}
 {{- end }}
+{{- end -}}
+
+{{- define "agent.pod" -}}
+{{ include "agent.podWithoutVolumes" . }}
 volumes:
   - name: state
     persistentVolumeClaim: {claimName: {{ include "agent.stateClaim" . }}}
@@ -307,9 +315,8 @@ volumes:
 {{- if and .Values.gpu.runtimeClassName (gt (int .Values.gpu.count) 0) }}
 runtimeClassName: {{ .Values.gpu.runtimeClassName }}
 {{- end }}
-{{- with .Values.affinity }}
-affinity:
-  {{- toYaml . | nindent 2 }}
+{{- with include "agent.affinity" (dict "root" . "neighbours" (list "agent" "serving")) }}
+{{ . }}
 {{- end }}
 {{- end -}}
 

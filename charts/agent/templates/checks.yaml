@@ -25,5 +25,13 @@
 {{- if and .proxy.https (contains "@" .proxy.https) }}{{ fail "proxy.https has a password, which everybody who sees the Pod could read: put the URL into a Secret under the key https_proxy, and set proxy.existingSecret to its name" }}{{ end -}}
 {{- if and .proxy.existingSecret .networkPolicy.enabled (not .networkPolicy.extraPorts) }}{{ fail "networkPolicy.extraPorts must have the proxy's port, which proxy.existingSecret hides, such as --set networkPolicy.extraPorts={3128}" }}{{ end -}}
 
+{{- $pacs := .serving.pacs -}}
+{{- if and $pacs.enabled (not .serving.enabled) }}{{ fail "serving.pacs.enabled needs the server: set serving.enabled too" }}{{ end -}}
+{{- if and $pacs.enabled (not (and $pacs.senders $pacs.results.aeTitle (regexMatch ".:[0-9]+$" $pacs.results.address))) }}{{ fail "serving.pacs needs senders, results.aeTitle and results.address (host:port): see docs/serve-in-the-hospital.md" }}{{ end -}}
+{{- if and .serving.enabled .personalisedModel -}}
+{{- if has "ReadWriteOncePod" .state.accessModes }}{{ fail "the agent and the server of a personalised model share the state volume: set state.accessModes to ReadWriteOnce" }}{{ end -}}
+{{- if and (ne .mode "deployment") (int .gpu.count) (not (or .nodeSelector .affinity)) }}{{ fail "the server could take the state volume to a node without a GPU: name the GPU nodes in nodeSelector" }}{{ end -}}
+{{- end -}}
+
 {{- if and (eq .mode "cronjob") (gt (len $.Release.Name) 52) }}{{ fail (printf "the release's name %s is too long for mode cronjob: Kubernetes allows 52 characters" $.Release.Name) }}{{ end -}}
 {{- end -}}

@@ -23,6 +23,9 @@ spec:
             labelSelector:
               matchLabels:
                 {{- include "agent.selector" . | nindent 16 }}
-                app.kubernetes.io/component: agent
+              matchExpressions:  # the Pods that may have the state volume
+                - key: app.kubernetes.io/component
+                  operator: In
+                  values: {{ .Values.personalisedModel | ternary "[agent, serving]" "[agent]" }}
   containers:
     {{- include "agent.container" (dict "root" . "name" "preflight" "args" (list "agent" "--preflight") "device" "cpu") | nindent 4 }}

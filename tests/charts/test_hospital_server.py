@@ -1,0 +1,74 @@
+"""The inference server of the agent's chart."""
+
+import pytest
+
+from agent.settings import PREFIX, AgentSettings
+from datavector.config import load_settings
+from datavector.pacs.settings import ArchiveSettings
+from tests.charts.rendering import AGENT, AGENTS, HelmFailed, environment, find, pod_of, render
+
+FULL = AGENTS["serving"]
+
+
+def server_of(objects):
+    return pod_of(find(objects, "Deployment", "north-serving"))["spec"]
+
+
+def test_server_has_no_gpu_and_of_the_agents_files_only_the_models_folder(helm):
+    objects = render(helm, "agent", FULL)
+    pod = server_of(objects)
+    (container,) = pod["containers"]
+    assert [mount["subPath"] for mount in container["volumeMounts"] if mount["name"] == "state"] == ["personalised"]
+    assert not any(name in str(pod["volumes"]) for name in ("north-tls", "north-data"))
+    assert "nvidia.com/gpu" not in container["resources"]["limits"]
+    agent = pod_of(find(objects, "CronJob"))
+    assert pod["affinity"] == agent["spec"]["affinity"]
+    assert pod["affinity"].keys() == {"nodeAffinity", "podAffinity"}
+    assert load_settings(AgentSettings, None, {}, prefix=PREFIX, environment=environment(agent)).personalised_model
+
+
+def test_one_value_serves_the_release_apart_from_the_agent_and_admits_nobody(helm):
+    objects = render(helm, "agent", {**AGENT, "serving": {"enabled": True}})
+    assert ("north-state" in str(server_of(objects)), "affinity" in server_of(objects)) == (False, False)
+    assert not find(objects, "NetworkPolicy", "north-serving")["spec"]["ingress"]
+
+
+def test_settings_files_load_and_keep_users_text(helm, tmp_path):
+    for name, text in find(render(helm, "agent", FULL), "ConfigMap")["data"].items():
+        (tmp_path / name).write_text(text)
+    assert load_settings(AgentSettings, tmp_path / "server.toml", {}, prefix=PREFIX).aggregator == AGENT["aggregator"]
+    pacs = load_settings(ArchiveSettings, tmp_path / "pacs.toml", {}, prefix=PREFIX)
+    assert (pacs.senders, pacs.series) == tuple(FULL["serving"]["pacs"][key] for key in ("senders", "series"))
+
+
+def test_network_policy_admits_only_the_named_clients_and_pacs(helm):
+    policy = find(render(helm, "agent", FULL), "NetworkPolicy", "north-serving")["spec"]
+    senders = [{"ipBlock": {"cidr": cidr}} for cidr in ("10.0.0.7/32", "10.0.0.8/32")]
+    assert policy["ingress"] == [
+        {"ports": [{"port": 8000}, {"port": 8001}], "from": FULL["serving"]["from"]},
+        {"ports": [{"port": 11112}], "from": senders},
+    ]
+    assert policy["egress"] == [{"ports": [{"port": 104}], "to": senders[:1]}]
+
+
+def test_alerts_are_limited_to_the_namespace_and_both_pods_are_scraped(helm):
+    objects = render(helm, "agent", {**FULL, "podMonitor": {"enabled": True}, "prometheusRule": {"enabled": True}})
+    (group,) = find(objects, "PrometheusRule")["spec"]["groups"]
+    assert ['{namespace="site",' in rule["expr"] for rule in group["rules"]] == [True, True]
+    selector = find(objects, "PodMonitor")["spec"]["selector"]["matchLabels"]
+    for kind in ("CronJob", "Deployment"):
+        assert selector.items() <= pod_of(find(objects, kind))["metadata"]["labels"].items()
+
+
+@pytest.mark.parametrize(
+    ("assignment", "remedy"),
+    [
+        ("serving.pacs.results.address=pacs.example.org:104", "serving.pacs.peers"),
+        ("serving.pacs.results.aeTitle=", "serving.pacs needs"),
+        ("serving.enabled=false", "set serving.enabled"),
+        ("state.accessModes={ReadWriteOncePod}", "ReadWriteOnce"),
+    ],
+)
+def test_values_that_cannot_work_are_refused(helm, assignment, remedy):
+    with pytest.raises(HelmFailed, match=remedy):
+        render(helm, "agent", FULL, f"--set={assignment}")
