@@ -2,6 +2,7 @@
 
 An entry is a memory-mapped file `NAME.pixels`, with one row per image, and its index `NAME.json`. A training needs its
 images in one file, in order, so another list of images gets another entry, whose rows are copied, not decoded again.
+An excluded image's row is zeroed at once, and the gap is closed in place at the next use.
 The files are readable only by their owner, hold no file names, and may be deleted at any time.
 """
 

@@ -308,7 +308,12 @@ def test_per_hospital_results_use_local_test_patients_and_escape_names_in_html(s
         expected = np.mean([auroc_by_pairs(values, truth == label) for label, values in scores.items()])
         assert model["aurocs"][0] == pytest.approx(expected, abs=1e-5)
     assert (tmp_path / "out/predictions.csv").stat().st_mode & 0o777 == 0o600
-    assert [*result.cross_site.gains] == ["at_home", "at_home_with_local_head", "at_other_hospitals"]
+    assert [*result.cross_site.gains] == [
+        "at_home",
+        "at_home_with_local_head",
+        "at_home_with_personalised_model",
+        "at_other_hospitals",
+    ]
     assert result.summary().count("\nModel ") == 1
 
     assert result["b alone"] is result["東京 <b> alone"]

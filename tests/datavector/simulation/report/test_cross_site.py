@@ -36,7 +36,7 @@ def test_verdict_is_a_tie_at_home_and_a_gain_elsewhere():
     assert [row.aurocs for row in result.cross_site.rows] == [[1, 0.5], [0.5, 1], [1, 1]]
     assert result.verdict[1:] == [
         "- At home: it is not clearly better or worse than the hospitals' own models: +0.0 (-0.4 to +0.4).",
-        "- At home with local head: cannot be answered, as no local heads were fitted.",
+        "- At home with personalised model: cannot be answered, as no model was personalised.",
         "- At other hospitals: it is better than a hospital's own model, on average: +50.0 (+46.6 to +53.4).",
         "- Against pooled training: not compared, as there is no model `pooled`: see --rows.",
     ]
