@@ -8,6 +8,7 @@ The deletion of a single resource is taken to be deliberate. Only the following 
 - the status of a resource that was recreated without it;
 - the status of a resource whose files were restored from a backup, together with the view. Its current status may
   date from after the backup, or from a time when the volume was empty, and would get the restored files erased.
+  What a withdrawal has erased or revoked keeps its status, and is erased again.
 
 Failed versions are not restored, nor are vectors that have no file and are in no model: users are asked to delete them.
 """
@@ -16,8 +17,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from aggregator.control.planning.input_status import is_erased_as_replaced, mark_restored
 from aggregator.control.planning.snapshot import Snapshot
-from aggregator.resources.common import Resource
+from aggregator.resources.common import Resource, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase, served_by_policy
@@ -34,14 +36,19 @@ def missing_resources(last_view: View, snapshot: Snapshot) -> ResourceKeys:
 
 
 def resources_to_restore(last_view: View, snapshot: Snapshot) -> list[ViewResource]:
-    """Return the resources of the last view that must be recreated, or whose status must be restored."""
+    """Return the resources that must be recreated, or whose status must be restored."""
     previous, current = _changed_resources(last_view, snapshot)
+    return [*_with_restored_blobs(previous, current, snapshot), *_lost(last_view, previous, current, snapshot)]
+
+
+def _lost(
+    last_view: View, previous: list[ViewResource], current: list[ViewResource], snapshot: Snapshot
+) -> list[ViewResource]:
+    """Return the resources that are restored as the last view has them."""
     deleted = _keys(resource for resource in previous if not _is_disposable(resource)) - _keys(current)
-    without_status = _keys(
-        resource for resource in current if not isinstance(resource, MergePolicy) and not resource.status.conditions
-    )
+    without_status = _keys(resource for resource in current if _lacks_status(resource))
     to_restore = without_status & _keys(resource for resource in previous if resource.status.conditions)
-    to_restore |= _keys(_with_restored_files(previous, current, snapshot))
+    to_restore |= _keys(_with_restored_releases(previous, current, snapshot))
     if not deleted and not to_restore:
         return []
 
@@ -63,21 +70,37 @@ def resources_to_restore(last_view: View, snapshot: Snapshot) -> list[ViewResour
     return [resource for resource in ordered if (resource.kind_name, resource.name) in to_restore]
 
 
-def _with_restored_files(
+def _lacks_status(resource: ViewResource) -> bool:
+    """Whether a vector or version was created without a status. A withdrawal's time counts as one: it cannot change."""
+    if isinstance(resource, DataVector) and resource.status.withdrawn_at:
+        return False
+    return not isinstance(resource, MergePolicy) and not resource.status.conditions
+
+
+def _with_restored_blobs(
     previous: list[ViewResource], current: list[ViewResource], snapshot: Snapshot
-) -> Iterator[ViewResource]:
-    """Yield the `previous` resources whose files exist, although their `current` status says otherwise."""
+) -> Iterator[DataVector]:
+    """Yield the vectors that were replaced after the backup, and whose files are back, with a status that says so.
+
+    The backup's view need not have them, because they may still have been in its inbox.
+    """
+    erased_before = {vector.name for vector in previous if isinstance(vector, DataVector) and vector.status.erased_at}
+    replaced = (vector for vector in current if isinstance(vector, DataVector) and is_erased_as_replaced(vector))
+    for vector in replaced:
+        if vector.blob_key in snapshot.blobs and vector.name not in erased_before:
+            yield mark_restored(vector, utc_now())
+
+
+def _with_restored_releases(
+    previous: list[ViewResource], current: list[ViewResource], snapshot: Snapshot
+) -> Iterator[ModelVersion]:
+    """Yield the `previous` Ready versions whose releases exist, although their `current` status says otherwise."""
     phases = {version.name: version.status.phase for version in current if isinstance(version, ModelVersion)}
     without_release = {name for name, phase in phases.items() if phase not in (Phase.READY, Phase.REVOKED)}
-    erased = {vector.name for vector in current if isinstance(vector, DataVector) and vector.status.erased_at}
-    for resource in previous:
-        match resource:
-            case ModelVersion() if resource.name in without_release and resource.name in snapshot.releases:
-                if resource.status.phase is Phase.READY:
-                    yield resource
-            case DataVector() if resource.name in erased and resource.blob_key in snapshot.blobs:
-                if not resource.status.erased_at:  # a withdrawn vector is then erased again immediately
-                    yield resource
+    restored = without_release.intersection(snapshot.releases)
+    for version in previous:
+        if isinstance(version, ModelVersion) and version.name in restored and version.status.phase is Phase.READY:
+            yield version
 
 
 def _is_disposable(resource: ViewResource) -> bool:

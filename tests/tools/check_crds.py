@@ -67,7 +67,6 @@ def write_once_rule(field: str, message: str) -> Json:
 OBJECT_RULES: dict[type[Resource], list[Json]] = {
     DataVector: [
         write_once_rule("withdrawnAt", "a withdrawal stays recorded: withdrawnAt cannot change once it is set"),
-        write_once_rule("erasedAt", "an erasure stays recorded: erasedAt cannot change once it is set"),
     ],
     MergePolicy: [
         # Kubernetes has checked the characters of the name: a DNS subdomain.

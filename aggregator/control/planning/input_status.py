@@ -15,6 +15,7 @@ from datavector.artifacts.base_model import BaseModel
 
 # Reasons of a vector's Ready condition.
 START_REVOKED = "StartRevoked"  # the version that it was retrained from is revoked
+REPLACED = "Replaced"
 AWAITING_COHORT = "WaitsForCompany"
 
 ERASED: ConditionUpdates = {"Erased": ("True", "Erased", "")}
@@ -108,6 +109,19 @@ def mark_erased(vector: DataVector, now: datetime, *, revoked_start: str | None 
     return vector.with_status({**ERASED, **conditions}, now, erased_at=now)
 
 
+def is_erased_as_replaced(vector: DataVector) -> bool:
+    """Whether a vector's file was erased only because its hospital had sent a newer one."""
+    return bool(vector.status.erased_at) and vector.has_consent and vector.condition("Ready").reason == REPLACED
+
+
+def mark_restored(vector: DataVector, now: datetime) -> DataVector:
+    """Return an erased vector with the status of one whose file is back. A quarantine stays in force."""
+    restored = vector.with_status(dict.fromkeys(ERASED), now, erased_at=None)
+    if vector.quarantine_reason:
+        return restored.with_status(_quarantine_conditions(vector.quarantine_reason), now)
+    return restored.with_status(ready_conditions("Stored", f"{vector.spec.artifact.size} bytes"), now)
+
+
 def _terminal_conditions(vector: DataVector) -> ConditionUpdates:
     """Return the conditions of a vector that is withdrawn or erased."""
     if not vector.has_consent:
@@ -117,7 +131,7 @@ def _terminal_conditions(vector: DataVector) -> ConditionUpdates:
     ready = vector.condition("Ready")
     if ready.reason == START_REVOKED:
         return not_ready_conditions(START_REVOKED, ready.message, stalled=True)
-    return not_ready_conditions("Replaced", "the hospital has sent a newer one", stalled=True)
+    return not_ready_conditions(REPLACED, "the hospital has sent a newer one", stalled=True)
 
 
 def awaits_cohort(vector: DataVector) -> bool:

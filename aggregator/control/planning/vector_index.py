@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from datetime import datetime
 from functools import cached_property
 
+from aggregator.control.planning.input_status import is_erased_as_replaced
 from aggregator.resources.vector import DataVector
 
 
@@ -19,8 +20,12 @@ class VectorIndex(tuple[DataVector, ...]):
 
     @cached_property
     def newest(self) -> tuple[DataVector, ...]:
-        """The newest vector of each slot (hospital, policy, generation), among those that are stored or withdrawn."""
-        candidates = (vector for vector in self if not vector.has_consent or vector.status.stored_at)
+        """The newest vector of each slot (hospital, policy, generation), among those that are stored or withdrawn.
+
+        One that was replaced and erased does not count, or it would displace an older one that a restore brings back.
+        """
+        arrived = (vector for vector in self if not vector.has_consent or vector.status.stored_at)
+        candidates = (vector for vector in arrived if not is_erased_as_replaced(vector))
         by_slot = {vector.slot: vector for vector in sorted(candidates, key=replacement_order)}
         return tuple(by_slot.values())
 
@@ -28,7 +33,7 @@ class VectorIndex(tuple[DataVector, ...]):
     def eligible(self) -> tuple[DataVector, ...]:
         """The newest vector of each slot, if it can be merged; sorted by digest.
 
-        If the newest vector is withdrawn, erased or quarantined, no older one takes its place.
+        If the newest vector is withdrawn, quarantined or trained from a revoked version, no older one takes its place.
         """
         return sort_by_digest(vector for vector in self.newest if vector.is_usable)
 

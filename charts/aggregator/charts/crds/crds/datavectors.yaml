@@ -241,10 +241,6 @@ spec:
             && self.status.withdrawnAt == oldSelf.status.withdrawnAt)'
           message: 'a withdrawal stays recorded: withdrawnAt cannot change once it is set'
           fieldPath: .status.withdrawnAt
-        - rule: '!(has(oldSelf.status) && has(oldSelf.status.erasedAt)) || (has(self.status) && has(self.status.erasedAt)
-            && self.status.erasedAt == oldSelf.status.erasedAt)'
-          message: 'an erasure stays recorded: erasedAt cannot change once it is set'
-          fieldPath: .status.erasedAt
     selectableFields:
     - jsonPath: .spec.hospital
     - jsonPath: .spec.baseModelRef
