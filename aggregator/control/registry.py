@@ -11,7 +11,8 @@ from typing import TypeVar
 from aggregator.resources.common import Resource
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
-from aggregator.resources.version import ModelVersion
+from aggregator.resources.version import ModelVersion, Phase
+from datavector.errors import ApiConflict, ApiRejected
 
 ResourceT = TypeVar("ResourceT", bound=Resource)
 
@@ -21,7 +22,7 @@ class ResourceReader(ABC):
 
     @abstractmethod
     def all(self, kind: type[ResourceT]) -> list[ResourceT]:
-        """List the resources of a kind."""
+        """List the resources of a kind, in no particular order."""
 
     def by_name(self, kind: type[ResourceT]) -> dict[str, ResourceT]:
         return {resource.name: resource for resource in self.all(kind)}
@@ -37,24 +38,54 @@ class ResourceReader(ABC):
 
 
 class Registry(ResourceReader):
-    """Read and write access to resources. Every change is durable when the call returns."""
+    """Read and write access to resources. Every change is durable when the call returns.
+
+    All registries behave as the Kubernetes API does: each write gives the resource a new `metadata.resource_version`.
+    """
 
     @abstractmethod
     def add(self, resource: ResourceT) -> ResourceT:
-        """Create a resource and return it. If the name is taken, return the existing resource unchanged."""
+        """Create a resource with its status, and return it. If the name is taken, return the existing one unchanged."""
 
     @abstractmethod
     def save(self, resource: Resource) -> None:
-        """Replace a resource's status. The spec belongs to the user, and stays unchanged."""
+        """Replace a resource's status. The spec belongs to the user, and stays unchanged.
+
+        Raises:
+            ApiConflict: The resource has changed, or was deleted, since this copy was read.
+            ApiRejected: The status would undo a withdrawal or a revocation.
+        """
 
     @abstractmethod
     def withdraw(self, vector: DataVector) -> None:
-        """Set the consent of an existing vector to Withdrawn."""
+        """Set a vector's consent to Withdrawn, even from a stale copy. Raise ApiConflict if it was deleted."""
 
     @abstractmethod
     def remove(self, resource: Resource) -> None:
-        """Delete a resource."""
+        """Delete a resource, if it still exists."""
 
     def is_complete(self) -> bool:
         """Whether every resource could be parsed. If not, a file that seems unused may belong to an unparsed one."""
         return True
+
+
+def deleted_error(resource: Resource) -> ApiConflict:
+    return ApiConflict(f"{resource.kind_name} {resource.name}", "it was deleted")
+
+
+def with_saved_status(stored: ResourceT, resource: ResourceT) -> ResourceT:
+    """Return `stored` with the status of `resource`, after the checks of the API server and the CRDs. See `save`."""
+    subject = f"{resource.kind_name} {resource.name}"
+    if resource.metadata.resource_version != stored.metadata.resource_version:
+        raise ApiConflict(subject, "this copy is stale")
+    if isinstance(stored, DataVector) and stored.status.withdrawn_at not in (None, resource.status.withdrawn_at):
+        raise ApiRejected(subject, "withdrawnAt cannot change once it is set")
+    is_revoked = isinstance(stored, ModelVersion) and stored.status.phase is Phase.REVOKED
+    if is_revoked and resource.status.phase is not Phase.REVOKED:
+        raise ApiRejected(subject, "a Revoked version stays Revoked")
+    return stored.model_copy(update={"status": resource.status})
+
+
+def with_resource_version(resource: ResourceT, resource_version: str) -> ResourceT:
+    metadata = resource.metadata.model_copy(update={"resource_version": resource_version})
+    return resource.model_copy(update={"metadata": metadata})

@@ -37,7 +37,7 @@ class FrozenModel(Schema):
 
 
 class Metadata(FrozenModel):
-    """Resource metadata. Kubernetes sets `uid`, `resource_version` and `generation`."""
+    """Resource metadata. The registry sets `resource_version`, and Kubernetes also `uid` and `generation`."""
 
     name: ObjectName
     creation_timestamp: datetime | None = None

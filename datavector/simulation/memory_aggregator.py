@@ -8,6 +8,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
@@ -20,7 +21,7 @@ from aggregator.control.planning.planner import MAX_PASSES_PER_ROUND, plan_round
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.revocation import revoke_affected
 from aggregator.control.planning.snapshot import Snapshot
-from aggregator.control.registry import Registry, ResourceT
+from aggregator.control.registry import Registry, ResourceT, deleted_error, with_resource_version, with_saved_status
 from aggregator.control.snapshot_reader import group_by_base
 from aggregator.receiver.training_requests import RetrainingCoordinator
 from aggregator.resources.common import Resource
@@ -29,6 +30,7 @@ from aggregator.resources.vector import Consent, DataVector
 from aggregator.resources.version import Evaluation, ModelVersion, StatisticsUpload
 from aggregator.store.updates import AgentStatus, Update
 from datavector.artifacts.base_model import BaseModel
+from datavector.errors import ApiConflict
 
 JOB_DURATION = timedelta(seconds=1)  # it only has to order the versions
 
@@ -38,6 +40,7 @@ class MemoryRegistry(Registry):
 
     def __init__(self) -> None:
         self._resources = defaultdict[type[Resource], dict[str, Any]](dict)
+        self._write_count = 0
 
     def by_name(self, kind: type[ResourceT]) -> dict[str, ResourceT]:
         return self._resources[kind]
@@ -46,22 +49,33 @@ class MemoryRegistry(Registry):
         return [*self.by_name(kind).values()]
 
     def add(self, resource: ResourceT) -> ResourceT:
-        return self.by_name(type(resource)).setdefault(resource.name, resource)
+        return self.by_name(type(resource)).get(resource.name) or self._write(resource)
 
     def save(self, resource: Resource) -> None:
-        stored = self.by_name(type(resource))
-        stored[resource.name] = stored[resource.name].model_copy(update={"status": resource.status})
+        self._write(with_saved_status(self._require(resource), resource))
 
     def edit(self, resource: Resource, **changes: object) -> None:
         """Change fields of a resource's spec, as its user does."""
-        spec = resource.spec.model_copy(update=changes)
-        self.by_name(type(resource))[resource.name] = resource.model_copy(update={"spec": spec})
+        stored = self._require(resource)
+        self._write(stored.model_copy(update={"spec": stored.spec.model_copy(update=changes)}))
 
     def withdraw(self, vector: DataVector) -> None:
         self.edit(vector, consent=Consent.WITHDRAWN)
 
     def remove(self, resource: Resource) -> None:
-        del self.by_name(type(resource))[resource.name]
+        self.by_name(type(resource)).pop(resource.name, None)
+
+    def _require(self, resource: ResourceT) -> ResourceT:
+        stored = self.by_name(type(resource)).get(resource.name)
+        if stored is None:
+            raise deleted_error(resource)
+        return stored
+
+    def _write(self, resource: ResourceT) -> ResourceT:
+        self._write_count += 1
+        written = with_resource_version(resource, str(self._write_count))
+        self.by_name(type(resource))[resource.name] = written
+        return written
 
 
 @dataclass
@@ -213,7 +227,8 @@ class MemoryAggregator(ABC):
             work = [action for action in actions if not isinstance(action, WakeAt)]
             if not work:
                 return min((action.time for action in actions if isinstance(action, WakeAt)), default=None)
-            self.apply(work)
+            with suppress(ApiConflict):  # two actions have changed one resource, so the second is planned again
+                self.apply(work)
         raise RuntimeError(f"still not settled after {MAX_PASSES_PER_ROUND} passes: {plan}")
 
     def apply(self, actions: Sequence[Action]) -> None:

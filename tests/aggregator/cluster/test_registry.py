@@ -10,11 +10,9 @@ import pytest
 from aggregator.cluster.api_client import KubernetesClient, ResourceKind
 from aggregator.cluster.registry import Cache, ClusterRegistry
 from aggregator.resources.vector import DataVector
-from aggregator.resources.version import Evaluation, HospitalScore, ModelVersion
 from datavector.errors import ApiUnavailable, ObjectMissing
 from devcluster.client import Cluster
-from tests.aggregator.samples import policy, vector
-from tests.aggregator.samples import version as sample_version
+from tests.aggregator.samples import vector
 from tests.cluster.aggregation import Namespace
 
 NORTH = vector("north")
@@ -154,15 +152,3 @@ def test_listing_a_kind_without_crd_raises_with_install_advice(api):
         ObjectMissing, match=r"strangers\.datavector\.dev is not there .* helm install with charts/crds"
     ):
         api.list(ResourceKind("apis/datavector.dev/v1alpha1", "strangers"), print)
-
-
-def test_saved_status_loses_the_entry_of_a_hospital_that_was_removed(api):
-    registry = ClusterRegistry(api)
-    saved = registry.add(sample_version(policy(), NORTH, SOUTH))
-    score = HospitalScore(
-        images=6, accuracy=1, margin=0.3, balanced_accuracy=1, balanced_margin=0.3, classes=2, external=False
-    )
-    for hospitals in (["north", "south"], ["south"], []):
-        registry.save(saved.with_status(evaluation=Evaluation(hospitals=dict.fromkeys(hospitals, score))))
-        (saved,) = registry.all(ModelVersion)
-        assert [*saved.status.evaluation.hospitals] == hospitals

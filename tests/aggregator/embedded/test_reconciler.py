@@ -16,7 +16,6 @@ from pathlib import Path
 import pytest
 from prometheus_client import CollectorRegistry
 
-from agent.transport.upload import upload
 from aggregator.control.executor import StoreFiles, execute_action, log_event
 from aggregator.control.planning.actions import RunJob
 from aggregator.control.planning.policy_state import PolicyState
@@ -24,7 +23,7 @@ from aggregator.control.reconciler import Reconciler
 from aggregator.control.status.metrics import ReconcileMetrics
 from aggregator.embedded.jobs import SubprocessJobRunner
 from aggregator.embedded.main import print_status
-from aggregator.embedded.registry import SqliteRegistry, retry
+from aggregator.embedded.registry import SqliteRegistry
 from aggregator.receiver.resource_view import ResourceView
 from aggregator.resources.common import UNIX_EPOCH, utc_now
 from aggregator.resources.version import Phase
@@ -32,7 +31,7 @@ from aggregator.store.disk_reserve import RESERVE_FILE
 from aggregator.store.files import ESSENTIAL_RELEASE_FILES, Store
 from aggregator.store.inbox import View
 from datavector.artifacts.base_model import BaseModel
-from datavector.errors import ApiConflict, ApiRejected, DiskFull, NotFound, ObjectMissing
+from datavector.errors import ApiConflict, ApiRejected, DiskFull, ObjectMissing
 from datavector.release.verify import verify_release
 from datavector.serving.status_overview import OVERVIEW_FILE
 from datavector.utils.fs import sha256_file
@@ -40,7 +39,7 @@ from datavector.wire.v1.exchange_pb2 import WithdrawRequest
 from tests.aggregator.reconciling import reconciling, wait_for_merge
 from tests.aggregator.samples import policy, vector, version
 from tests.integration.processes import children, command_line
-from tests.peers.serving import InProcessJobRunner, announce, write_random_vector
+from tests.peers.serving import InProcessJobRunner
 
 pytestmark = pytest.mark.slow
 
@@ -244,26 +243,6 @@ async def test_job_failure_is_recorded_and_retried(store, registry, arrive, smal
         await running.until(lambda: bool(running.in_phase(Phase.READY)))
     (version,) = registry.versions()
     assert (version.status.attempts, version.status.message) == (0, "")
-
-
-def test_retry_builds_a_failed_version_again(receiver, connect, small_base, tmp_path, monkeypatch):
-    for seed, name in enumerate(("north", "south")):
-        file = write_random_vector(tmp_path / name, small_base, seed=seed)
-        upload(connect(receiver.address, name), file, announce(file, small_base))
-
-    def fail(_runner, version):
-        receiver.store.write_report(version.name, {"outliers": {}, "failure": "out of memory"})
-
-    with monkeypatch.context() as patch:
-        patch.setattr(InProcessJobRunner, "start", fail)
-        receiver.reconcile()
-    receiver.reconcile()
-    (failed,) = receiver.registry.versions()
-    assert failed.status.phase is Phase.FAILED
-    retry(receiver.store.root, failed.name)
-    assert receiver.release().name == failed.name
-    with pytest.raises(NotFound, match="failed: none"):
-        retry(receiver.store.root, failed.name)
 
 
 async def test_filesystem_error_does_not_stop_reconciler(store, registry, arrive, small_base, error_logged):

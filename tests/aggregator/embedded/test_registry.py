@@ -1,4 +1,4 @@
-"""The SQLite registry: durability, atomic writes, and irreversible withdrawals."""
+"""The SQLite registry, beyond the contract of all registries: durability, atomic writes and its file."""
 
 from __future__ import annotations
 
@@ -10,12 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from aggregator.embedded.registry import SqliteRegistry
+from aggregator.embedded.registry import SqliteRegistry, approve, retry
 from aggregator.resources.policy import PolicyStatus
-from aggregator.resources.vector import Consent
 from aggregator.resources.version import Phase
-from datavector.errors import DiskFull, TryAgain, UsageError
-from tests.aggregator.samples import PROVISIONAL_HEAD, at, policy, vector, version
+from datavector.errors import ApiConflict, DiskFull, NotFound, TryAgain, UsageError
+from tests.aggregator.samples import PROVISIONAL_HEAD, at, evaluation, policy, vector, version
 
 NORTH = vector("north")
 SOUTH = vector("south")
@@ -35,24 +34,12 @@ def registry(path: Path) -> Iterator[SqliteRegistry]:
 
 def test_resources_persist_after_reopening(registry, path):
     ready = version(policy(), NORTH, SOUTH, phase=Phase.READY, head=PROVISIONAL_HEAD)
-    registry.add(NORTH)
-    registry.add(ready)
+    north = registry.add(NORTH)
+    ready = registry.add(ready)
     registry.set_policies([policy()])
     reopened = SqliteRegistry(path)  # while the first still has it open, as after a kill
-    assert (reopened.vectors(), reopened.versions(), reopened.policies()) == ([NORTH], [ready], [policy()])
+    assert (reopened.vectors(), reopened.versions(), reopened.policies()) == ([north], [ready], [policy()])
     reopened.close()
-
-
-def test_adding_vector_twice_keeps_the_first(registry):
-    assert registry.add(NORTH) == NORTH
-    assert registry.add(vector("north", at=99)) == NORTH
-    assert registry.vectors() == [NORTH]
-
-
-def test_adding_version_twice_keeps_its_status(registry):
-    ready = version(policy(), NORTH, SOUTH, phase=Phase.READY)
-    registry.add(ready)
-    assert registry.add(version(policy(), NORTH, SOUTH)) == ready
 
 
 def test_set_policies_replaces_specs_and_keeps_status(registry):
@@ -63,21 +50,39 @@ def test_set_policies_replaces_specs_and_keeps_status(registry):
     assert registry.policies() == [policy("b", quiet=1).model_copy(update={"status": status}), policy("c")]
 
 
-def test_saving_stale_vector_does_not_undo_withdrawal_or_acceptance(registry):
-    registry.add(NORTH)
-    registry.withdraw(NORTH)
-    registry.accept(NORTH)
-    erased = NORTH.model_copy(update={"status": NORTH.status.model_copy(update={"erased_at": at(9)})})
-    registry.save(erased)
-    (stored,) = registry.vectors()
-    assert (stored.spec.consent, stored.spec.accepted, stored.status) == (Consent.WITHDRAWN, True, erased.status)
-
-
 def test_unknown_stored_fields_are_ignored(registry, path):
-    registry.add(NORTH)
+    north = registry.add(NORTH)
     with closing(sqlite3.connect(path)) as connection, connection:
         connection.execute("UPDATE objects SET body = json_set(body, '$.status.candidates', 1)")
-    assert registry.vectors() == [NORTH]
+    assert registry.vectors() == [north]
+
+
+def test_row_of_an_older_release_is_saved_once_from_one_copy(registry):
+    registry.restore([NORTH])  # without a resource version
+    registry.save(NORTH.with_status(erased_at=at(9)))
+    with pytest.raises(ApiConflict):
+        registry.save(NORTH)
+
+
+def test_approval_keeps_an_evaluation_that_is_recorded_meanwhile(registry, path, monkeypatch):
+    held = registry.add(version(policy(), NORTH, SOUTH, phase=Phase.READY).with_gate_decision("wait", now=at(1)))
+
+    def save_after_the_reconciler(command_registry, approved):
+        monkeypatch.undo()
+        registry.save(held.with_status(evaluation=evaluation(north=False)))
+        command_registry.save(approved)
+
+    monkeypatch.setattr(SqliteRegistry, "save", save_after_the_reconciler)
+    approve(path.parent, held.name, "the board")
+    (stored,) = registry.versions()
+    assert stored.is_served
+    assert stored.status.evaluation == evaluation(north=False)
+
+
+def test_retry_refuses_a_version_that_has_not_failed(registry, path):
+    ready = registry.add(version(policy(), NORTH, SOUTH, phase=Phase.READY))
+    with pytest.raises(NotFound, match="failed: none"):
+        retry(path.parent, ready.name)
 
 
 def test_invalid_stored_resource_raises_usage_error(registry, path):
@@ -100,10 +105,10 @@ def test_versions_are_listed_in_insertion_order(registry):
     first, second = sorted(
         (version(policy(), NORTH), version(policy(), SOUTH)), key=lambda model_version: model_version.name, reverse=True
     )
-    registry.add(first)
+    first = registry.add(first)
     registry.add(second)
     registry.save(first)
-    assert registry.versions() == [first, second]
+    assert [stored.name for stored in registry.versions()] == [first.name, second.name]
 
 
 def test_corrupt_database_raises_try_again(registry, path):
@@ -119,12 +124,12 @@ def test_corrupt_database_raises_try_again(registry, path):
 @pytest.mark.parametrize("open_elsewhere", [True, False])
 def test_read_only_registry_rejects_writes_and_creates_no_files(path, open_elsewhere):
     writer = SqliteRegistry(path)
-    writer.add(NORTH)
+    north = writer.add(NORTH)
     if not open_elsewhere:
         writer.close()
     before = sorted(path.parent.iterdir())
     reader = SqliteRegistry(path, read_only=True)
-    assert reader.vectors() == [NORTH]
+    assert reader.vectors() == [north]
     with pytest.raises(TryAgain, match="readonly"):
         reader.add(SOUTH)
     reader.close()

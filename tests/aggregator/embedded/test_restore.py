@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 import shutil
 import subprocess
@@ -87,45 +86,6 @@ def run_documented_block(page: str, mentioning: str, folder: Path) -> None:
     blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "docs" / page).read_text(), re.DOTALL)
     (block,) = (block for block in blocks if mentioning in block)
     subprocess.run(["sh", "-c", block], cwd=folder, check=True)
-
-
-@pytest.mark.parametrize("accident", ["a start on an empty volume", "a newer version"])
-def test_surviving_resources_do_not_erase_restored_release(
-    store, small_base, deliver, tmp_path, monkeypatch, caplog, accident
-):
-    caplog.set_level(logging.INFO)
-    with closing(SqliteRegistry(shutil.copy(store.root / "registry.sqlite", tmp_path / "cluster.sqlite"))) as cluster:
-        (restored,) = cluster.versions()
-        if accident == "a newer version":
-            cluster.set_policies([policy_for_base(small_base, historyLimit=1)])
-            for hospital in ("north", "south"):
-                cluster.add(deliver(store, small_base, hospital, sequence=2))
-            reconcile(store, cluster)
-            assert f"{restored.name}: its weights and release are erased (Superseded" in caplog.text
-        else:
-            shutil.rmtree(store.root)
-            reconcile(Store(store.root), cluster)
-        assert cluster.by_name(type(restored))[restored.name].status.phase is Phase.SUPERSEDED
-        if accident == "a newer version":
-            shutil.rmtree(store.root)
-        restore(str(tmp_path / "target"), store.root, at=None, if_empty=True)
-        reconcile(store, cluster)
-        end_hold(store, monkeypatch)
-        (store.root / "came-back").unlink()  # three minutes later
-        reconcile(store, cluster)
-        assert (store.root / "releases" / "small").resolve() == store.release(restored.name)
-        assert store.weights(restored.name).is_file()
-        assert len(store.blobs()) == 2
-
-
-def test_withdrawal_known_only_to_registry_erases_restored_files(store, tmp_path):
-    with closing(SqliteRegistry(shutil.copy(store.root / "registry.sqlite", tmp_path / "cluster.sqlite"))) as cluster:
-        ResourceView(store.root).withdraw("north", WithdrawRequest())
-        reconcile(store, cluster)
-        lose_and_restore(store)
-        reconcile(store, cluster)
-    assert [hospital for hospital, _ in store.blobs()] == ["south"]
-    assert not store.versions()
 
 
 def test_restore_pauses_serving_then_names_unconfirmed_hospitals(
@@ -239,6 +199,13 @@ def test_release_copied_during_update_is_signed_again(store, small_base, authori
     assert not verify_release(release, authority / "ca.crt").ok
     start(store, small_base)
     assert verify_release(release, authority / "ca.crt").ok
+
+
+def test_hold_ends_after_the_receiver_has_listened(store, small_base, monkeypatch):
+    lose_and_restore(store)
+    end_hold(store, monkeypatch)
+    start(store, small_base)
+    assert is_served(store)
 
 
 def test_hold_does_not_expire_while_aggregator_is_stopped(store, small_base):

@@ -37,6 +37,11 @@ def replay(events: list[tuple[str, object]], crashes: Iterable[int] = ()) -> Agg
     return aggregator
 
 
+def contents(resources):
+    """Leave out the resource versions, which count the writes."""
+    return {name: (resource.spec, resource.status) for name, resource in resources.items()}
+
+
 def finish_all_jobs(aggregator: Aggregator) -> None:
     for _ in range(100):
         due_at = aggregator.settle()
@@ -73,8 +78,8 @@ def test_every_policy_converges_to_its_desired_version(events):
 def test_crashes_between_actions_do_not_change_final_state(events, crashes):
     undisturbed = replay(events)
     disturbed = replay(events, crashes)
-    assert disturbed.versions == undisturbed.versions
-    assert disturbed.vectors == undisturbed.vectors
+    assert contents(disturbed.versions) == contents(undisturbed.versions)
+    assert contents(disturbed.vectors) == contents(undisturbed.vectors)
     assert (disturbed.files.blobs, disturbed.files.on_disk, disturbed.jobs.started) == (
         undisturbed.files.blobs, undisturbed.files.on_disk, undisturbed.jobs.started,
     )  # fmt: skip
