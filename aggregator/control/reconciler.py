@@ -49,7 +49,15 @@ from aggregator.store.disk_reserve import ensure_reserve
 from aggregator.store.files import Store
 from aggregator.store.inbox import VIEW_FILE, Inbox, View, Withdrawal, effective_withdrawals
 from aggregator.store.result_withdrawals import ResultWithdrawals
-from datavector.errors import ApiConflict, ApiRejected, ApiUnavailable, DataVectorError, ObjectsLost, StoreMissing
+from datavector.errors import (
+    ApiConflict,
+    ApiForbidden,
+    ApiRejected,
+    ApiUnavailable,
+    DataVectorError,
+    ObjectsLost,
+    StoreMissing,
+)
 from datavector.serving.status_overview import is_heartbeat_stale, record_default_model, record_heartbeat
 from datavector.utils.log import LogFields
 
@@ -58,6 +66,7 @@ logger = logging.getLogger(__name__)
 RETRY_DELAY = timedelta(seconds=10)  # after an error such as a full disk
 ORPHAN_GRACE_PERIOD = timedelta(days=1)
 CLEANUP_INTERVAL = timedelta(minutes=10)
+REFUSALS = (ApiRejected, ApiForbidden)
 
 ErrorsByScope = dict[str, Exception]
 """The errors of one round. `planner` defines scopes."""
@@ -136,6 +145,8 @@ class Reconciler:
         with self.metrics.measure_round() as errors:
             with _isolate_errors(errors, "an older outbox"):  # the first DataVector release's form of the inbox
                 self._inbox.migrate_outbox(utc_now())
+            with suppress(ApiUnavailable), _isolate_errors(errors, "of an altered write"):
+                self.registry.check_altered_writes()
             snapshot = self._take_snapshot(errors)
             if STORE_SCOPE not in errors:
                 last_view = self._last_view()
@@ -226,17 +237,19 @@ class Reconciler:
     def _restore_lost_resources(self, last_view: View, snapshot: Snapshot, errors: ErrorsByScope) -> bool:
         """Recreate accidentally lost resources from the last view, and return whether there were any.
 
-        While that fails, withdrawals are still enforced: a release with a withdrawn vector is no longer served.
+        While that fails, the view is kept for the next attempt, and no model is built from the remaining resources.
+        Withdrawals are still enforced: a release with a withdrawn vector is no longer served.
         """
         lost = resources_to_restore(last_view, snapshot) if self.registry.is_complete() else []
         restored_count = 0
+        failure: DataVectorError | None = None
         try:
             for resource in lost:
                 try:
                     created = self.registry.add(resource)
                     self.registry.save(resource.model_copy(update={"metadata": created.metadata}))
-                except ApiRejected as error:  # permanent rejection: record it and restore the remaining resources
-                    errors[f"the resource {resource.name}"] = error
+                except ApiRejected as error:  # it concerns only this resource
+                    failure = error
                     continue
                 restored_count += 1
                 if isinstance(resource, DataVector):
@@ -244,13 +257,17 @@ class Reconciler:
                 else:
                     self.on_event(created, "BroughtBack", "the resource or its status was lost, and has been restored")
         except DataVectorError as error:
-            errors[STORE_SCOPE] = ObjectsLost(len(lost), error)
+            failure = error
+        if failure:
+            errors[STORE_SCOPE] = ObjectsLost(len(lost) - restored_count, failure)
+            with suppress(ApiUnavailable):
+                self._record_withdrawals(snapshot, errors)
             withdrawn = effective_withdrawals(self._inbox.withdrawn(), last_view.vectors, last_view.versions)
             revoked = {version.name for version in revoke_affected(withdrawn, last_view.versions, utc_now())}
+            revoked |= {version.name for version in snapshot.versions if version.status.phase is Phase.REVOKED}
             publish_releases([version for version in last_view.versions if version.name not in revoked], self.store)
-        else:
-            if restored_count:
-                logger.warning("%d resources were lost, and have been restored from %s", restored_count, VIEW_FILE)
+        if restored_count:
+            logger.warning("%d resources were lost, and have been restored from %s", restored_count, VIEW_FILE)
         return bool(lost)
 
     def _ingest_inbox(self, snapshot: Snapshot, errors: ErrorsByScope) -> bool:
@@ -261,7 +278,6 @@ class Reconciler:
         """
         with _isolate_errors(errors, "withdrawals"):
             self._inbox.rewrite_lost_withdrawals()
-        members = {vector.spec.hospital for vector in snapshot.vectors if vector.has_consent}
         uploaded = sorted(self._inbox.names())
         try:
             for name in uploaded:
@@ -269,19 +285,24 @@ class Reconciler:
                     vector = self._inbox.read(name)
                     withdrawal = self._inbox.withdrawal(vector.spec.hospital, vector.spec.artifact.digest)
                     self.registry.add(mark_withdrawn(vector, withdrawal.withdrawn_at) if withdrawal else vector)
-            for vector in snapshot.unrecorded_withdrawals:
-                with _isolate_errors(errors, vector.name):
-                    if vector.has_consent:
-                        self.registry.withdraw(vector)
-                    else:
-                        if vector.spec.hospital not in members:  # an administrator has withdrawn its last vector
-                            ResultWithdrawals(self.store.root).record(vector.spec.hospital)
-                        self._inbox.withdraw(Withdrawal.from_vector(vector, utc_now()))
-                        call = {"hospital": vector.spec.hospital, "method": "Withdraw", "vectors": vector.name}
-                        logger.info(LogFields({**call, "outcome": "done", "by": "the object's consent"}))
+            self._record_withdrawals(snapshot, errors)
         except ApiUnavailable as error:
             errors["the inbox"] = error
         return bool(uploaded or snapshot.unrecorded_withdrawals)
+
+    def _record_withdrawals(self, snapshot: Snapshot, errors: ErrorsByScope) -> None:
+        """Copy the withdrawals that only the store or only the registry has to the other."""
+        members = {vector.spec.hospital for vector in snapshot.vectors if vector.has_consent}
+        for vector in snapshot.unrecorded_withdrawals:
+            with _isolate_errors(errors, vector.name):
+                if vector.has_consent:
+                    self.registry.withdraw(vector)
+                else:
+                    if vector.spec.hospital not in members:  # an administrator has withdrawn its last vector
+                        ResultWithdrawals(self.store.root).record(vector.spec.hospital)
+                    self._inbox.withdraw(Withdrawal.from_vector(vector, utc_now()))
+                    call = {"hospital": vector.spec.hospital, "method": "Withdraw", "vectors": vector.name}
+                    logger.info(LogFields({**call, "outcome": "done", "by": "the object's consent"}))
 
     def _publish_before_erasure(self, snapshot: Snapshot, plan: Mapping[str, list[Action]]) -> None:
         """Update the view's versions if the plan erases one that the view still shows as Ready.
@@ -311,8 +332,16 @@ class Reconciler:
             errors[scope] = error
 
     def _finish_round(self, snapshot: Snapshot, plan: Mapping[str, list[Action]], errors: ErrorsByScope) -> datetime:
-        """Update the policies' status, log errors, clean up if due, and publish. Return when the next round is due."""
+        """Clean up if due, update the policies' status, log errors, and publish. Return when the next round is due."""
         now = utc_now()
+        has_removed_resources = False
+        if not errors and now >= self._next_cleanup_at and self.registry.is_complete():
+            try:
+                has_removed_resources = self._clean_up(snapshot, now)
+            except (DataVectorError, OSError) as error:
+                errors["the cleanup"] = error
+                if isinstance(error, REFUSALS):  # repeat it in every round, so that the alert fires
+                    self._next_cleanup_at = now
         policies = [self._with_current_status(policy, snapshot, errors, now) for policy in snapshot.policies]
         changes = [(old, new) for old, new in zip(snapshot.policies, policies, strict=True) if new is not old]
         for old, new in changes:
@@ -324,7 +353,9 @@ class Reconciler:
             except ApiConflict:
                 self.wake()
             except DataVectorError as error:
-                errors[new.name] = error
+                errors[f"the status of {new.name}"] = error
+                if isinstance(error, REFUSALS):
+                    self._report_refused_status(new.name, error, now)
         for scope_error in errors.values():
             self._log_error(scope_error)
         self._warn_of_exposure(snapshot)
@@ -332,12 +363,15 @@ class Reconciler:
         self.on_settled(snapshot, {policy.name: policy.status.waiting_for for policy in policies})
         if STORE_SCOPE in errors:
             return now + RETRY_DELAY
-        has_removed_resources = False
-        if not errors and now >= self._next_cleanup_at and self.registry.is_complete():
-            has_removed_resources = self._clean_up(snapshot, now)
         is_snapshot_stale = bool(changes) or has_removed_resources
         self.publish(None if is_snapshot_stale else snapshot)
         return self._next_round_time(snapshot, plan, errors)
+
+    def _report_refused_status(self, name: str, error: Exception, now: datetime) -> None:
+        """Try to add only the error to a policy's stored status. Otherwise only the log and the metrics have it."""
+        if policy := self.registry.by_name(MergePolicy).get(name):
+            with suppress(DataVectorError):
+                self.registry.save(with_policy_error(policy, error, now))
 
     def _warn_of_exposure(self, snapshot: Snapshot) -> None:
         """Warn of each policy whose merge method exposes individual vectors, at startup and after a change."""
@@ -353,7 +387,7 @@ class Reconciler:
     ) -> MergePolicy:
         """Return the policy with a status that says what it is waiting for, or which error blocks it."""
         # The store comes first: if it vanishes during a round, that causes the other errors.
-        for scope in (STORE_SCOPE, policy.name, update_scope(policy.name), STATUS_SCOPE):
+        for scope in (STORE_SCOPE, policy.name, update_scope(policy.name), STATUS_SCOPE, *_refused(errors, snapshot)):
             if scope in errors:
                 stopped = with_policy_error(policy, errors[scope], now)
                 if isinstance(errors.get(STORE_SCOPE), ObjectsLost):  # the versions of the last view are still served
@@ -411,6 +445,12 @@ class Reconciler:
         logger.error(
             "%s; trying again in %d seconds", error, RETRY_DELAY.seconds, exc_info=None if is_expected else error
         )
+
+
+def _refused(errors: ErrorsByScope, snapshot: Snapshot) -> list[str]:
+    """Return the scopes with a refused write that belong to no single policy. Every policy reports these."""
+    policy_names = {policy.name for policy in snapshot.policies}
+    return [scope for scope, error in errors.items() if isinstance(error, REFUSALS) and scope not in policy_names]
 
 
 def _needs_polling(snapshot: Snapshot) -> bool:

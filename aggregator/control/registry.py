@@ -53,7 +53,7 @@ class Registry(ResourceReader):
 
         Raises:
             ApiConflict: The resource has changed, or was deleted, since this copy was read.
-            ApiRejected: The status would undo a withdrawal or a revocation.
+            ApiRejected: The status would undo a withdrawal or a revocation, or is not stored as it was sent.
         """
 
     @abstractmethod
@@ -63,6 +63,9 @@ class Registry(ResourceReader):
     @abstractmethod
     def remove(self, resource: Resource) -> None:
         """Delete a resource, if it still exists."""
+
+    def check_altered_writes(self) -> None:
+        """Repeat the writes that were stored with other values, and raise ApiRejected while one is still wrong."""
 
     def is_complete(self) -> bool:
         """Whether every resource could be parsed. If not, a file that seems unused may belong to an unparsed one."""

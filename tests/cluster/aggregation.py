@@ -30,7 +30,7 @@ class Namespace:
     """One namespace of a cluster. The methods are those of `Cluster`, scoped to this namespace.
 
     Attributes:
-        operator_log: If it shows that the operator's Role lacks a right, `until` fails at once.
+        operator_log: If it shows that the operator's Role lacks a right, or a refused write, `until` fails at once.
     """
 
     def __init__(self, cluster: Cluster, name: str) -> None:
@@ -92,6 +92,7 @@ class Namespace:
                 pass
             if self.operator_log:
                 assert_role_suffices(self.operator_log)
+                assert_no_refused_write(self.operator_log.read_text(errors="replace"))
             assert time.monotonic() < deadline, why() or "this took too long"
             time.sleep(pause)
             pause = min(1.1 * pause, 10 * POLL_SECONDS)  # a condition may start kubectl each time
@@ -99,6 +100,12 @@ class Namespace:
     def until_condition(self, what: str, kind: str, *, why: Callable[[], str] = lambda: "") -> None:
         """Wait until a condition of an object (kind/name) is True."""
         self.until(lambda: condition(self.get(what), kind).get("status") == "True", why=why)
+
+
+def assert_no_refused_write(log: str) -> None:
+    """Fail if the API server has rejected or altered a write of a resource, even if the operator has recovered."""
+    refusal = re.search(r"the API server refuses \w+\.datavector\.dev .*", log)
+    assert not refusal, refusal[0]
 
 
 def assert_role_suffices(log: Path) -> None:
@@ -161,6 +168,7 @@ class RunningOperator:
     def close(self) -> None:
         if self._process is not None:
             self._process.end()
+        assert_no_refused_write(self.log.read_text(errors="replace"))
 
     def tail(self) -> str:
         return "\n".join(self.log.read_text(errors="replace").splitlines()[-60:])

@@ -31,6 +31,7 @@ from devcluster.local.node_lock import node_folder
 from devcluster.pages import Terminal
 from devcluster.programs import NoCluster, install, link_programs
 from devcluster.setup_commands import SetupFailed
+from tests.cluster.aggregation import assert_no_refused_write
 from tests.integration.processes import ENVIRONMENT
 
 LOGS = Path(__file__).parents[2] / "e2e-logs"
@@ -81,6 +82,17 @@ def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
 @pytest.fixture(scope="session")
 def cluster() -> Cluster:
     return _cluster
+
+
+@pytest.fixture(autouse=True)
+def no_refused_writes() -> Iterator[None]:
+    yield
+    if _cluster is None:
+        return
+    for namespace in ("datavector", "years"):
+        operator = "--selector=app.kubernetes.io/name=datavector-operator"
+        log = _cluster.kubectl("logs", operator, "--tail=-1", f"--namespace={namespace}", check=False)
+        assert_no_refused_write(log)
 
 
 @pytest.fixture(scope="module")
