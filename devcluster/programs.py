@@ -29,7 +29,7 @@ class NoCluster(DataVectorError):
     """The chosen cluster cannot run here."""
 
 
-def install() -> Path:
+def install(packages: tuple[str, ...] = PACKAGES) -> Path:
     """Install the programs, unless they are cached.
 
     Returns:
@@ -42,14 +42,14 @@ def install() -> Path:
         raise NoCluster("Kubernetes and Helm are not installed", remedy="add CLUSTER=here to install them")
     if not shutil.which("micromamba"):
         raise NoCluster("Kubernetes comes from conda-forge, and there is no micromamba here", remedy="install it")
-    folder = cache() / hashlib.sha256(repr(PACKAGES).encode()).hexdigest()
+    folder = cache() / hashlib.sha256(repr(packages).encode()).hexdigest()
     with locked(folder.with_suffix(".lock")):
         if not folder.exists():
-            print("installing Kubernetes, once", file=sys.stderr)
+            print(f"installing {', '.join(packages)}, once", file=sys.stderr)
             with tempfile.TemporaryDirectory(dir=cache(), prefix="installing-") as unfinished:
                 create = ["micromamba", "create", "--yes", "--quiet", f"--prefix={unfinished}/made"]
                 channel = ["--override-channels", "--channel=conda-forge"]
-                result = subprocess.run([*create, *channel, *PACKAGES], capture_output=True, text=True, check=False)
+                result = subprocess.run([*create, *channel, *packages], capture_output=True, text=True, check=False)
                 if result.returncode:
                     last_line = (result.stderr.strip() or f"exit code {result.returncode}").splitlines()[-1]
                     raise NoCluster(
@@ -59,10 +59,16 @@ def install() -> Path:
     return folder / "bin"
 
 
+def install_helm() -> Path:
+    """Return the helm of HELM_VERSION, or else the one in `PACKAGES`."""
+    version = os.environ.get("HELM_VERSION")
+    return install((f"kubernetes-helm={version}",) if version else PACKAGES) / "helm"
+
+
 def find_helm() -> Path:
-    """Return the helm on PATH, or else the one from conda-forge."""
+    """Return the helm on PATH, unless there is none or HELM_VERSION asks for one from conda-forge."""
     on_path = shutil.which("helm")
-    return Path(on_path) if on_path else install() / "helm"
+    return Path(on_path) if on_path and not os.environ.get("HELM_VERSION") else install_helm()
 
 
 def link_programs(folder: Path, *, kubectl: str | Path, helm: str | Path) -> None:

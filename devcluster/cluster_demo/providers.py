@@ -15,7 +15,7 @@ from devcluster.images import build_for_node, build_with_docker, load_into_node
 from devcluster.kind import create_kind_cluster, delete_kind_cluster, load_images
 from devcluster.local.node import require_node
 from devcluster.prerequisites import docker_runs, require_kind
-from devcluster.programs import cache, install, link_programs
+from devcluster.programs import cache, install, install_helm, link_programs
 from devcluster.setup_commands import progress
 
 KIND_CLUSTER = "datavector-demo"
@@ -72,7 +72,7 @@ class NodeProvider:
 
     def create(self) -> None:
         programs = install()
-        link_programs(workspace.PROGRAMS, kubectl=programs / "kubectl", helm=programs / "helm")
+        link_programs(workspace.PROGRAMS, kubectl=programs / "kubectl", helm=install_helm())
         print_text("Starting Kubernetes on this machine")
         node_owner.start()
 

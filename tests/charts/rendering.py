@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 from functools import cache
 from pathlib import Path
@@ -226,6 +227,13 @@ def run_helm(helm: Path, *args: str, values: Json | None = None, kubeconfig: Pat
     if result.returncode:
         raise HelmFailed(result.stderr.strip() or result.stdout.strip())
     return result.stdout
+
+
+def for_helm(helm: Path, text: str) -> str:
+    """Adapt the manual's commands to Helm 3 as it says, if that is this helm's version."""
+    if run_helm(helm, "version", "--short").lstrip("v").startswith("3"):
+        return re.sub(r"(?m)^(\$ helm .*) --force-conflicts", r"\1", text)
+    return text
 
 
 def render(helm: Path, chart: str, values: Json, *args: str, release: str = "north") -> list[Json]:

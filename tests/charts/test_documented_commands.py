@@ -14,7 +14,7 @@ import yaml
 from datavector.pki.helm_values import AgentValues
 from devcluster import ROOT
 from devcluster.pages import blocks, page, section, steps
-from tests.charts.rendering import AGGREGATOR, CHARTS, MIN_KUBE_VERSION, environment, find, render, run_helm
+from tests.charts.rendering import AGGREGATOR, CHARTS, MIN_KUBE_VERSION, environment, find, for_helm, render, run_helm
 
 INSTALL = "docs/install-the-aggregator.md"
 PAGES = [  # the trial guide runs in `make e2e-demo`
@@ -29,7 +29,7 @@ SERVICE_NAME = "aggregator-receiver.datavector.svc"
 
 @pytest.mark.parametrize("name", PAGES)
 def test_documented_helm_commands_have_valid_flags_and_render(helm: Path, name: str, tmp_path: Path):
-    text = page(name)
+    text = for_helm(helm, page(name))
     for file, content in (*steps(page(INSTALL)), *steps(text)):  # aggregator.yaml is made there
         if file:
             (tmp_path / file).write_text(content)

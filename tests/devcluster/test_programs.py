@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from devcluster.programs import NoCluster, install
+from devcluster.programs import NoCluster, find_helm, install
 
 
 @pytest.fixture
@@ -47,3 +47,13 @@ def test_second_install_reuses_cached_programs(bin_folder: Path):
     folder = install()
     write_micromamba(bin_folder, "exit 1")
     assert install() == folder
+
+
+def test_helm_version_overrides_the_helm_on_path(bin_folder: Path, monkeypatch: pytest.MonkeyPatch):
+    (bin_folder / "helm").touch(mode=0o755)
+    write_micromamba(bin_folder, 'echo "$@" >&2; exit 1')
+    monkeypatch.delenv("HELM_VERSION", raising=False)
+    assert find_helm() == bin_folder / "helm"
+    monkeypatch.setenv("HELM_VERSION", "4.2")
+    with pytest.raises(NoCluster, match=r"conda-forge kubernetes-helm=4\.2;"):
+        find_helm()

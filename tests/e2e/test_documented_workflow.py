@@ -11,6 +11,7 @@ import re
 import shutil
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 from PIL import Image
@@ -22,7 +23,7 @@ from devcluster.client import Cluster, KubectlFailed
 from devcluster.images import AGENT, AGGREGATOR
 from devcluster.pages import Terminal, blocks, not_printed, page, section, steps
 from devcluster.ports import free_port
-from tests.charts.rendering import Json
+from tests.charts.rendering import Json, for_helm
 from tests.e2e.conftest import terminal
 from tests.e2e.space import Space
 from tests.integration.conftest import draw_images
@@ -326,10 +327,10 @@ def test_hospital_withdraws_rejoins_upgrades_and_uninstalls(
     assert "north-state" in north.kubectl("get", "pvc", "--output=name")
 
 
-def test_aggregator_data_survives_upgrade_and_uninstall(platform: Terminal, aggregator: Space):
+def test_aggregator_data_survives_upgrade_and_uninstall(platform: Terminal, aggregator: Space, helm: Path):
     doc = page("docs/kubernetes.md")
     platform.type(inline_command(doc, "kubectl config set-context"))
-    printed = platform.follow(section(page("docs/upgrading.md"), "Aggregator in Kubernetes"))
+    printed = platform.follow(for_helm(helm, section(page("docs/upgrading.md"), "Aggregator in Kubernetes")))
     assert "deployed" in output_of(printed, "helm history aggregator")
     platform.follow(section(page("docs/certificates.md"), "Renewal in Kubernetes"))
     platform.follow(section(doc, "Uninstall"))
@@ -357,7 +358,7 @@ def test_complete_removal_leaves_nothing_and_crds_reinstall(platform: Terminal, 
     platform.follow(section(doc, "Complete removal"))
     kinds = "crd,clusterrole,clusterrolebinding,validatingadmissionpolicy,validatingadmissionpolicybinding"
     assert "datavector" not in aggregator.cluster.kubectl("get", kinds, "--output=name")
-    assert "datavector" not in platform.type("helm list --all-namespaces --all")
+    assert "datavector" not in platform.type("kubectl get secrets --all-namespaces --selector=owner=helm")
     assert "STATUS: deployed" in platform.type(inline_command(page(INSTALL), "helm install datavector-crds"))
 
 

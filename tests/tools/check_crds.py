@@ -25,7 +25,7 @@ from datavector.merge import method_names
 
 CRD_FOLDER = Path(__file__).parents[2] / "charts/crds/templates"
 # A copy for `crds.enabled` of the aggregator's chart. Helm installs a crds/ folder before it renders the templates, so
-# the first installation can already include a policy. Helm never upgrades or deletes these CRDs.
+# the first installation can already include a policy. No later upgrade or uninstall touches these CRDs.
 BUNDLE_FOLDER = CRD_FOLDER.parent.parent / "aggregator/charts/crds/crds"
 BUNDLE_HEADER = "# Copied from charts/crds/templates/ by `make crds`. Do not edit.\n"
 HEADER = "# Generated from aggregator/resources/ by `make crds`. Do not edit.\n"

@@ -2,6 +2,15 @@
 {{- /* Restricted Pod Security forbids hostPath and nfs in Pods, but not in PersistentVolumes. */ -}}
 {{- $claim := include "agent.dataClaim" . }}
 {{- $volume := printf "%s-%s" .Release.Namespace $claim }}
+{{- with lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claim }}
+{{- $volume = .spec.volumeName }}
+{{- else }}
+{{- /* A volume outlives its namespace, bound to a claim that is gone. Helm 4 may not unbind it, so take a free name. */}}
+{{- range $number := untilStep 2 100 1 }}
+{{- if not (lookup "v1" "PersistentVolume" "" $volume) }}{{ break }}{{ end }}
+{{- $volume = printf "%s-%s-%d" $.Release.Namespace $claim $number }}
+{{- end }}
+{{- end }}
 apiVersion: v1
 kind: PersistentVolume
 metadata:
@@ -18,11 +27,6 @@ spec:
     kind: PersistentVolumeClaim
     namespace: {{ .Release.Namespace }}
     name: {{ $claim }}
-    {{- /* A volume outlives its namespace, and remembers a claim that is gone. */}}
-    {{- if and (lookup "v1" "PersistentVolume" "" $volume) (not (lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claim)) }}
-    uid: ""
-    resourceVersion: ""
-    {{- end }}
   {{- if .Values.data.hostPath }}
   hostPath: {path: {{ .Values.data.hostPath | quote }}, type: Directory}
   {{- else }}

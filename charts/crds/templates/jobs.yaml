@@ -9,12 +9,16 @@ metadata:
 spec:
   failurePolicy: Fail
   paramKind: {apiVersion: v1, kind: ServiceAccount}
-  matchConstraints:
+  matchConstraints:  # with its defaults, or a server-side apply, as by Helm 4, conflicts with an identical policy
+    matchPolicy: Equivalent
+    namespaceSelector: {}
+    objectSelector: {}
     resourceRules:
       - apiGroups: [batch]
         apiVersions: ["*"]
         operations: [CREATE, UPDATE]
         resources: [jobs]
+        scope: "*"
   matchConditions:
     - name: by-a-service-account-of-the-namespace
       expression: request.userInfo.username.startsWith('system:serviceaccount:' + request.namespace + ':')

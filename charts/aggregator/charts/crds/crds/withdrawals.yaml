@@ -9,12 +9,16 @@ metadata:
   annotations: {helm.sh/resource-policy: keep}
 spec:
   failurePolicy: Fail
-  matchConstraints:
+  matchConstraints:  # with its defaults, or a server-side apply, as by Helm 4, conflicts with an identical policy
+    matchPolicy: Equivalent
+    namespaceSelector: {}
+    objectSelector: {}
     resourceRules:
       - apiGroups: [datavector.dev]
         apiVersions: ["*"]
         operations: [DELETE]
         resources: [datavectors]
+        scope: "*"
   matchConditions:
     - name: not-with-its-namespace
       expression: >-
