@@ -31,7 +31,7 @@ export TORCH_BACKEND ?= $(if $(PACKAGE_INDEX),,auto)
 # A worker for each core, and one for the time that others wait.
 test test-core test-all test-oldest test-recorded test-released record e2e-api: export OMP_NUM_THREADS := 1
 
-.PHONY: install demo demo-cluster demo-cluster-empty demo-cluster-down e2e-demo test test-core test-all test-oldest test-recorded test-released record e2e e2e-api e2e-node e2e-smoke check docs reference bench bench-gpu stubs crds values lock format clean
+.PHONY: install demo demo-cluster demo-cluster-empty demo-cluster-down e2e-demo test test-core test-all test-oldest test-recorded test-released record e2e e2e-api e2e-node e2e-smoke e2e-upgrade check docs reference bench bench-gpu stubs crds values lock format clean
 
 demo: $(USABLE)         ## from images to one merged ONNX model, in minutes
 	@$(BIN)/datavector demo --output $(OUT)
@@ -91,6 +91,9 @@ e2e-node: $(READY)
 
 e2e-smoke: $(READY)     ## the beginning of e2e-node: install, upload, Job and serve
 	$(BIN)/pytest tests/e2e -m smoke
+
+e2e-upgrade: $(READY)   ## with CLUSTER=here: install the last release, upgrade, roll back and restore
+	$(BIN)/pytest tests/e2e/upgrade.py
 
 e2e-demo: $(READY)      ## make demo-cluster, the rest of its guide, and make demo-cluster-down; replaces a demo on kind
 	@KUBECONFIG= $(BIN)/python -m devcluster.choice node

@@ -1,0 +1,136 @@
+"""Installs the last release on a node, upgrades it, rolls back and restores. Only `make e2e-upgrade` runs this file.
+
+The hospital's agent stays at that release.
+"""
+
+import io
+import os
+import subprocess
+import sys
+import tarfile
+
+import pytest
+from PIL import Image
+
+from devcluster import ROOT
+from devcluster.images import AGGREGATOR
+from devcluster.pages import page, section
+from tests.charts.rendering import for_helm
+from tests.e2e.conftest import terminal
+from tests.e2e.space import Space
+from tests.e2e.test_documented_workflow import (
+    IMAGE,
+    INSTALL,
+    POLICY,
+    QUICK_TRAINING,
+    TEST_HOSTS,
+    TEST_REGISTRY,
+    back_up,
+    claim,
+    commands,
+    in_receiver,
+    sign_request,
+    skip_hold,
+    wait_for_reason,
+)
+from tests.integration.conftest import draw_images
+from tests.released.conftest import PROMISED, git_archive
+
+BUILD_IMAGES = """
+import pathlib, sys
+from devcluster.images import build_for_node, load_into_node
+load_into_node(build_for_node(pathlib.Path(sys.argv[1])))
+"""
+
+
+def last_release() -> str:
+    """Return the newest promised commit whose images have another tag than today's."""
+    tag = AGGREGATOR.tag.rpartition(":")[2]
+    for commit in reversed(PROMISED):
+        project = subprocess.check_output(["git", "-C", ROOT, "show", f"{commit}:pyproject.toml"], text=True)
+        if f'\nversion = "{tag}"' not in project:
+            return commit
+    raise LookupError(f"no release before {tag}")
+
+
+@pytest.fixture
+def old_checkout(cluster, tmp_path):
+    """The last release's files. The node has its images."""
+    assert cluster.is_local, "this test needs CLUSTER=here"
+    checkout = tmp_path / "old"
+    with tarfile.open(fileobj=io.BytesIO(git_archive(last_release()))) as files:
+        files.extractall(checkout, filter="data")
+    environment = {"UV_CACHE_DIR": str(ROOT / ".cache"), **os.environ, "PYTHONPATH": str(checkout)}
+    subprocess.run([sys.executable, "-c", BUILD_IMAGES, tmp_path], cwd=checkout, env=environment, check=True)
+    return checkout
+
+
+@pytest.mark.timeout(3600)
+def test_model_survives_upgrade_rollback_and_restore(cluster, helm, old_checkout, shell_environment, tmp_path_factory):
+    platform = terminal("platform", shell_environment, tmp_path_factory)
+    hospital = terminal("hospital", shell_environment, tmp_path_factory)
+    space = Space(cluster, "datavector")
+    old_charts = {" charts/": f" {old_checkout}/charts/"}
+    upgrade = for_helm(helm, section(page("docs/upgrading.md"), "Aggregator in Kubernetes"))
+
+    def assert_serves(vector, *, is_upgraded):
+        def has_vector():
+            served = in_receiver(space, "basename $(readlink /store/releases/brain-mri)").strip()
+            return served in space.get(f"datavectors/{vector}").get("status", {}).get("mergedIn", ())
+
+        for part in ("operator", "receiver"):
+            space.kubectl("rollout", "status", f"deployment/aggregator-{part}")
+            container = space.get(f"deployments/aggregator-{part}")["spec"]["template"]["spec"]["containers"][0]
+            assert (container["image"] == AGGREGATOR.tag) == is_upgraded
+        space.until(has_vector)
+        space.wait(POLICY, "condition=Ready")
+
+    def vectors():
+        return {vector["metadata"]["name"] for vector in space.items("datavectors")}
+
+    # 1. The last release builds a model, and backs it up.
+    smaller = {
+        "minHospitals: 2, quietPeriodSeconds: 10": "minHospitals: 1, quietPeriodSeconds: 0, minIntervalSeconds: 0",
+        "type: LoadBalancer": "type: ClusterIP",
+        "--images reference": "--images reference --size 42 --epochs 1 --blocks 2",
+        "crds: {enabled: true}": "crds: {enabled: true}\nbackup: {existingClaim: copies, schedule: '@yearly'}",
+    }
+    cluster.kubectl("create", "namespace", space.name)
+    space.create(claim("copies"))
+    draw_images(platform.folder / "reference", seed=9)
+    platform.follow(section(page(INSTALL, TEST_HOSTS | smaller | old_charts), "With Helm"))
+    images = hospital.folder / "images"
+    draw_images(images, seed=0, images=25)
+    values = f"--set data.hostPath={images} {QUICK_TRAINING} --set training.retrain=false"
+    local_data = {"--set gpu.count=1 --set data.hostPath=/srv/export --set data.path=images": values}
+    doc = page("docs/install-the-agent.md", TEST_REGISTRY | local_data | old_charts)
+    request, create_secret, install = commands(section(doc, "Certificate") + section(doc, "With Helm"))
+    sign_request(platform, hospital, fingerprint=hospital.type(request).split()[-1])
+    hospital.type(create_secret)
+    hospital.type(install)
+    (first,) = space.until(vectors)
+    assert_serves(first, is_upgraded=False)
+    back_up(space, "before-upgrade")
+
+    # 2. After the upgrade, a new vector replaces the one in the backup.
+    platform.follow(upgrade)
+    assert_serves(first, is_upgraded=True)
+    Image.open(images / IMAGE).rotate(90).save(images / "melanoma/new.png")
+    hospital.type("kubectl -n north rollout restart deployment/north")
+    (second,) = space.until(lambda: vectors() - {first})
+    assert_serves(second, is_upgraded=True)
+    space.wait(f"datavectors/{first}", "condition=Erased")
+    hospital.type("helm uninstall north --namespace north --wait")  # or it would send that vector again
+
+    # 3. The last release goes on with the new store and the new CRDs.
+    platform.type("helm rollback aggregator --namespace datavector --wait")
+    assert_serves(second, is_upgraded=False)
+
+    # 4. The volume is lost. Today's release restores the old backup, beside the newer resources.
+    no_pods = "kubectl -n datavector scale deployment --all --replicas=0; kubectl -n datavector delete pods --all"
+    doc = page("docs/backup-and-restore.md", {"kubectl delete node NODE": no_pods})
+    platform.follow(section(doc, "Restore in Kubernetes"))
+    wait_for_reason(space, "ModelAvailable", "Restored")
+    skip_hold(space)
+    assert_serves(first, is_upgraded=True)
+    space.wait(f"datavectors/{first}", "condition=Ready")
