@@ -99,7 +99,7 @@ def choose_device(setting: DeviceName) -> torch.device:
         is_hidden = os.environ.get("CUDA_VISIBLE_DEVICES") == ""  # torch has no such switch for Apple's GPU
         return gpu if gpu and not is_hidden else CPU
     if problem:
-        raise UsageError(f"training.device is {setting}, but {problem}", remedy=DRIVER_REMEDY)
+        raise UsageError(f"training.device is {setting}, but {problem}", remedy=_gpu_remedy())
     if gpu is None or gpu.type != setting:
         missing = "GPU"
         remedy = "give the container a GPU (docker run --gpus all; with Helm gpu.count and gpu.runtimeClassName)"
@@ -113,10 +113,16 @@ def choose_device(setting: DeviceName) -> torch.device:
     return gpu
 
 
+def _gpu_remedy() -> str:
+    if nvidia_driver.find_permission_problem():  # which has its own remedy, and the driver is not at fault
+        return "or set training.device = 'cpu'"
+    return DRIVER_REMEDY
+
+
 @cache
 def _warn_about_fallback(problem: str) -> None:
     """Cached, so that a process warns once."""
-    logger.warning("computing on the CPU, as %s; %s", problem, DRIVER_REMEDY)
+    logger.warning("computing on the CPU, as %s; %s", problem, _gpu_remedy())
 
 
 @cache
@@ -129,6 +135,8 @@ def find_gpu_problem() -> str:
         warnings.simplefilter("always")
         if torch.cuda.is_available():
             return _find_missing_kernels()
+    if problem := nvidia_driver.find_permission_problem():  # whichever error the driver gives for that
+        return problem
     for warning in caught_warnings:
         _, is_driver_error, text = str(warning.message).partition("CUDA initialization: ")
         if is_driver_error:

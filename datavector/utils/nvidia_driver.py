@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ctypes
+import errno
+import os
 from pathlib import Path
 
 DRIVER_LIBRARY = "libcuda.so.1"
@@ -10,12 +12,32 @@ CONTROL_DEVICE = Path("/dev/nvidiactl")  # in every machine or container that wa
 NO_DEVICE = 100  # CUDA_ERROR_NO_DEVICE
 
 
+def find_permission_problem() -> str:
+    """Explain, with the remedy, why this process may not open the GPU. Return "" if it may, or if there is none."""
+    if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
+        return ""
+    try:
+        os.close(os.open(CONTROL_DEVICE, os.O_RDWR))
+    except OSError as error:
+        if error.errno == errno.EACCES:  # the file's mode: SUSE and Gentoo reserve it for the group `video`
+            group = CONTROL_DEVICE.stat().st_gid
+            return (
+                f"user {os.geteuid()} may not open {CONTROL_DEVICE}: add it to group {group} "
+                f"(docker run --group-add {group}; with Helm podSecurityContext.supplementalGroups)"
+            )
+        if error.errno == errno.EPERM:  # the cgroup's list of devices, which `systemctl daemon-reload` can reset
+            return f"this container or service may not open {CONTROL_DEVICE}: restart it, with access to the GPU"
+    return ""
+
+
 def has_gpu() -> bool:
     """Return whether the driver offers this process a GPU.
 
     Raises:
-        RuntimeError: there is a GPU, but its driver cannot be loaded or fails to initialise.
+        RuntimeError: there is a GPU, but it may not be opened, or its driver cannot be loaded or fails to initialise.
     """
+    if problem := find_permission_problem():
+        raise RuntimeError(problem)
     count = ctypes.c_int()
     try:
         driver = ctypes.CDLL(DRIVER_LIBRARY)

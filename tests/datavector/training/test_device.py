@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ctypes
+import errno
+import os
 import warnings
 from collections.abc import Iterator
 from types import SimpleNamespace
@@ -175,6 +177,34 @@ def test_gpu_beside_a_cpu_build_of_torch_is_reported(monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setattr(nvidia_driver, "has_gpu", lambda: True)
     assert "cannot use CUDA" in check_device()
+
+
+@pytest.mark.parametrize(("code", "remedy"), [(errno.EACCES, "--group-add {group};"), (errno.EPERM, "restart it")])
+def test_gpu_that_may_not_be_opened_is_reported_with_its_remedy(monkeypatch, tmp_path, caplog, code, remedy):
+    control_device = tmp_path / "nvidiactl"
+    control_device.touch()
+    remedy = remedy.format(group=control_device.stat().st_gid)
+    real_open = os.open
+
+    def refuse(path, *arguments, **options):  # no file mode stops root
+        if path == control_device:
+            raise OSError(code, os.strerror(code))
+        return real_open(path, *arguments, **options)
+
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: warnings.warn("CUDA initialization: unknown", stacklevel=1))
+    monkeypatch.setattr(nvidia_driver, "CONTROL_DEVICE", control_device)
+    assert not nvidia_driver.find_permission_problem()
+    monkeypatch.setattr(os, "open", refuse)
+    assert remedy in check_device()
+    assert remedy in caplog.text
+    assert "580" not in caplog.text
+    with pytest.raises(UsageError, match=remedy):
+        choose_device("cuda")
+    with pytest.raises(RuntimeError, match=remedy):  # for inference
+        nvidia_driver.has_gpu()
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    assert not nvidia_driver.find_permission_problem()
 
 
 def test_gpu_without_its_driver_library_is_reported(monkeypatch, tmp_path):
