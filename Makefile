@@ -17,6 +17,7 @@ CORE   := tests/agent/training/test_finetune.py tests/datavector/training/test_f
           tests/agent/transport/test_upload.py tests/aggregator/receiver/test_uploads.py tests/aggregator/test_job.py \
           tests/aggregator/embedded/test_reconciler.py tests/aggregator/control/planning/test_anonymity_cohorts.py \
           tests/agent/participant tests/agent/histories tests/agent/training/test_retraining.py
+RECORDED := $(addprefix tests/released/,test_stored_data.py test_interfaces.py test_api.py)
 
 export UV_CACHE_DIR ?= $(CURDIR)/.cache
 export UV_SYSTEM_CERTS := 1
@@ -29,9 +30,9 @@ endif
 export TORCH_BACKEND ?= $(if $(PACKAGE_INDEX),,auto)
 
 # A worker for each core, and one for the time that others wait.
-test test-core test-all test-oldest test-recorded test-released record e2e-api: export OMP_NUM_THREADS := 1
+test test-core test-all test-oldest test-recorded test-released test-rest test-core-properties test-live record e2e-api e2e-helm: export OMP_NUM_THREADS := 1
 
-.PHONY: install demo demo-cluster demo-cluster-empty demo-cluster-down e2e-demo test test-core test-all test-oldest test-recorded test-released record e2e e2e-api e2e-node e2e-smoke e2e-upgrade check docs reference bench bench-gpu stubs crds values lock format clean
+.PHONY: install demo demo-cluster demo-cluster-empty demo-cluster-down e2e-demo test test-core test-all test-oldest test-recorded test-released test-rest test-core-properties test-live record e2e e2e-api e2e-helm e2e-node e2e-smoke e2e-upgrade check docs reference bench bench-gpu stubs crds values lock format clean
 
 demo: $(USABLE)         ## from images to one merged ONNX model, in minutes
 	@$(BIN)/datavector demo --output $(OUT)
@@ -60,6 +61,14 @@ test-all: $(READY)      ## what make test runs and what it leaves: each property
 	$(BIN)/$(TESTS) -m "not kubernetes" --hypothesis-profile=many
 	@rm -rf .tests-$@
 
+test-rest: $(READY)     ## with test-core-properties, what test-all adds to test and test-core
+	$(BIN)/$(TESTS) -m "(slow or hypothesis) and not kubernetes" --hypothesis-profile=many $(addprefix --ignore=,$(CORE))
+	@rm -rf .tests-$@
+
+test-core-properties: $(READY)
+	$(BIN)/$(TESTS) -m "hypothesis and not kubernetes" --hypothesis-profile=many $(CORE)
+	@rm -rf .tests-$@
+
 test-oldest: $(READY)   ## make test with the oldest versions that pyproject.toml allows; due when these have changed
 	$(BIN)/uv venv --quiet --clear --python $(PYTHON) .venv-oldest
 	$(BIN)/uv pip install --quiet --python .venv-oldest --resolution lowest-direct --editable '.[dev]'
@@ -68,11 +77,15 @@ test-oldest: $(READY)   ## make test with the oldest versions that pyproject.tom
 	$(BIN)/python tests/tools/check_oldest.py --write
 
 test-recorded: $(READY) ## the part of test-released that runs no old code: every recording and interface snapshot
-	$(BIN)/$(TESTS) --dist=loadgroup $(addprefix tests/released/,test_stored_data.py test_interfaces.py test_api.py)
+	$(BIN)/$(TESTS) --dist=loadgroup $(RECORDED)
 	@rm -rf .tests-$@
 
 test-released: $(READY) ## whether released versions, and all that people have of them, go on working with this one
 	$(BIN)/$(TESTS) --dist=loadgroup tests/released
+	@rm -rf .tests-$@
+
+test-live: $(READY)     ## what test-released adds to test-recorded
+	$(BIN)/$(TESTS) --dist=loadgroup tests/released $(addprefix --ignore=,$(RECORDED))
 	@rm -rf .tests-$@
 
 record: $(READY)        ## what a release writes, for test-released: make record RECORD=1ce9ec3
@@ -84,6 +97,11 @@ e2e: e2e-node e2e-api   ## with Kubernetes: KUBECONFIG's, or kind; CLUSTER=here 
 e2e-api: $(READY)
 	@$(BIN)/python -m devcluster.choice api
 	$(BIN)/$(TESTS) -m kubernetes
+
+e2e-helm: $(READY)      ## the parts of check and e2e-api that run Helm; HELM_VERSION chooses one, with CLUSTER=here
+	@$(BIN)/python -m devcluster.choice api
+	$(BIN)/$(TESTS) -m helm
+	$(BIN)/python -m tests.charts.lint
 
 e2e-node: $(READY)
 	@$(BIN)/python -m devcluster.choice node

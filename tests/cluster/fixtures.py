@@ -31,11 +31,17 @@ ONLY_HERE = "need a stand-in kubelet, a control plane of their own or MinIO"
 RESTRICTED = {"pod-security.kubernetes.io/enforce": "restricted"}
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "helm: what `make e2e-helm` runs; every test that asks for helm has it")
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark the tests that `make e2e` runs: those that use a cluster, helm or an object store."""
     for item in items:
         if {"cluster", "helm", "object_store"} & set(getattr(item, "fixturenames", ())):
             item.add_marker("kubernetes")
+        if "helm" in getattr(item, "fixturenames", ()):
+            item.add_marker("helm")
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
