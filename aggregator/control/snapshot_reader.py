@@ -27,7 +27,7 @@ from aggregator.store.restore_hold import HOLD_DURATION, RestoreState
 from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.updates import UpdateRecords
 from datavector.artifacts.base_model import BaseModel
-from datavector.release.lineage import contradicting_hospitals, has_thresholds, lowest_thresholds
+from datavector.release.lineage import has_thresholds, left_out_results, lowest_thresholds
 
 
 def take_snapshot(
@@ -192,9 +192,7 @@ def _read_policy_state(
         contradictions=contradictions,
         thresholds={name: lowest_thresholds(store.release(name)) for name in evaluation_results},
         with_outdated_results=frozenset(
-            name
-            for name in contradictions
-            if contradicting_hospitals(store.release(name)) != contradictions[name].keys()
+            name for name in contradictions if left_out_results(store.release(name)) != contradictions[name]
         ),
         versions_with_thresholds=frozenset(
             name for name in (*ready_names, *reports) if has_thresholds(store.release(name))

@@ -130,8 +130,10 @@ class Evaluations:
         return "; ".join(uses) or "nothing new"
 
     def _accepts(self, hospital: str, version: ModelVersion, evaluation: PatientEvaluation) -> bool:
-        if hospital in self._store.contradictions(version.name):
-            return not find_contradicted_classes(evaluation.counts)
+        if contradicted := self._store.contradictions(version.name).get(hospital):
+            remaining = set(find_contradicted_classes(evaluation.counts))
+            # A finding on which the model really fails must not block the correction of another.
+            return remaining < set(contradicted) if evaluation.counts.is_multilabel else not remaining
         return hospital not in self._store.evaluators(version.name)
 
     def _max_announced_counts(self, hospital: str, base: BaseModel) -> list[int]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from statistics import NormalDist
 
 import numpy as np
@@ -17,7 +18,6 @@ from datavector.evaluation.roc import ScoreHistograms
 from datavector.utils.console import format_list
 
 SIGNIFICANCE = 0.05  # for all tests of one hospital together, if the model only guesses there
-LEFT_OUT = "are not used for thresholds or calibration"
 
 
 def find_contradicted_classes(results: EvaluationResults) -> tuple[int, ...]:
@@ -43,8 +43,31 @@ def find_contradicted_classes(results: EvaluationResults) -> tuple[int, ...]:
 
 
 def plausible(results: Iterable[EvaluationResults]) -> list[EvaluationResults]:
-    """Return the results that may choose thresholds and calibration."""
-    return [result for result in results if not find_contradicted_classes(result)]
+    """Return the results that may choose thresholds and calibration.
+
+    Classes share a softmax, so one contradiction taints them all. Findings do not, and are left out one by one.
+    """
+    usable = []
+    for result in results:
+        contradicted = find_contradicted_classes(result)
+        if not contradicted:
+            usable.append(result)
+        elif result.is_multilabel:
+            usable.append(_without_findings(result, contradicted))
+    return usable
+
+
+def _without_findings(results: EvaluationResults, findings: Sequence[int]) -> EvaluationResults:
+    """Empty the confusion matrices and histograms of some findings, as if the hospital had not labelled them."""
+    is_kept = ~np.isin(np.arange(len(results.confusion)) // results.softmax_size, findings)
+    scores = None if results.scores is None else results.scores * is_kept[:, None, None]
+    return replace(results, confusion=results.confusion * is_kept[:, None], scores=scores)
+
+
+def describe_left_out(indices: Iterable[int], names: Sequence[str], *, is_multilabel: bool) -> str:
+    """Say what results that contradict the model on these outputs are not used for."""
+    scope = f" of {format_list([names[index] for index in indices])}" if is_multilabel else ""
+    return f"are not used for thresholds or calibration{scope}"
 
 
 def describe_contradiction(indices: Iterable[int], names: Sequence[str]) -> str:

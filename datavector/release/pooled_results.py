@@ -169,6 +169,7 @@ def _hospital_metrics(
         "byClass": by_class,
         "about": dict(evaluation.about),
         "contradicted": [*find_contradicted_classes(results)],
+        "leftOutByFinding": results.is_multilabel,
     }
 
 

@@ -125,6 +125,7 @@ class HospitalMetrics(Metrics):
     countsPeople: NotRequired[bool]  # otherwise `patients` of a single-label model counts patient-label pairs
     byClass: list[HospitalClassResults]
     contradicted: NotRequired[list[int]]  # classes that are clearly worse than chance; it then chooses no thresholds
+    leftOutByFinding: NotRequired[bool]  # it still chooses those of the findings that are not `contradicted`
     about: dict[str, str]  # the hospital's description of its images; see `datavector.card_fields`
 
 

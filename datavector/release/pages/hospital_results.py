@@ -49,6 +49,16 @@ def _suppressed_classes(classes: Sequence[str], metrics: HospitalMetrics) -> str
     return format_list(suppressed, MAX_LISTED_CLASSES)
 
 
+def left_out_of_thresholds(hospitals: Mapping[str, HospitalMetrics], class_index: int) -> list[str]:
+    """Return the hospitals whose results contradict the model, and so did not choose a class's thresholds."""
+    return [
+        name
+        for name, metrics in hospitals.items()
+        if metrics.get("contradicted")
+        and (class_index in metrics["contradicted"] or not metrics.get("leftOutByFinding"))
+    ]
+
+
 def at_thresholds(
     classes: Sequence[str], by_class: ClassRows, hospitals: HospitalRows
 ) -> list[tuple[str, ThresholdRows]]:

@@ -40,6 +40,7 @@ from datavector.release.pages.hospital_results import (
     ClassRows,
     at_thresholds,
     find_false_positive_outlier,
+    left_out_of_thresholds,
     patient_flows,
 )
 from datavector.release.pages.leading_auroc import AurocKind, leading_auroc, unranked_pairs
@@ -127,6 +128,7 @@ def report_page(release: ReleaseInfo) -> str:
         class_rows=class_rows,
         without_thresholds=[label for label, results in by_class if not results["points"] or results.get("pointsOf")],
         contradicting=[name for name, metrics in evaluated.items() if metrics.get("contradicted")],
+        left_out_of={label: left_out_of_thresholds(evaluated, index) for index, label in enumerate(classes)},
         at_hospitals=at_hospitals,
         outlier=find_false_positive_outlier(class_rows, at_hospitals),
         curves=plots(classes, evaluation.get("scores", []), {outcome.label for outcome in listed_outcomes}),

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from datavector.evaluation.classification import format_with_margin
-from datavector.evaluation.contradictions import LEFT_OUT, describe_contradiction
+from datavector.evaluation.contradictions import describe_contradiction, describe_left_out
 from datavector.evaluation.decisions import MIN_GOOD_SENSITIVITY, ClassDecisions, describe_averaging
 from datavector.release.formatting import model_warning, unit
 from datavector.release.lineage import critical_class, has_provisional_head, results_by_class, thresholds
@@ -66,7 +66,8 @@ def headline(release: ReleaseInfo) -> Headline:
 def _describe_contradictions(release: ReleaseInfo) -> list[str]:
     return [
         f"At {name}, {describe_contradiction(classes, release['classes'])}: labels may be swapped there, or the model "
-        f"fails there. These results are counted, but {LEFT_OUT}."
+        "fails there. These results are counted, but "
+        f"{describe_left_out(classes, release['classes'], is_multilabel=metrics.get('leftOutByFinding', False))}."
         for name, metrics in release["evaluation"].get("hospitals", {}).items()
         if (classes := metrics.get("contradicted"))
     ]

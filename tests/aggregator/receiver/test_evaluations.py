@@ -17,6 +17,7 @@ from agent.settings import AgentSettings, Tls
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
 from aggregator.embedded.registry import approve
+from aggregator.receiver.evaluations import Evaluations
 from aggregator.resources.version import ModelVersion
 from aggregator.store.inbox import View
 from datavector.artifacts.base_model import BaseModel
@@ -29,6 +30,7 @@ from datavector.wire.names import EvaluationReport
 from datavector.wire.v1.exchange_pb2 import FileInfo
 from tests.aggregator.receiver.evaluating_hospital import IMAGES, Hospital
 from tests.aggregator.samples import policy
+from tests.datavector.release.test_multilabel import result_with_signal
 from tests.peers.serving import Serving, policy_for_base
 
 pytestmark = pytest.mark.slow
@@ -359,3 +361,10 @@ def test_describe_release_without_served_version_reports_what_it_waits_for(recei
     receiver.release()
     with pytest.raises(NotReady, match=r"has no served version \(.*it waits for manual approval"):
         hospital("north").client.describe_release()
+
+
+def test_weak_finding_does_not_block_the_correction_of_another(receiver, first_version):
+    evaluations = Evaluations(receiver.store, None, None, None)
+    receiver.store.save_evaluation(first_version.name, "west", result_with_signal(-2, -2))
+    accepted = [evaluations._accepts("west", first_version, result_with_signal(signal, -2)) for signal in (-2, 2)]
+    assert accepted == [False, True]

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from aggregator.control.planning.release_gate import _ClassScores
 from datavector.artifacts.base_model import BaseModel
 from datavector.errors import UsageError
 from datavector.evaluation.patient_counts import EvaluationResults, PatientEvaluation, evaluate_logits, softmax
@@ -21,6 +22,7 @@ from datavector.release.graph.parity_probes import generate_probes
 from datavector.release.graph.trace_base_model import ServedNetwork, torch_logits
 from datavector.release.inference.predict import Model, predict
 from datavector.release.inference.prevalence import Prevalence
+from datavector.release.lineage import left_out_results, read_description, thresholds
 from datavector.release.pooled_results import evaluate_reference_set, pool_scores
 from datavector.release.verify import verify_release
 from datavector.release.write import update_evaluation, update_reports
@@ -172,3 +174,44 @@ def test_update_reports_rewrites_multilabel_report(release: Path, tmp_path: Path
     update_reports(release_copy, {"purpose": "to sort films"})
     assert "to sort films" in (release_copy / "report.html").read_text(encoding="utf-8")
     assert verify_release(release_copy).ok
+
+
+def result_with_signal(*signals: float, seed: int = 0) -> PatientEvaluation:
+    """Evaluate 200 patients. A finding with a negative signal is worse than chance."""
+    random = np.random.default_rng(seed)
+    labels = random.integers(2, size=(200, 2))
+    logits = random.normal((labels - 0.5) * signals)
+    return PatientEvaluation(evaluate_logits(labels, np.stack([-logits, logits], axis=2).reshape(200, 4)))
+
+
+def test_weak_finding_costs_only_its_own_thresholds(release: Path, tmp_path: Path) -> None:
+    folder = shutil.copytree(release, tmp_path / "release")
+
+    def thresholds_from(**hospitals: PatientEvaluation) -> dict[str, dict[str, float]]:
+        update_evaluation(folder, hospitals, frozenset())
+        return thresholds(read_description(folder))
+
+    good, weak = FINDINGS
+    south = result_with_signal(1, 1, seed=1)
+    assert thresholds_from(north=result_with_signal(2, -2)).keys() == {good}
+    expected = {
+        good: thresholds_from(north=result_with_signal(2, 2), south=south)[good],
+        weak: thresholds_from(south=south)[weak],
+    }
+    assert thresholds_from(north=result_with_signal(2, -2), south=south) == expected
+    page = (folder / "report.html").read_text()
+    assert [f"{finding}, without north" in page for finding in FINDINGS] == [False, True]
+    assert f"are not used for thresholds or calibration of {weak}." in page
+
+    results = {"north": result_with_signal(2, -2).counts, "south": south.counts}
+    at_gate = [_ClassScores(results, index, None).threshold() for index in (1, 3)]
+    assert at_gate == pytest.approx([expected[finding]["screening"] for finding in FINDINGS], rel=1e-5)
+
+
+def test_release_that_left_out_all_findings_counts_as_outdated(release: Path, tmp_path: Path) -> None:
+    folder = shutil.copytree(release, tmp_path / "release")
+    update_evaluation(folder, {"north": result_with_signal(2, -2)}, frozenset())
+    description = json.loads((folder / DESCRIPTION_FILE).read_text())
+    del description["evaluation"]["hospitals"]["north"]["leftOutByFinding"]
+    (tmp_path / DESCRIPTION_FILE).write_text(json.dumps(description))
+    assert (left_out_results(folder), left_out_results(tmp_path)) == ({"north": (1,)}, {"north": None})
