@@ -137,6 +137,11 @@ class Model:
             ) from error
         if release_metadata is None:
             return loaded
+        if (loaded.version, metadata.get("weights_sha256")) != release_metadata.model_identity:
+            raise ReleaseError(
+                f"{release / DESCRIPTION_FILE} describes another model than {MODEL_FILE}, which is {loaded.version}",
+                remedy="if the release is being copied, wait for the end; otherwise fetch it again",
+            )
         if loaded.input is _FORMAT_2_INPUT:
             loaded = replace(loaded, input=Input.parse(read_description(release)["input"]))
         # The ONNX file has the thresholds at export time. Those in `release.json` include later evaluations.
@@ -322,6 +327,7 @@ class _InferenceMetadata(NamedTuple):
     intended_use: str
     critical: str
     is_provisional: bool
+    model_identity: tuple[str, str]  # the version and the digest of the weights, which the ONNX file has too
 
 
 def _read_metadata(release: Path, signed_digests: Mapping[str, str] | None) -> _InferenceMetadata | None:
@@ -339,6 +345,7 @@ def _read_metadata(release: Path, signed_digests: Mapping[str, str] | None) -> _
             description.get("about", {}).get("purpose", ""),
             critical_class(description),
             has_provisional_head(description),
+            (description["version"], description["weights_sha256"]),
         )
     except (KeyError, ValueError, TypeError, AttributeError) as error:
         raise ReleaseError(

@@ -17,7 +17,7 @@ from datavector.errors import ReleaseError
 from datavector.release import DESCRIPTION_FILE
 from datavector.release.checksums import hash_files
 from datavector.release.graph.parity_probes import generate_probes
-from datavector.release.inference.predict import predict
+from datavector.release.inference.predict import Model, predict
 from datavector.release.signature import write_signature
 from tests.datavector.release.inference.edited_releases import learn, notice_bright
 from tests.datavector.release.samples import CLASSES, INPUT
@@ -175,3 +175,11 @@ def test_predict_raises_eagerly_for_missing_or_corrupt_model(release_copy: Path,
     (release_copy / "1/model.onnx").write_bytes(b"damaged")
     with pytest.raises(ReleaseError, match="cannot load"):
         predict(release_copy, [])
+
+
+@pytest.mark.parametrize("key", ["version", "weights_sha256"])
+def test_description_of_another_model_is_refused(tiny_release: Path, tmp_path: Path, key: str) -> None:
+    path = shutil.copytree(tiny_release, tmp_path / "mixed") / DESCRIPTION_FILE
+    path.write_text(json.dumps(json.loads(path.read_text()) | {key: "other"}))
+    with pytest.raises(ReleaseError, match="describes another model"):
+        Model.open(path.parent, None)
