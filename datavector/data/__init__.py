@@ -22,11 +22,10 @@ from datavector.data.index.multilabel import is_no_finding_label as is_no_findin
 from datavector.data.index.spreadsheet import require_manifest_size as require_manifest_size
 from datavector.data.input_errors import WarningNote as WarningNote
 from datavector.data.input_errors import file_error as file_error
-from datavector.data.io.dicom import CAPTURE_KIND as CAPTURE_KIND
+from datavector.data.input_warning import PARTIAL_STUDY_CODES as PARTIAL_STUDY_CODES
+from datavector.data.input_warning import InputWarning as InputWarning
+from datavector.data.input_warning import warn_of_unreadable as warn_of_unreadable
 from datavector.data.io.dicom import DATAVECTOR_MANUFACTURER as DATAVECTOR_MANUFACTURER
-from datavector.data.io.dicom import PROJECTION_MODALITIES as PROJECTION_MODALITIES
-from datavector.data.io.dicom import SCOUT_KIND as SCOUT_KIND
-from datavector.data.io.dicom import SCREEN_KIND as SCREEN_KIND
 from datavector.data.io.dicom import DicomInfo as DicomInfo
 from datavector.data.io.dicom import is_dicom as is_dicom
 from datavector.data.io.dicom import read_dicom_info as read_dicom_info
@@ -45,3 +44,6 @@ from datavector.data.records import ImageRecord as ImageRecord
 from datavector.data.records import ImageRef as ImageRef
 from datavector.data.records import ManifestOptions as ManifestOptions
 from datavector.data.records import sufficient_test_fraction as sufficient_test_fraction
+from datavector.data.study_inspection import StudyInspection as StudyInspection
+from datavector.data.study_inspection import find_scouts_and_screens as find_scouts_and_screens
+from datavector.data.study_inspection import inspect_files as inspect_files

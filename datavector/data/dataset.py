@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,6 +18,7 @@ from datavector.data.index.dicom_headers import clear_header_cache
 from datavector.data.index.loader import read_records
 from datavector.data.index.strict_manifest import read_strict_manifest
 from datavector.data.input_errors import DecodeFailure
+from datavector.data.input_warning import InputWarning, warn_of_unreadable
 from datavector.data.io.resize import MAX_OVERSAMPLING
 from datavector.data.notes import Note
 from datavector.data.records import (
@@ -30,6 +31,7 @@ from datavector.data.records import (
     count_classes,
     require_known_labels,
 )
+from datavector.data.study_inspection import StudyInspection
 from datavector.errors import DataError, DataErrorCode, UnreadableData
 from datavector.labels import UNNAMED_CLASSES, Classes, encode_labels
 from datavector.utils.console import ProgressCallback
@@ -55,6 +57,7 @@ class ImageDataset:
         source: the image folder or manifest, if there is one.
         notes: messages from `read` about skipped files and about unknown or ignored multi-label findings.
         case_notes: notes on the files that `from_case_files` skipped.
+        inspection: what `from_case_files` found in the headers.
     """
 
     records: Sequence[ImageRecord]
@@ -62,6 +65,7 @@ class ImageDataset:
     source: Path | None = None
     notes: Sequence[str] = ()
     case_notes: Sequence[Note] = ()
+    inspection: StudyInspection = field(default_factory=StudyInspection)
 
     @classmethod
     def read(cls, source: Path, options: ManifestOptions) -> ImageDataset:
@@ -84,8 +88,9 @@ class ImageDataset:
         Raises:
             DataError: there are no images, or they belong to more than one study.
         """
-        ((path, frame), *others), notes = find_case(paths, classes.max_images, series)
-        return cls([ImageRecord(path, (), frame=frame, extra_images=tuple(others))], classes, case_notes=notes)
+        ((path, frame), *others), notes, inspection = find_case(paths, classes.max_images, series)
+        record = ImageRecord(path, (), frame=frame, extra_images=tuple(others))
+        return cls([record], classes, case_notes=notes, inspection=inspection)
 
     @classmethod
     def from_uploaded_files(cls, paths: Iterable[Path], classes: Classes, series: str = "") -> ImageDataset:
@@ -190,6 +195,11 @@ class ImageDataset:
         """
         (record,) = self.records
         return load_case(record.image_refs, self.case_notes, input)
+
+    def input_warnings(self, case: Case) -> list[InputWarning]:
+        """Return the warnings for a prediction on what `load_case` has returned."""
+        unreadable_count = len(self.image_refs) - len(case.pictures)
+        return self.inspection.warnings(path for path, _ in case.pictures) + warn_of_unreadable(unreadable_count)
 
     def max_side(self, input: Input) -> int:
         """Return the maximum width or height, in pixels, of the images that `load_case` returns."""

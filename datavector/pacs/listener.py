@@ -25,7 +25,6 @@ from datavector.pacs.store_statuses import Outcome, Response
 from datavector.pacs.study_completeness import (
     Headers,
     Inventory,
-    has_gaps,
     primary_images,
     read_images,
     request_digest,
@@ -199,10 +198,9 @@ class _Listener:
         resumed = record if record and record.state == "sending" else None
         now = datetime.fromisoformat(resumed.time) if resumed else datetime.now(UTC)
         image_count_text = format_count(len(images), "image")
-        partial_reason = _partial_reason(study_prediction, images)
         try:
             result = await asyncio.to_thread(
-                build_result, study_prediction.samples, study_prediction.input, now, request, partial_reason
+                build_result, study_prediction.samples, study_prediction.input, now, request
             )
         except DataError as error:
             logger.error("no result can be written for a study of %s: %s", image_count_text, error)
@@ -294,13 +292,3 @@ def _defects(study_prediction: StudyPrediction) -> list[str]:
         elif sample.prediction["is_ood"]:
             defects.append(f"{index} out of distribution")
     return defects
-
-
-def _partial_reason(study_prediction: StudyPrediction, images: Headers) -> str:
-    """Explain why the scores may be based on only part of the study; "" if nothing suggests that."""
-    if "error" in study_prediction.samples[0].prediction:
-        return ""
-    if study_prediction.unreadable:
-        return f"{format_count(study_prediction.unreadable, 'image')} could not be read."
-    used = {file for sample in study_prediction.samples for file, _ in sample.images}
-    return "the instance numbers have gaps, so images may be missing." if has_gaps(images, used) else ""

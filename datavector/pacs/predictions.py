@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from typing import NamedTuple, TypedDict, final
 
 from datavector.artifacts.base_model import Input
-from datavector.data import ImageRef
+from datavector.data import ImageRef, InputWarning, warn_of_unreadable
 from datavector.release.inference.predict import Model
-from datavector.release.inference.prediction_types import RawPrediction
+from datavector.release.inference.prediction_types import RawPrediction, with_warnings
 from datavector.release.inference.result_text import summarize
 from datavector.release.inference.results import to_result
 
@@ -45,6 +45,16 @@ class SamplePrediction(NamedTuple):
     def of(cls, prediction: RawPrediction, images: Sequence[ImageRef], model: Model) -> SamplePrediction:
         headline = summarize(to_result(prediction, model), model.critical).title
         return cls(prediction, images, model.intended_use, headline, model.warning)
+
+    @property
+    def input_warnings(self) -> Sequence[InputWarning]:
+        return () if "error" in self.prediction else self.prediction.get("input_warnings", ())
+
+    def beside_unreadable(self, count: int) -> SamplePrediction:
+        """Return the prediction, marked as partial if `count` other images of its study could not be read."""
+        if "error" in self.prediction:
+            return self
+        return self._replace(prediction=with_warnings(self.prediction, warn_of_unreadable(count)))
 
     def decisive_image(self, label: str) -> ImageRef:
         """Return the image that contributes most to a class's probability."""

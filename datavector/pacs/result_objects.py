@@ -43,7 +43,14 @@ from pydicom.sr.coding import Code
 from pydicom.uid import SecondaryCaptureImageStorage
 
 from datavector.artifacts.base_model import Input
-from datavector.data import DATAVECTOR_MANUFACTURER, ImageDataset, ImageRecord, ImageRef, file_error
+from datavector.data import (
+    DATAVECTOR_MANUFACTURER,
+    PARTIAL_STUDY_CODES,
+    ImageDataset,
+    ImageRecord,
+    ImageRef,
+    file_error,
+)
 from datavector.errors import DataErrorCode
 from datavector.pacs.copy_patient_attributes import KEYWORDS, copy_identification, placeholder_identification
 from datavector.pacs.predictions import SamplePrediction
@@ -67,9 +74,7 @@ class Result(NamedTuple):
     page: Dataset
 
 
-def build_result(
-    samples: Sequence[SamplePrediction], input: Input, now: datetime, request_digest: str = "", partial_reason: str = ""
-) -> Result:
+def build_result(samples: Sequence[SamplePrediction], input: Input, now: datetime, request_digest: str = "") -> Result:
     """Build the report and the page for a study.
 
     Args:
@@ -78,7 +83,6 @@ def build_result(
         now: in UTC. Both objects show it, because a study may get several results.
         request_digest: identifies the input. The same digest and model give the same UIDs, so the PACS stores a
             repeated result only once. If it is empty, the UIDs are random.
-        partial_reason: why the result may be based on only part of the study; "" if nothing suggests that.
     Raises:
         DataError: a file is not DICOM, or lacks its UIDs.
     """
@@ -92,10 +96,7 @@ def build_result(
         if element.keyword == "ReferencedSOPInstanceUID":
             item.ReferencedSOPClassUID = sop_classes[element.value]
 
-    result = Result(
-        _build_report(samples, headers, is_partial=bool(partial_reason)),
-        _build_page(samples, headers, input, now, partial_reason),
-    )
+    result = Result(_build_report(samples, headers), _build_page(samples, headers, input, now))
     result.report.walk(restore_sop_class)
     for kind, dataset in result._asdict().items():
         dataset.SeriesDescription = f"DataVector {now:%Y-%m-%d %H:%M} UTC: research only"
@@ -155,7 +156,7 @@ def read_study_uid(path: Path) -> str:
     return str(_read_header(path).StudyInstanceUID)
 
 
-def _build_report(samples: Sequence[SamplePrediction], headers: Mapping[Path, Dataset], *, is_partial: bool) -> Dataset:
+def _build_report(samples: Sequence[SamplePrediction], headers: Mapping[Path, Dataset]) -> Dataset:
     model = samples[0].prediction["version"]
     device = DeviceObserverIdentifyingAttributes(
         uid=UID(), name=DATAVECTOR_MANUFACTURER, manufacturer_name=DATAVECTOR_MANUFACTURER, model_name=model
@@ -163,9 +164,7 @@ def _build_report(samples: Sequence[SamplePrediction], headers: Mapping[Path, Da
     content = MeasurementReport(
         observation_context=ObservationContext(observer_device_context=ObserverContext(codes.DCM.Device, device)),
         procedure_reported=CodedConcept("363679005", "SCT", "Imaging procedure"),
-        imaging_measurements=[
-            group for sample in samples for group in _measurement_groups(sample, headers, is_partial=is_partial)
-        ],
+        imaging_measurements=[group for sample in samples for group in _measurement_groups(sample, headers)],
         title=codes.DCM.ImagingMeasurementReport,
     )
     return EnhancedSR(
@@ -178,7 +177,7 @@ def _build_report(samples: Sequence[SamplePrediction], headers: Mapping[Path, Da
 
 
 def _measurement_groups(
-    sample: SamplePrediction, headers: Mapping[Path, Dataset], *, is_partial: bool
+    sample: SamplePrediction, headers: Mapping[Path, Dataset]
 ) -> list[MeasurementsAndQualitativeEvaluations]:
     """Build one group per class, with its decisive image. An error or OOD input gives one group without scores."""
     prediction = sample.prediction
@@ -188,7 +187,12 @@ def _measurement_groups(
         QualitativeEvaluation(_private_code("use", "Use of this answer"), use),
         QualitativeEvaluation(_private_code("unfamiliar", "Unlike all that the model knows"), ood_code),
     ]
-    if is_partial:
+    warning_codes = {warning["code"] for warning in sample.input_warnings}
+    common_evaluations += [
+        QualitativeEvaluation(_private_code("input warning", "Input warning"), _private_code(code, code))
+        for code in sorted(warning_codes)
+    ]
+    if warning_codes.intersection(PARTIAL_STUDY_CODES):
         common_evaluations.append(QualitativeEvaluation(_private_code("partial", "Partial study"), YES))
 
     def build_group(name: str, image: ImageRef, **content: Any) -> MeasurementsAndQualitativeEvaluations:
@@ -244,11 +248,7 @@ def _private_code(name: str, meaning: str) -> CodedConcept:
 
 
 def _build_page(
-    samples: Sequence[SamplePrediction],
-    headers: Mapping[Path, Dataset],
-    input: Input,
-    now: datetime,
-    partial_reason: str,
+    samples: Sequence[SamplePrediction], headers: Mapping[Path, Dataset], input: Input, now: datetime
 ) -> Dataset:
     blocks = []
     notes = []
@@ -270,7 +270,7 @@ def _build_page(
     model = samples[0].prediction["version"]
     intended_use = max(sample.intended_use for sample in samples)  # a sample without a prediction has none
     warning = max(sample.warning for sample in samples)
-    pixels = draw_page(model, now, blocks, notes, partial_reason, intended_use, warning)
+    pixels = draw_page(model, now, blocks, notes, intended_use, warning)
     page = make_page(next(iter(headers.values())), pixels, model)
     if any(header.get("BurnedInAnnotation") != "NO" for header in headers.values()):
         page.BurnedInAnnotation = "YES"  # the source images may show the patient's name

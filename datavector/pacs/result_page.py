@@ -61,7 +61,6 @@ def draw_page(
     now: datetime,
     blocks: Sequence[Block],
     notes: Sequence[str],
-    partial_reason: str = "",
     intended_use: str = "",
     warning: str = "",
 ) -> NDArray[np.uint8]:
@@ -69,15 +68,12 @@ def draw_page(
 
     Args:
         notes: sentences about what was left out. They must not name files.
-        partial_reason: why the scores may be based on only part of the study; shown above them.
     """
     lines = [*_heading(version), (Text(MARGIN, f"Computed on {now:%Y-%m-%d at %H:%M} UTC.", GREY, 15),), ()]
     if intended_use:
         lines += [(Text(MARGIN, describe_intended_use(intended_use)),), ()]
     if warning:
         lines += [(Text(MARGIN, warning, YELLOW),), ()]
-    if partial_reason:
-        lines += [(Text(MARGIN, f"PARTIAL STUDY: {partial_reason}", YELLOW),), ()]
     thumbnails = dict[int, NDArray[np.uint8]]()
     for block in blocks[:MAX_BLOCKS]:
         thumbnails[len(lines)] = block.thumbnail
@@ -122,6 +118,8 @@ def _block_lines(block: Block) -> Iterator[Sequence[Text]]:
     if "error" in prediction:
         yield from _no_scores(prediction["error"], block.position)
         return
+    for warning in prediction.get("input_warnings", ()):
+        yield (Text(class_x, warning["message"], YELLOW),)
     if prediction["is_ood"]:
         yield from _no_scores("this is unlike all that the model knows", block.position)
         return

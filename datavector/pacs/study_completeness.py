@@ -9,23 +9,16 @@ images that arrive later are not mistaken for the whole study.
 from __future__ import annotations
 
 import json
-import re
 import shutil
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import pairwise
 from pathlib import Path
 
-from pydicom import dcmread
-
 from datavector.data import (
-    CAPTURE_KIND,
-    PROJECTION_MODALITIES,
-    SCOUT_KIND,
-    SCREEN_KIND,
     DicomInfo,
     find_non_diagnostic_files,
+    find_scouts_and_screens,
     read_dicom_info,
 )
 from datavector.errors import DataError, ReleaseError, UnreadableData
@@ -35,9 +28,6 @@ from datavector.utils.fs import reject_newer_format, write_json
 from datavector.utils.names import fold_case
 
 FORMAT = "datavector-received/1"
-LOCALIZER = re.compile(r"(?<![a-z])(locali[sz]er|scout|survey|surview|topogram|scanogram)(?![a-z])", re.IGNORECASE)
-CROSS_SECTIONAL = ("CT", "MR", "PT")
-MAX_LOCALIZER_SLICES = 15  # in each plane of a three-plane localizer
 
 Headers = Mapping[Path, DicomInfo]
 
@@ -63,46 +53,8 @@ def primary_images(images: Headers, series: str) -> Headers:
     """The images that make up a study: those of the configured series, else all but localizers and screen captures."""
     if wanted := _description_digests(series):
         return {file: header for file, header in images.items() if _description_digest(header.description) in wanted}
-    localizers = _three_plane_series(images)
-    return {
-        file: header
-        for file, header in images.items()
-        if header.series not in localizers and not _is_auxiliary(file, header)
-    }
-
-
-def _is_auxiliary(file: Path, header: DicomInfo) -> bool:
-    """Return whether an image is a localizer or a screen capture."""
-    if header.kind in (SCOUT_KIND, SCREEN_KIND):
-        return True
-    if header.kind != CAPTURE_KIND:
-        return header.modality in CROSS_SECTIONAL and bool(LOCALIZER.search(header.description))
-    if header.modality in CROSS_SECTIONAL and not header.normal:
-        return True
-    return "SCREEN" in str(dcmread(file, specific_tags=["ImageType"]).get("ImageType", "")).upper()
-
-
-def _three_plane_series(images: Headers) -> set[str]:
-    """The series that have a few slices in each of three planes."""
-    axes = defaultdict[str, list[int]](list)
-    for header in images.values():
-        if header.normal and header.modality in CROSS_SECTIONAL:
-            axes[header.series].append(max(range(3), key=lambda axis: abs(header.normal[axis])))
-    counts = {series: [slice_axes.count(axis) for axis in range(3)] for series, slice_axes in axes.items()}
-    return {series for series, count in counts.items() if min(count) and max(count) <= MAX_LOCALIZER_SLICES}
-
-
-def has_gaps(images: Headers, used: Collection[Path]) -> bool:
-    """Return whether the instance numbers are unevenly spaced in any series of slices that has a file in `used`."""
-    series = {
-        images[file].series for file in used if file in images and images[file].modality not in PROJECTION_MODALITIES
-    }
-    for name in series:
-        texts = [header.instance_number for header in images.values() if header.series == name]
-        numbers = sorted({int(text) for text in texts if text.isdecimal()})
-        if len({following - previous for previous, following in pairwise(numbers)}) > 1:
-            return True
-    return False
+    skipped = find_scouts_and_screens(images)
+    return {file: header for file, header in images.items() if file not in skipped}
 
 
 def request_digest(study: Path, images: Iterable[Path]) -> str:

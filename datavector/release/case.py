@@ -6,12 +6,14 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from datavector.artifacts.base_model import Input
-from datavector.data import Case, ImageDataset
+from datavector.data import Case, ImageDataset, Note
 from datavector.labels import Classes
 
 
 def read_case(paths: Iterable[Path], input: Input, most: int, series: str = "") -> Case:
     """Load the images of one case from files and folders, which must all belong to one study.
+
+    `left_out` also has the messages of a result's `input_warnings`.
 
     Args:
         input: the model's preprocessing: image size and kind of pixel values.
@@ -21,4 +23,7 @@ def read_case(paths: Iterable[Path], input: Input, most: int, series: str = "") 
         DataError: there is no image, or there are several studies.
         UnreadableData: no image can be read.
     """
-    return ImageDataset.from_case_files(paths, Classes(max_images=most), series).load_case(input)
+    dataset = ImageDataset.from_case_files(paths, Classes(max_images=most), series)
+    case = dataset.load_case(input)
+    warnings = [Note(warning["message"]) for warning in dataset.input_warnings(case)]
+    return case._replace(left_out=[*case.left_out, *warnings])

@@ -21,14 +21,14 @@ from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import Input
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.data import DisplayImage, ImageDataset, ImageRecord, Note, is_dicom
+from datavector.data import DisplayImage, ImageDataset, ImageRecord, InputWarning, Note, inspect_files
 from datavector.data.decode import decode, stored_size
 from datavector.errors import DataError, DataErrorCode, NotFound, NotReady, UnreadableData, UsageError
 from datavector.labels import Classes
 from datavector.pacs.predictions import SamplePrediction, StudyPrediction
 from datavector.release import IMAGE_WEIGHTS
 from datavector.release.inference.predict import Model, adjust_for_prevalence
-from datavector.release.inference.prediction_types import RawPrediction
+from datavector.release.inference.prediction_types import RawPrediction, with_warnings
 from datavector.release.inference.prevalence import Prevalence
 from datavector.serving.memory_budget import (
     DECODE_BYTES_PER_PIXEL,
@@ -279,9 +279,9 @@ class ModelPool:
                 width, height = await in_thread(_size, path, frame)
             async with self._memory.reserve(estimate_bytes(1, height, width, served.model.input)):
                 async with self._decoding:
-                    pixels = await in_thread(_decode, path, served.model.input, frame)
+                    pixels, warnings = await in_thread(_decode, path, served.model.input, frame)
                 outputs = await served.infer(pixels[None])
-        return self._add_server_fields(served, served.model.to_prediction(outputs))
+        return self._add_server_fields(served, with_warnings(served.model.to_prediction(outputs), warnings))
 
     async def load_for_display(
         self,
@@ -339,6 +339,7 @@ class ModelPool:
                         case = await in_thread(dataset.load_case, model.input)
             outputs = await served.infer(case.images)
         prediction = model.to_prediction(outputs, [(names[path], frame) for path, frame in case.pictures])
+        prediction = with_warnings(prediction, dataset.input_warnings(case))
         client_names = {path: name or "the file" for path, name in names.items()}
         prediction["left_out"] = [note.with_file_names(client_names) for note in case.left_out]
         return CaseResult(self._add_server_fields(served, prediction), outputs[IMAGE_WEIGHTS])
@@ -382,6 +383,7 @@ class ModelPool:
                 continue
             names = [(str(path), frame) for path, frame in case.pictures]
             prediction = self._add_server_fields(served, model.to_prediction(outputs, names if is_case_level else ()))
+            prediction = with_warnings(prediction, sample.input_warnings(case))
             prediction["left_out"] = case.left_out
             predictions.append(SamplePrediction.of(prediction, case.pictures, model))
         if not predictions:
@@ -389,10 +391,9 @@ class ModelPool:
         notes = [Note(f"{format_count(file_count, 'file')} had been received when the model ran.")]
         if not is_case_level:
             notes += dataset.case_notes
-        if errors:
-            notes.append(Note(f"{format_count(len(errors), 'unreadable image')} left out."))
         # The notes on the whole study are attached to the last prediction.
         prediction["left_out"] = [*prediction["left_out"], *notes]
+        predictions = [entry.beside_unreadable(len(errors)) for entry in predictions]
         decoded_count = sum(len(entry.images) for entry in predictions)
         return StudyPrediction(predictions, model.input, unreadable=len(dataset.image_refs) - decoded_count)
 
@@ -438,10 +439,10 @@ def _size(path: Path, frame: int) -> tuple[int, int]:
     return 1, 1
 
 
-def _decode(path: Path, input: Input, frame: int) -> NDArray[Any]:
-    """Decode an image file, with errors worded for clients."""
+def _decode(path: Path, input: Input, frame: int) -> tuple[NDArray[Any], list[InputWarning]]:
+    """Decode and inspect an image file, with errors worded for clients."""
     try:
-        return decode(path, input, frame)
+        return decode(path, input, frame), inspect_files([path]).warnings([path])
     except UnreadableData as error:
         raise _client_error(error, "the image", IMAGE_REMEDIES) from error
 
@@ -449,7 +450,7 @@ def _decode(path: Path, input: Input, frame: int) -> NDArray[Any]:
 def _note_non_images(files: Collection[Path]) -> list[Note]:
     """Return a note on a case's files that are not images, if any. A single such file causes an error instead."""
     # `as_files` gives a path a suffix if it recognises the file's format.
-    non_images = [path for path in files if not (path.suffix or is_dicom(path))]
+    non_images = [path for path in files if not path.suffix]
     if not non_images or len(files) == 1:
         return []
     subject = f"{format_count(len(non_images), 'file is', 'files are')} not a readable image"

@@ -15,7 +15,7 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from datavector.data import detect_extension, extension, is_hidden_or_system_path, lacks_extension
+from datavector.data import detect_extension, extension, is_dicom, is_hidden_or_system_path, lacks_extension
 from datavector.errors import DataVectorError, NotReady, UnreadableData, UsageError
 from datavector.serving.memory_budget import MEBIBYTE
 
@@ -115,8 +115,10 @@ def as_files(uploads: Sequence[UploadedFile]) -> Iterator[Mapping[Path, str]]:
             original_names = {name for name, _ in uploads}
             occurrences = Counter[str]()
             for index, (name, content) in enumerate(uploads):
-                path = folder / f"{index:05}{detect_extension(name, content)}"
-                path.symlink_to(stack.enter_context(as_file(content)))
+                file = stack.enter_context(as_file(content))
+                # Some clients call every upload "image.png", and the header of such a file would not be read.
+                path = folder / f"{index:05}{'.dcm' if is_dicom(file) else detect_extension(name, content)}"
+                path.symlink_to(file)
                 occurrences[name] += 1
                 unique_name = name
                 while occurrences[name] > 1 and (unique_name := f"{name} ({occurrences[name]})") in original_names:

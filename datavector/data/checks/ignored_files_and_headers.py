@@ -14,6 +14,7 @@ from datavector.data.index.patient_ids import Owner, find_owners, find_patient_i
 from datavector.data.io.dicom import DicomInfo
 from datavector.data.io.formats import RASTER_EXTENSIONS, VIDEO_EXTENSIONS, VOLUME_EXTENSIONS, extension
 from datavector.data.records import MANIFEST_FILE, ImageRecord, count_record_images
+from datavector.data.study_inspection import StudyInspection, inspect_study
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.console import format_count, format_list
 from datavector.utils.names import MASK_FILE_PATTERN
@@ -116,11 +117,13 @@ def check_dicom_headers(records: Sequence[ImageRecord]) -> list[Remark]:
     )
     if anonymous_count := len(headers) - len(patients):
         text += f" The PatientID of {format_count(anonymous_count, 'file')} is missing or a placeholder."
+    inspection = inspect_study(headers)
     return [
         Remark("note", "DICOM", text),
         *_check_header_patients(records, patient_or_study_ids),
         *_check_id_spellings(records, headers),
-        *_check_non_diagnostic(records, headers),
+        *_check_non_diagnostic(records, headers, inspection),
+        *_check_gaps(records, headers, inspection),
     ]
 
 
@@ -191,18 +194,38 @@ def _check_id_spellings(records: Sequence[ImageRecord], headers: Mapping[Path, D
     return [Remark("warning", "torn patients", text, tuple(leaks))]
 
 
-def _check_non_diagnostic(records: Sequence[ImageRecord], headers: Mapping[Path, DicomInfo]) -> list[Remark]:
+def _check_non_diagnostic(
+    records: Sequence[ImageRecord], headers: Mapping[Path, DicomInfo], inspection: StudyInspection
+) -> list[Remark]:
     """Find non-diagnostic images, such as scouts (localizers), that are part of the dataset.
 
-    They are included if a manifest lists them, or if their study has no other images.
+    They are included if a manifest lists them, if their study has no other images, or if only the description or the
+    geometry of their series shows what they are.
     """
     # A header's `kind` is empty for an ordinary image.
-    non_diagnostic = [record for record in records if record.path in headers and headers[record.path].kind]
+    kind_by_file = {path: header.kind for path, header in headers.items() if header.kind}
+    kind_by_file.update(inspection.non_diagnostic)
+    images = (image for record in records for image in record.split_into_images())
+    non_diagnostic = [image for image in images if image.path in kind_by_file]
     if not non_diagnostic:
         return []
-    kinds = format_kind_counts(headers[record.path].kind for record in non_diagnostic)
+    kinds = format_kind_counts(kind_by_file[image.path] for image in non_diagnostic)
     text = f"By their DICOM headers, some images are not diagnostic: {kinds}. Remove them if that is true."
     return [Remark("warning", "scouts", text, tuple((record,) for record in non_diagnostic))]
+
+
+def _check_gaps(
+    records: Sequence[ImageRecord], headers: Mapping[Path, DicomInfo], inspection: StudyInspection
+) -> list[Remark]:
+    """Note the series with gaps among single images. Cases are inspected before they are subsampled."""
+    examples = {
+        headers[record.path].series: (record,)
+        for record in records
+        if record.path in inspection.with_gaps and not record.extra_images
+    }
+    subject = format_count(len(examples), "series has", "series have")
+    text = f"{subject} gaps. Unless you chose these slices, the export is incomplete."
+    return [Remark("note", "DICOM", text, tuple(examples.values()))] if examples else []
 
 
 def _distinct_files(records: Sequence[ImageRecord]) -> set[Path]:

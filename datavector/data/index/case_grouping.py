@@ -39,15 +39,17 @@ from datavector.data.index.series_selection import (
     select_series,
 )
 from datavector.data.index.slice_stacks import SliceSeries, StackSelection, describe_stacks
+from datavector.data.input_errors import WarningNote
 from datavector.data.io.dicom import PROJECTION_MODALITIES, Plane
 from datavector.data.io.formats import VOLUME_EXTENSIONS, extension, stem
 from datavector.data.io.nifti import has_orientation
 from datavector.data.notes import Note
 from datavector.data.records import SERIES_FILTER_KEY, ImageRecord, ImageRef
+from datavector.data.study_inspection import StudyInspection, inspect_study
 from datavector.errors import DataError, DataErrorCode
 from datavector.labels import LABEL_SEPARATOR, Classes
 from datavector.utils.console import format_count, format_list, progress
-from datavector.utils.names import fold_case
+from datavector.utils.names import display_name, fold_case
 
 CASE_LEVEL_CLASSES = Classes(max_images=2)  # `pictures` limits a case's images; above 1, volumes and videos are read
 
@@ -89,6 +91,7 @@ def group_into_cases(
 
     cases = list[ImageRecord]()
     oversized_counts = list[int]()
+    partial_cases = list[str]()
     selections = list[StackSelection]()
     for members, choice in zip(case_records, choices, strict=True):
         if not choice:
@@ -103,6 +106,9 @@ def group_into_cases(
         )
         if len(image_refs) > max_images:
             oversized_counts.append(len(image_refs))
+        headers = {record.path: files.headers[record.path] for record in members if record.path in files.headers}
+        if not inspect_study(headers).with_gaps.isdisjoint(file for file, _ in image_refs):
+            partial_cases.append(display_name(path))
 
     if skipped_count := len(case_records) - len(cases):
         add_note(f"{format_count(skipped_count, 'case')} left out, without a series called {series!r}.")
@@ -113,6 +119,10 @@ def group_into_cases(
     if oversized_counts:
         subject = format_count(len(oversized_counts), "case has", "cases have")
         add_note(f"{subject} {_describe_subsampling(max(oversized_counts), max_images, 'up to ')}.")
+    if partial_cases:
+        subject = format_count(len(partial_cases), "case has", "cases have")
+        advice = f"Export the whole series of {format_list(partial_cases, 3)}."
+        add_note(WarningNote(f"{subject} a series with gaps, so slices may be missing. {advice}"))
     return cases
 
 
@@ -124,8 +134,10 @@ def require_series(cases: Sequence[ImageRecord], series: str) -> None:
         )
 
 
-def find_case(paths: Iterable[Path], max_images: int, series: str = "") -> tuple[Sequence[ImageRef], Sequence[Note]]:
-    """Collect the images of one unlabelled case, in order, with notes on what was skipped.
+def find_case(
+    paths: Iterable[Path], max_images: int, series: str = ""
+) -> tuple[Sequence[ImageRef], Sequence[Note], StudyInspection]:
+    """Collect the images of one unlabelled case, in order, with notes on what was skipped, and inspect it.
 
     Args:
         paths: files and folders.
@@ -175,7 +187,7 @@ def find_case(paths: Iterable[Path], max_images: int, series: str = "") -> tuple
     notes += [Note(sentence) for sentence in describe_stacks(stacks)]
     if len(image_refs) > max_images:
         notes.append(Note(f"There are {_describe_subsampling(len(image_refs), max_images)}."))
-    return _subsample_case(image_refs, max_images), notes
+    return _subsample_case(image_refs, max_images), notes, inspect_study(files.headers)
 
 
 def _note_series_choice(candidates: CaseSeries[_SeriesCandidate], chosen: _SeriesCandidate, image_count: int) -> Note:

@@ -57,7 +57,7 @@ def filter_main_plane(planes: Mapping[Key, Plane | None]) -> list[Key]:
     }
     large_stacks = [normal for normal in stacks if sizes[normal] >= SIMILAR_SIZE_FRACTION * max(sizes.values())]
     # Prefer axial (normal along axis 2) to coronal (1) to sagittal (0).
-    main = max(large_stacks, key=lambda normal: (_dominant_axis(normal), sizes[normal], counts[normal]))
+    main = max(large_stacks, key=lambda normal: (dominant_axis(normal), sizes[normal], counts[normal]))
     is_mostly_parallel = 2 * len(parallel[main]) > len(known_planes)
 
     def belongs(normal: tuple[float, ...]) -> bool:
@@ -76,7 +76,7 @@ def group_by_position(planes: Mapping[Key, Plane | None]) -> list[list[Key]]:
             similar = (normal for normal in orientations if dist(normal, plane.normal) < 0.02)  # normals are rounded
             orientations[next(similar, plane.normal)][key] = plane
     for parallel in orientations.values():
-        for level in _group_into_levels(parallel):
+        for level in group_into_levels(parallel):
             stations = defaultdict[tuple[float, ...], list[Key]](list)
             for key in level:
                 origin = parallel[key].origin
@@ -87,7 +87,7 @@ def group_by_position(planes: Mapping[Key, Plane | None]) -> list[list[Key]]:
     return groups
 
 
-def _group_into_levels(planes: Mapping[Key, Plane]) -> list[list[Key]]:
+def group_into_levels(planes: Mapping[Key, Plane]) -> list[list[Key]]:
     """Group parallel images by position, with the widest tolerance that leaves narrow groups far apart."""
     ordered = sorted(planes, key=lambda key: planes[key].position)
     for tolerance in POSITION_TOLERANCES_MM:
@@ -110,5 +110,5 @@ def _cosine(first: Sequence[float], second: Sequence[float]) -> float:
     return abs(float(sum(map(operator.mul, first, second))))
 
 
-def _dominant_axis(normal: Sequence[float]) -> int:
+def dominant_axis(normal: Sequence[float]) -> int:
     return max(range(3), key=lambda axis: abs(normal[axis]))

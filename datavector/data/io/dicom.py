@@ -119,6 +119,7 @@ class DicomInfo:
             `datavector.data.index.dicom_headers.merge_split_series` replaced by a shared one; else "".
         side: the ImageLaterality, or else the series' Laterality: L, R, B (both) or U (unpaired).
         series_number: the SeriesNumber.
+        image_type: the values of ImageType in capitals, joined by backslashes.
     """
 
     patient: str
@@ -140,6 +141,7 @@ class DicomInfo:
     merged_uid: str = ""
     side: str = ""
     series_number: str = ""
+    image_type: str = ""
 
     @property
     def frame_order(self) -> tuple[int, ...]:
@@ -212,6 +214,7 @@ def read_dicom_info(path: Path) -> DicomInfo:
         planes=planes or ((plane,) if frames == 1 else ()),
         side=(text["ImageLaterality"].strip() or text["Laterality"].strip()).upper(),
         series_number=intern(text["SeriesNumber"].strip()),
+        image_type=intern(text["ImageType"].upper()),
     )
 
 

@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 from datavector.artifacts.base_model import Input
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.case_pooling import is_case_ood
-from datavector.data import ImageDataset, group_paths_by_case
+from datavector.data import ImageDataset, StudyInspection, group_paths_by_case, inspect_files
 from datavector.data.decode import decode
 from datavector.errors import DataVectorError, ReleaseError, UsageError
 from datavector.evaluation.roc import apply_calibration
@@ -48,6 +48,7 @@ from datavector.release.inference.prediction_types import (
     ImagePrediction,
     ImageSource,
     RawPrediction,
+    with_warnings,
 )
 from datavector.release.inference.prevalence import Prevalence
 from datavector.release.lineage import (
@@ -306,7 +307,9 @@ def predict_with_model(
     if model.classes.is_case_level:
         predictions = (_classify_case(model, case, series) for case in group_paths_by_case(images))
     else:
-        predictions = (_classify(model, image) for image in images)
+        images = list(images)  # read twice, and a script may pass `Path.glob`'s iterator
+        inspection = inspect_files(images)  # together, because only its series shows some scouts, and gaps
+        predictions = (_classify(model, image, inspection) for image in images)
     return (
         prediction if "error" in prediction else adjust_for_prevalence(prediction, prevalence)
         for prediction in predictions
@@ -383,15 +386,21 @@ def _read_signed(release: Path, name: str, signed_digests: Mapping[str, str]) ->
     return content
 
 
-def _classify(model: Model, image: Path) -> RawPrediction | FailedPrediction:
-    return _catch_errors(image, lambda: model.to_prediction(model.run(decode(image, model.input)[None])))
+def _classify(model: Model, image: Path, inspection: StudyInspection) -> RawPrediction | FailedPrediction:
+    def classify() -> RawPrediction:
+        prediction = model.to_prediction(model.run(decode(image, model.input)[None]))
+        return with_warnings(prediction, inspection.warnings([image]))
+
+    return _catch_errors(image, classify)
 
 
 def _classify_case(model: Model, paths: Sequence[Path], series: str) -> RawPrediction | FailedPrediction:
     def classify() -> RawPrediction:
-        case = ImageDataset.from_case_files(paths, model.classes, series).load_case(model.input)
+        dataset = ImageDataset.from_case_files(paths, model.classes, series)
+        case = dataset.load_case(model.input)
         names = [(str(path), frame) for path, frame in case.pictures]
-        return {**model.to_prediction(model.run(case.images), names), "left_out": case.left_out}
+        prediction = model.to_prediction(model.run(case.images), names)
+        return {**with_warnings(prediction, dataset.input_warnings(case)), "left_out": case.left_out}
 
     return _catch_errors(paths[0], classify)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NotRequired, TypedDict, final
 
-from datavector.data import Note
+from datavector.data import InputWarning, Note
 
 
 class ImageSource(TypedDict):
@@ -67,6 +67,7 @@ class CommonFields(TypedDict):
         untrained: the classes that the model never predicts, for lack of training data; absent if there are none. Their
             low probabilities rule nothing out.
         left_out: notes on the files and images that the model did not see.
+        input_warnings: why the input may be unfit, such as a scout or a partial study; absent if there are none.
         local_probabilities: the output of the hospital's local head, if it was exported.
         thresholds: the values of the thresholds, by class and name, with None as in `above`; only from the server.
         confirmed: when the aggregator last confirmed that the model is not revoked; None if unknown. Only from the
@@ -82,6 +83,7 @@ class CommonFields(TypedDict):
     above: dict[str, list[str] | None] | None
     version: str
     untrained: NotRequired[list[str]]
+    input_warnings: NotRequired[list[InputWarning]]
     left_out: NotRequired[Sequence[Note]]
     local_probabilities: NotRequired[dict[str, float]]
     thresholds: NotRequired[dict[str, Mapping[str, float] | None] | None]
@@ -113,3 +115,10 @@ class FailedPrediction(TypedDict):
 
     image: str
     error: str
+
+
+def with_warnings(prediction: RawPrediction, warnings: Sequence[InputWarning]) -> RawPrediction:
+    """Return the prediction with these further `input_warnings`."""
+    if not warnings:
+        return prediction
+    return {**prediction, "input_warnings": [*prediction.get("input_warnings", ()), *warnings]}

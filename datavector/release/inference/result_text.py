@@ -129,7 +129,8 @@ def _describe_decision(entry: ClassResult) -> str:
 def format_result(result: ClassificationResult, model: Model) -> str:
     """Format the result for a file, for a terminal."""
     title, text = summarize(result, model.critical)
-    lines = [text]
+    warnings = () if result["status"] == "failed" else result.get("input_warnings", ())
+    lines = [*(warning["message"] for warning in warnings), text]
     if result["status"] == "classified":
         lines.append(model.warning)
         rows = class_table(result)

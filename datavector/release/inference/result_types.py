@@ -79,6 +79,16 @@ class ImageResult(TypedDict):
     """By class, for this image alone. Absent if it failed the check."""
 
 
+class InputWarningResult(TypedDict):
+    """A reason to distrust a result."""
+
+    code: str
+    """For programs: scout, screen_capture, raw_image, non_diagnostic, missing_slices or unreadable_images. Later
+    versions may add codes."""
+    message: str
+    """For people."""
+
+
 class Classified(TypedDict):
     """An image or case that the model has classified."""
 
@@ -93,6 +103,8 @@ class Classified(TypedDict):
     """Whose class counts give the prevalence-adjusted probabilities."""
     images: NotRequired[list[ImageResult]]
     """The images that a case-level model has seen, in order."""
+    input_warnings: NotRequired[list[InputWarningResult]]
+    """Present if the input is no diagnostic image, or only a part of a study. Have a person review it."""
     skipped: NotRequired[list[str]]
     """Sentences on the files and images that the model has not seen, if any."""
     file: NotRequired[str]
@@ -106,6 +118,8 @@ class OutOfDistribution(TypedDict):
     message: str
     """An explanation for people."""
     model: ModelInfo
+    input_warnings: NotRequired[list[InputWarningResult]]
+    """Present if the input is no diagnostic image, or only a part of a study. Have a person review it."""
     skipped: NotRequired[list[str]]
     """Sentences on the files and images that the model has not seen, if any."""
     file: NotRequired[str]

@@ -42,6 +42,8 @@ def to_result(prediction: RawPrediction, model: Model) -> Classified | OutOfDist
         result = OutOfDistribution(status="out_of_distribution", message=OOD_MESSAGE, model=info)
     else:
         result = _classified(prediction, model, info)
+    if warnings := prediction.get("input_warnings"):
+        result["input_warnings"] = warnings
     if notes := prediction.get("left_out"):
         result["skipped"] = [*map(str, notes)]
     return result

@@ -192,7 +192,7 @@ def test_find_case_selects_images_of_one_unlabelled_study(
 ) -> None:
     slices = write_series("a", 5, "1")
     write_series("a", 2, "1", "T2")
-    assert find_case([tmp_path / "a"], 3) == (
+    assert find_case([tmp_path / "a"], 3)[:2] == (
         [(slices[index], 0) for index in (0, 2, 4)],
         [
             "There are 2 series: MR axial T1 is taken, with 5 images, not MR axial T2 (2).",
@@ -200,7 +200,7 @@ def test_find_case_selects_images_of_one_unlabelled_study(
         ],
     )
     photo = write_image("b/1.png")
-    assert find_case([photo], 3) == ([(photo, 0)], [])
+    assert find_case([photo], 3)[:2] == ([(photo, 0)], [])
     write_series("a", 1, "2")
     with pytest.raises(DataError, match="these files are of 2 studies"):
         find_case([tmp_path / "a"], 3)

@@ -70,7 +70,7 @@ def test_slices_with_individual_uids_are_merged_into_one_series(
     records = read_records(tmp_path, CASES, notes.append)
     assert [[path.name for path, _ in record.image_refs] for record in records] == [[*"012345"]] * 2
     assert notes[0].startswith(f"12 slices each have a separate {'study' if len(unique_uids) > 1 else 'series'} UID")
-    image_refs, case_notes = find_case([tmp_path / "a/1"], 64)
+    image_refs, case_notes, _ = find_case([tmp_path / "a/1"], 64)
     assert (len(image_refs), case_notes[0][:9]) == (6, "6 slices "), "find_case gives the same note"
 
 

@@ -92,7 +92,7 @@ def test_same_stack_is_selected_in_every_study_regardless_of_instance_numbers(
     assert cases == [[*wanted]] * 2
     assert attribute_name in notes
     assert "same stack" not in notes
-    image_refs, prediction_notes = find_case([folder], 64)
+    image_refs, prediction_notes, _ = find_case([folder], 64)
     assert [path.name for path, _ in image_refs] == [*wanted]
     assert attribute_name in " ".join(prediction_notes)
 
