@@ -5,14 +5,14 @@ In a case's prediction, `images` lists the images, and `decided_by` names the on
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple, TypedDict, final
 
 from datavector.artifacts.base_model import Input
 from datavector.data import ImageRef, InputWarning, warn_of_unreadable
 from datavector.release.inference.predict import Model
 from datavector.release.inference.prediction_types import RawPrediction, with_warnings
-from datavector.release.inference.result_text import summarize
+from datavector.release.inference.result_text import describe_decision, summarize
 from datavector.release.inference.results import to_result
 
 
@@ -33,6 +33,7 @@ class SamplePrediction(NamedTuple):
         intended_use: of the model; "" if it is not stated.
         headline: as `predict` prints it.
         warning: about the model, as that it is provisional.
+        decisions: by class, as `predict` prints them.
     """
 
     prediction: RawPrediction | NoPrediction
@@ -40,11 +41,15 @@ class SamplePrediction(NamedTuple):
     intended_use: str = ""
     headline: str = ""
     warning: str = ""
+    decisions: Mapping[str, str] = {}
 
     @classmethod
     def of(cls, prediction: RawPrediction, images: Sequence[ImageRef], model: Model) -> SamplePrediction:
-        headline = summarize(to_result(prediction, model), model.critical).title
-        return cls(prediction, images, model.intended_use, headline, model.warning)
+        result = to_result(prediction, model)
+        classes = result["classes"] if result["status"] == "classified" else ()
+        decisions = {entry["label"]: describe_decision(entry) for entry in classes}
+        headline = summarize(result, model.critical).title
+        return cls(prediction, images, model.intended_use, headline, model.warning, decisions)
 
     @property
     def input_warnings(self) -> Sequence[InputWarning]:

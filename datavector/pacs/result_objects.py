@@ -54,7 +54,9 @@ from datavector.data import (
 from datavector.errors import DataErrorCode
 from datavector.pacs.copy_patient_attributes import KEYWORDS, copy_identification, placeholder_identification
 from datavector.pacs.predictions import SamplePrediction
-from datavector.pacs.result_page import THUMBNAIL_SIZE, Block, draw_page, reached_thresholds
+from datavector.pacs.result_page import THUMBNAIL_SIZE, Block, draw_page
+from datavector.release.formatting import without_aliases
+from datavector.release.inference.prediction_types import RawPrediction
 
 SCHEME = "99DATAVECTOR"
 # SNOMED CT codes.
@@ -220,7 +222,7 @@ def _measurement_groups(
         if (calibrated := (prediction["calibrated"] or {}).get(label)) is not None:
             name = _private_code(f"calibrated {label}", f"Share with such a score who have {label}")
             measurements.append(Measurement(name, round(calibrated, 4), codes.UCUM.NoUnits))
-        names = reached_thresholds(prediction, label)
+        names = _reached_thresholds(prediction, label)
         reaches_code = _private_code(f"reaches {label}", f"Reaches a threshold for {label}")
         threshold_codes: Sequence[Code | CodedConcept] = [UNKNOWN]
         if names is not None:
@@ -237,6 +239,15 @@ def _measurement_groups(
             )
         )
     return groups
+
+
+def _reached_thresholds(prediction: RawPrediction, label: str) -> Sequence[str] | None:
+    """Return the names of the reached thresholds, without aliases; None if the class has no thresholds yet.
+
+    An alias is a second name for the same threshold.
+    """
+    names = None if prediction["above"] is None else prediction["above"].get(label, ())
+    return None if names is None else [*without_aliases({name: {} for name in names})]
 
 
 def _private_code(name: str, meaning: str) -> CodedConcept:
@@ -266,7 +277,8 @@ def _build_page(
                 .load_case(replace(input, size=THUMBNAIL_SIZE))
                 .seen[0]
             )
-        blocks.append(Block(sample.prediction, thumbnail, _describe_position(headers[path], frame), sample.headline))
+        position = _describe_position(headers[path], frame)
+        blocks.append(Block(sample.prediction, thumbnail, position, sample.headline, sample.decisions))
     model = samples[0].prediction["version"]
     intended_use = max(sample.intended_use for sample in samples)  # a sample without a prediction has none
     warning = max(sample.warning for sample in samples)

@@ -16,7 +16,6 @@ from numpy.typing import NDArray
 from PIL import Image, ImageDraw
 
 from datavector.pacs.predictions import NoPrediction
-from datavector.release.formatting import without_aliases
 from datavector.release.inference.prediction_types import RawPrediction
 from datavector.release.inference.result_text import describe_intended_use
 from datavector.utils.fonts import legible, load_font
@@ -25,7 +24,7 @@ DISCLAIMER = "For research only. This is no medical device, and must not decide 
 WIDTH = 1000
 MARGIN = 24
 THUMBNAIL_SIZE = 256
-COLUMNS = (THUMBNAIL_SIZE + 2 * MARGIN, 640, 720)  # left edges of class, score and thresholds
+COLUMNS = (THUMBNAIL_SIZE + 2 * MARGIN, 640, 720)  # left edges of class, score and decision
 WHITE = (255, 255, 255)
 GREY = (170, 170, 170)
 YELLOW = (255, 210, 80)
@@ -45,6 +44,7 @@ class Block(NamedTuple):
     thumbnail: NDArray[np.uint8]
     position: str
     headline: str = ""
+    decisions: Mapping[str, str] = {}
 
 
 class Text(NamedTuple):
@@ -114,7 +114,7 @@ def _render(lines: Sequence[Sequence[Text]], thumbnails: Mapping[int, NDArray[np
 def _block_lines(block: Block) -> Iterator[Sequence[Text]]:
     """Yield the lines beside an image. OOD input gets no scores; if OOD cannot be detected, a line says so."""
     prediction = block.prediction
-    class_x, score_x, thresholds_x = COLUMNS
+    class_x, score_x, decision_x = COLUMNS
     if "error" in prediction:
         yield from _no_scores(prediction["error"], block.position)
         return
@@ -127,14 +127,14 @@ def _block_lines(block: Block) -> Iterator[Sequence[Text]]:
     yield (
         Text(class_x, "class", GREY, 15),
         Text(score_x, "score", GREY, 15),
-        Text(thresholds_x, "thresholds", GREY, 15),
+        Text(decision_x, "decision", GREY, 15),
     )
     highest = sorted(prediction["probabilities"].items(), key=lambda entry: -entry[1])
     for label, score in highest[:MAX_CLASSES]:
         yield (
             Text(class_x, label),
             Text(score_x, f"{score:.2f}"),
-            Text(thresholds_x, describe_thresholds(prediction, label), size=15),
+            Text(decision_x, block.decisions.get(label, "none"), size=15),
         )
     if (omitted := len(highest) - MAX_CLASSES) > 0:
         yield (Text(class_x, f"and {omitted} others with lower scores", GREY, 15),)
@@ -150,25 +150,6 @@ def _block_lines(block: Block) -> Iterator[Sequence[Text]]:
 def _no_scores(reason: str, position: str) -> Iterator[Sequence[Text]]:
     yield (Text(COLUMNS[0], f"NO ANSWER: {reason}.", YELLOW),)
     yield (Text(COLUMNS[0], position, GREY, 15),)
-
-
-def describe_thresholds(prediction: RawPrediction, label: str) -> str:
-    """Describe the thresholds that a class's score reaches."""
-    if label in prediction.get("untrained", ()):
-        return "unknown: the model is not trained on it"
-    names = reached_thresholds(prediction, label)
-    if names is None:
-        return "unknown: evaluated on too few patients to set thresholds"
-    return f"reaches {', '.join(names)}" if names else "reaches none"
-
-
-def reached_thresholds(prediction: RawPrediction, label: str) -> Sequence[str] | None:
-    """Return the names of the reached thresholds, without aliases; None if the class has no thresholds yet.
-
-    An alias is a second name for the same threshold.
-    """
-    names = None if prediction["above"] is None else prediction["above"].get(label, ())
-    return None if names is None else [*without_aliases({name: {} for name in names})]
 
 
 def _height(lines: Sequence[Sequence[Text]]) -> int:

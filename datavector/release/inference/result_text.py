@@ -103,7 +103,7 @@ def class_table(result: Classified) -> list[list[str]]:
     for index, entry in enumerate(entries):
         digits = _digits(entry)
         cells = ("unknown" if values[index] is None else f"{values[index]:.{digits}f}" for values in shown.values())
-        rows.append([entry["label"], _describe_decision(entry), *cells])
+        rows.append([entry["label"], describe_decision(entry), *cells])
     return rows
 
 
@@ -121,7 +121,7 @@ def _positive_from(entry: ClassResult) -> float | None:
     return threshold["value"] if threshold and entry["decision"] != "no_decision" else None
 
 
-def _describe_decision(entry: ClassResult) -> str:
+def describe_decision(entry: ClassResult) -> str:
     reason = entry.get("no_decision_reason")
     return f"none: {NO_DECISION_REASONS[reason]}" if reason else entry["decision"]
 

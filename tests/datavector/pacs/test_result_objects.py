@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from pydicom import Dataset, dcmread
 
@@ -17,10 +18,12 @@ from datavector.errors import DataError
 from datavector.labels import Classes
 from datavector.pacs.predictions import SamplePrediction
 from datavector.pacs.result_objects import Result, build_result
-from datavector.pacs.result_page import Block, _block_lines, describe_thresholds
+from datavector.pacs.result_page import Block, _block_lines
+from datavector.release import OOD_SCORE
 from datavector.release.inference.predict import Model, predict_with_model
 from datavector.release.inference.prevalence import Prevalence
 from tests.datavector.pacs.conftest import WriteStudy
+from tests.datavector.release.inference.sample_results import MODEL
 from tests.datavector.release.samples import CLASSES, INPUT
 
 LABEL = CLASSES[0]
@@ -83,19 +86,32 @@ def test_report_omits_scores_for_out_of_distribution_study(sample: SamplePredict
 
 
 @pytest.mark.parametrize(
-    ("above", "coded", "page_text"),
+    ("above", "coded"),
     [
-        (None, "Unknown", "unknown: evaluated on too few patients to set thresholds"),
-        ({LABEL: None}, "Unknown", "unknown: evaluated on too few patients to set thresholds"),
-        ({}, "No", "reaches none"),
-        ({LABEL: ["sensitivity95", "screening"]}, "sensitivity95", "reaches sensitivity95"),
+        (None, "Unknown"),
+        ({LABEL: None}, "Unknown"),
+        ({}, "No"),
+        ({LABEL: ["sensitivity95", "screening"]}, "sensitivity95"),
     ],
 )
-def test_missing_threshold_is_reported_as_unknown_rather_than_no(
-    sample: SamplePrediction, above, coded: str, page_text: str
-):
+def test_missing_threshold_is_reported_as_unknown_rather_than_no(sample: SamplePrediction, above, coded: str):
     assert report_content(build_result_with(sample, above=above).report)[f"Reaches a threshold for {LABEL}"] == {coded}
-    assert describe_thresholds({"above": above}, LABEL) == page_text
+
+
+@pytest.mark.parametrize(
+    ("model", "words"),
+    [
+        (MODEL, ["positive", "indeterminate", "negative"]),
+        (replace(MODEL, thresholds={}), 3 * ["none: no thresholds yet"]),
+    ],
+)
+def test_page_has_the_decisions_of_other_outputs(sample: SamplePrediction, model: Model, words: list[str]):
+    prediction = model.to_prediction({"probabilities": np.array([[0.7, 0.2, 0.1]]), OOD_SCORE: np.array([[0.5]])})
+    decided = SamplePrediction.of(prediction, sample.images, model)
+    lines = _block_lines(Block(prediction, None, "", decisions=decided.decisions))
+    assert [line[2].text for line in lines if len(line) == 3] == ["decision", *words]
+    page, blank = (build_result([variant], INPUT, NOW).page for variant in (decided, decided._replace(decisions={})))
+    assert page.PixelData != blank.PixelData
 
 
 def test_malformed_dates_times_and_sex_are_normalised_or_blanked(release: Path, write_study: WriteStudy):
