@@ -239,6 +239,12 @@ def read_values(path: Path, input: Input, frame: int = 0, *, reserve: ReserveMem
         return _to_measured_values(path, _open_and_load(path, input, frame, reserve), input)
 
 
+def digest_decoded_dicom(path: Path) -> str:
+    """Hash what a DICOM file shows, however it is compressed. Raise UnreadableData if it cannot be decoded."""
+    with _translate_errors(path):
+        return dicom.digest_frames(path, _with_size_limit(lambda _: None))
+
+
 def _to_8bit_image(path: Path, image: Image.Image, input: Input) -> Image.Image:
     return _convert_mode(_remove_transparency(path, image), input)
 

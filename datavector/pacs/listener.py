@@ -45,6 +45,11 @@ MAX_BACKOFF_DOUBLINGS = 5  # how often RETRY_SECONDS doubles for such an object;
 # code, so do not reword them.
 INTERRUPTED = "the transfer broke off; send the whole study again"
 LATE_IMAGES = "images came after the last answer; send the whole study again"
+CORRECTED_PART = "a part of the study was corrected; send the whole study again"
+
+DELETED_IMAGES_HINT = (
+    "If images were deleted from this study, tell your administrator: the server's log has the remedy."
+)
 
 
 class _NotStoredYet(TryAgain):
@@ -150,6 +155,7 @@ class _Listener:
         if not primary and not lacks_series:
             logger.info("skipped files without primary images, such as localizers, screen captures or reports")
             return
+        await asyncio.to_thread(inventory.content.update, images)
         # Compare with all files, because an image that was primary earlier may count as a localizer now.
         has_all_earlier_images = earlier_instances <= {file.stem for file in files}
         if not has_all_earlier_images or not await asyncio.to_thread(inventory.covers_requests, study, images):
@@ -158,23 +164,31 @@ class _Listener:
                 "if images were deleted from it, remove %s first",
                 inventory.path,
             )
-            if present_instances - earlier_instances:
-                await self._send_result(study, files, images, refusal=LATE_IMAGES)
+            if inventory.content.is_outdated:
+                await self._send_result(study, files, images, inventory, refusal=CORRECTED_PART)
+            elif present_instances - earlier_instances:
+                await self._send_result(study, files, images, inventory, refusal=LATE_IMAGES)
         elif self._settings.require_release and self._studies.is_interrupted(study):
-            if present_instances != earlier_instances:
-                await self._send_result(study, files, images, refusal=INTERRUPTED)
+            if present_instances != earlier_instances or inventory.content.is_outdated:
+                await self._send_result(study, files, images, inventory, refusal=INTERRUPTED)
         else:
-            await self._send_result(study, files, images)
+            await self._send_result(study, files, images, inventory)
             inventory.requests.clear()
         inventory.add(primary)
+        inventory.content.is_outdated = False
         await asyncio.to_thread(inventory.write)
 
-    async def _send_result(self, study: Path, files: Files, images: Headers, refusal: str = "") -> None:
+    async def _send_result(
+        self, study: Path, files: Files, images: Headers, inventory: Inventory, refusal: str = ""
+    ) -> None:
         """Send the prediction, or "no answer" for the reason `refusal`, unless the PACS already has that result."""
         results = self._studies.results
         version = self._models.version_of(self._settings.model)
         await self._require_valid(version)
+        content = inventory.content
         request = request_digest(study, images)
+        if content.revision:
+            request = digest([request, content.revision])
         record = await asyncio.to_thread(results.find, request, version)
         if not _has_page(record):
             study_prediction = (
@@ -187,9 +201,16 @@ class _Listener:
             record = await asyncio.to_thread(results.find, request, study_prediction.version)
         if _has_page(record):
             logger.info("skipped a study that %s has already classified", version)
+            if not (refusal or content.pixels):  # an older release did not record which images the model saw
+                await asyncio.to_thread(content.watch, images)
             return
+        await asyncio.to_thread(content.watch, study_prediction.seen_files)
         if await asyncio.to_thread(list_files, study) != files:
             raise _StillArriving
+        await asyncio.to_thread(inventory.write)  # a retry needs the same revision
+        replaced = []
+        if study_prediction.seen_files or content.is_outdated:  # otherwise the earlier scores stay valid
+            replaced = await asyncio.to_thread(results.predecessors, study, request, study_prediction.version)
         if record and record.state == "sent":  # the PACS has the report, and needs only the page
             self._settled.setdefault(study, {}).update({uid: Response(Outcome.STORED) for _, _, uid in record.objects})
         if record and record.state == "unconfirmed":
@@ -200,7 +221,7 @@ class _Listener:
         image_count_text = format_count(len(images), "image")
         try:
             result = await asyncio.to_thread(
-                build_result, study_prediction.samples, study_prediction.input, now, request
+                build_result, study_prediction.samples, study_prediction.input, now, request, replaced
             )
         except DataError as error:
             logger.error("no result can be written for a study of %s: %s", image_count_text, error)
@@ -278,7 +299,8 @@ def _has_page(record: ResultRecord | None) -> bool:
 
 
 def _no_prediction(reason: str, version: str, images: Headers) -> StudyPrediction:
-    sample = SamplePrediction({"error": reason, "version": version}, [(min(images), 0)])
+    hint = DELETED_IMAGES_HINT if reason in (LATE_IMAGES, CORRECTED_PART) else ""
+    sample = SamplePrediction({"error": reason, "version": version}, [(min(images), 0)], warning=hint)
     # The input specification is a dummy: without a prediction, no image is decoded.
     return StudyPrediction([sample], Input(1, (0, 0, 0), (1, 1, 1)))
 

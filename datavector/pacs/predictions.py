@@ -6,6 +6,7 @@ In a case's prediction, `images` lists the images, and `decided_by` names the on
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import NamedTuple, TypedDict, final
 
 from datavector.artifacts.base_model import Input
@@ -86,3 +87,8 @@ class StudyPrediction(NamedTuple):
     def version(self) -> str:
         """The model's version."""
         return self.samples[0].prediction["version"]
+
+    @property
+    def seen_files(self) -> set[Path]:
+        """The files on which the model has run."""
+        return {file for sample in self.samples if "error" not in sample.prediction for file, _ in sample.images}

@@ -40,7 +40,7 @@ from numpy.typing import NDArray
 from pydicom import DataElement, Dataset, dcmread
 from pydicom.sr.codedict import codes
 from pydicom.sr.coding import Code
-from pydicom.uid import SecondaryCaptureImageStorage
+from pydicom.uid import EnhancedSRStorage, SecondaryCaptureImageStorage
 
 from datavector.artifacts.base_model import Input
 from datavector.data import (
@@ -55,8 +55,10 @@ from datavector.errors import DataErrorCode
 from datavector.pacs.copy_patient_attributes import KEYWORDS, copy_identification, placeholder_identification
 from datavector.pacs.predictions import SamplePrediction
 from datavector.pacs.result_page import THUMBNAIL_SIZE, Block, draw_page
+from datavector.pacs.study_spool import ResultRecord
 from datavector.release.formatting import without_aliases
 from datavector.release.inference.prediction_types import RawPrediction
+from datavector.utils.console import format_list
 
 SCHEME = "99DATAVECTOR"
 # SNOMED CT codes.
@@ -76,7 +78,13 @@ class Result(NamedTuple):
     page: Dataset
 
 
-def build_result(samples: Sequence[SamplePrediction], input: Input, now: datetime, request_digest: str = "") -> Result:
+def build_result(
+    samples: Sequence[SamplePrediction],
+    input: Input,
+    now: datetime,
+    request_digest: str = "",
+    replaced: Sequence[ResultRecord] = (),
+) -> Result:
     """Build the report and the page for a study.
 
     Args:
@@ -85,6 +93,7 @@ def build_result(samples: Sequence[SamplePrediction], input: Input, now: datetim
         now: in UTC. Both objects show it, because a study may get several results.
         request_digest: identifies the input. The same digest and model give the same UIDs, so the PACS stores a
             repeated result only once. If it is empty, the UIDs are random.
+        replaced: the study's earlier results that this one replaces, oldest first.
     Raises:
         DataError: a file is not DICOM, or lacks its UIDs.
     """
@@ -98,8 +107,10 @@ def build_result(samples: Sequence[SamplePrediction], input: Input, now: datetim
         if element.keyword == "ReferencedSOPInstanceUID":
             item.ReferencedSOPClassUID = sop_classes[element.value]
 
-    result = Result(_build_report(samples, headers), _build_page(samples, headers, input, now))
+    result = Result(_build_report(samples, headers), _build_page(samples, headers, input, now, replaced))
     result.report.walk(restore_sop_class)
+    if predecessors := _reference_reports(replaced):
+        result.report.PredecessorDocumentsSequence = predecessors
     for kind, dataset in result._asdict().items():
         dataset.SeriesDescription = f"DataVector {now:%Y-%m-%d %H:%M} UTC: research only"
         if request_digest:
@@ -107,6 +118,32 @@ def build_result(samples: Sequence[SamplePrediction], input: Input, now: datetim
         source = dcmread(samples[0].images[0][0], force=True, stop_before_pixels=True, specific_tags=list(KEYWORDS))
         copy_identification(source, dataset)
     return result
+
+
+def _reference_reports(records: Sequence[ResultRecord]) -> list[Dataset]:
+    """Refer to the structured reports of some results, by study, series and instance (PS3.3, table C.17-3)."""
+    references = []
+    for record in records:
+        for sop_class, series_uid, instance_uid in record.objects:
+            if sop_class != EnhancedSRStorage:
+                continue
+            instance = Dataset()
+            instance.ReferencedSOPClassUID = sop_class
+            instance.ReferencedSOPInstanceUID = instance_uid
+            series = Dataset()
+            series.SeriesInstanceUID = series_uid
+            series.ReferencedSOPSequence = [instance]
+            study = Dataset()
+            study.StudyInstanceUID = record.study
+            study.ReferencedSeriesSequence = [series]
+            references.append(study)
+    return references
+
+
+def _describe_replaced(records: Sequence[ResultRecord]) -> str:
+    """Name earlier results by the time that their series descriptions have, the latest first."""
+    times = [f"{datetime.fromisoformat(record.time):%Y-%m-%d %H:%M} UTC" for record in reversed(records)]
+    return f"This replaces the {'results' if len(times) > 1 else 'result'} of {format_list(times)}." if times else ""
 
 
 def make_repeatable(dataset: Dataset, created: datetime, *names: str) -> None:
@@ -259,7 +296,11 @@ def _private_code(name: str, meaning: str) -> CodedConcept:
 
 
 def _build_page(
-    samples: Sequence[SamplePrediction], headers: Mapping[Path, Dataset], input: Input, now: datetime
+    samples: Sequence[SamplePrediction],
+    headers: Mapping[Path, Dataset],
+    input: Input,
+    now: datetime,
+    replaced: Sequence[ResultRecord],
 ) -> Dataset:
     blocks = []
     notes = []
@@ -282,8 +323,11 @@ def _build_page(
     model = samples[0].prediction["version"]
     intended_use = max(sample.intended_use for sample in samples)  # a sample without a prediction has none
     warning = max(sample.warning for sample in samples)
-    pixels = draw_page(model, now, blocks, notes, intended_use, warning)
+    replacement = _describe_replaced(replaced)
+    pixels = draw_page(model, now, blocks, notes, intended_use, [replacement, warning])
     page = make_page(next(iter(headers.values())), pixels, model)
+    if replacement:
+        page.ImageComments = replacement
     if any(header.get("BurnedInAnnotation") != "NO" for header in headers.values()):
         page.BurnedInAnnotation = "YES"  # the source images may show the patient's name
     return page

@@ -62,7 +62,7 @@ def draw_page(
     blocks: Sequence[Block],
     notes: Sequence[str],
     intended_use: str = "",
-    warning: str = "",
+    warnings: Sequence[str] = (),
 ) -> NDArray[np.uint8]:
     """Render the page: uint8, shape (height, width, 3).
 
@@ -72,7 +72,7 @@ def draw_page(
     lines = [*_heading(version), (Text(MARGIN, f"Computed on {now:%Y-%m-%d at %H:%M} UTC.", GREY, 15),), ()]
     if intended_use:
         lines += [(Text(MARGIN, describe_intended_use(intended_use)),), ()]
-    if warning:
+    for warning in filter(None, warnings):
         lines += [(Text(MARGIN, warning, YELLOW),), ()]
     thumbnails = dict[int, NDArray[np.uint8]]()
     for block in blocks[:MAX_BLOCKS]:

@@ -12,7 +12,7 @@ import json
 import shutil
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from datavector.data import (
@@ -23,6 +23,7 @@ from datavector.data import (
 )
 from datavector.errors import DataError, ReleaseError, UnreadableData
 from datavector.labels import LABEL_SEPARATOR
+from datavector.pacs.study_content import StudyContent
 from datavector.pacs.study_spool import ResultLog, digest
 from datavector.utils.fs import reject_newer_format, write_json
 from datavector.utils.names import fold_case
@@ -78,11 +79,13 @@ class Inventory:
     Attributes:
         images: the digests of their SOPInstanceUIDs, by the digest of their SeriesDescription.
         requests: the `request_digest` values of results from DataVector 0.13, which kept no inventory.
+        content: what the images showed, and whose they were; empty if an older release has processed them.
     """
 
     path: Path
     images: dict[str, list[str]] = field(default_factory=dict)
     requests: list[str] = field(default_factory=list)
+    content: StudyContent = field(default_factory=StudyContent)
 
     @classmethod
     def read(cls, folder: Path, study: str) -> Inventory:
@@ -92,12 +95,13 @@ class Inventory:
         try:
             content = json.loads(path.read_bytes())
             reject_newer_format(path, content, FORMAT, ReleaseError)
-            return cls(path, content["images"], content["requests"])
-        except (ValueError, KeyError, AttributeError) as error:
+            return cls(path, content["images"], content["requests"], StudyContent(**content.get("content", {})))
+        except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise DataError(f"{path} is damaged", remedy="remove it, then send the whole study again") from error
 
     def write(self) -> None:
-        write_json(self.path, {"format": FORMAT, "images": self.images, "requests": self.requests})
+        fields = {"images": self.images, "requests": self.requests, "content": asdict(self.content)}
+        write_json(self.path, {"format": FORMAT, **fields})
 
     def instances(self, series: str) -> set[str]:
         """The known images: those of the configured series, or all."""

@@ -22,6 +22,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from itertools import takewhile
 from pathlib import Path
 from threading import Lock
 from typing import TYPE_CHECKING, NamedTuple
@@ -248,6 +249,7 @@ class ResultLog:
         self.path = folder / "results.jsonl"
         self._offset = 0  # up to which the log has been read
         self._by_request = dict[tuple[str, str], ResultRecord]()
+        self._by_study = dict[str, dict[tuple[str, str], ResultRecord]]()  # by folder name, oldest first
         self._revoked = set[str]()
 
     def _read_records(self, offset: int = 0) -> Iterator[tuple[int, ResultRecord]]:
@@ -295,6 +297,13 @@ class ResultLog:
         self._read_new_records()
         return self._by_request.get((request_digest, version))
 
+    def predecessors(self, study: Path, request_digest: str, version: str) -> list[ResultRecord]:
+        """Return the results that the PACS has, or may have, for a study from before this one, oldest first."""
+        self._read_new_records()
+        records = [*self._by_study.get(study.name, {}).values()]
+        earlier = takewhile(lambda record: (record.asked, record.version) != (request_digest, version), records)
+        return [record for record in earlier if record.state != "refused"]
+
     def is_revoked(self, version: str) -> bool:
         """Return whether a version has been revoked, possibly by another process."""
         self._read_new_records()
@@ -307,6 +316,7 @@ class ResultLog:
                 self._revoked.add(record.version)
             else:
                 self._by_request[record.asked, record.version] = record
+                self._by_study.setdefault(digest([record.study]), {})[record.asked, record.version] = record
 
 
 def object_uids(dataset: Dataset) -> list[str]:

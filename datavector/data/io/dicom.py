@@ -399,6 +399,23 @@ def read_8bit_image(path: Path, frame: int, reserve: Callable[[int], None], head
     return image if size is None else image.resize(size, BILINEAR)
 
 
+def digest_frames(path: Path, reserve: Callable[[int], None]) -> str:
+    """Hash all decoded frames with their display windows. Lossless transcoding does not change the result."""
+    header = read_header(path)
+    is_grey = str(header.get("PhotometricInterpretation")).startswith("MONOCHROME")
+    read = read_values if is_grey else read_8bit_image
+    digest = hashlib.sha256()
+    for index in range(_frame_count(header)):
+        pixels = np.ascontiguousarray(read(path, index + 1, reserve, header))
+        digest.update(repr(pixels.shape).encode())
+        digest.update(pixels.data)
+        if is_grey:
+            with suppress(ValueError, TypeError):  # a malformed window, which a model of raw intensities ignores
+                _, window = describe_rendering(frame_header(header, index))
+                digest.update(repr((str(header.PhotometricInterpretation), window)).encode())
+    return digest.hexdigest()[:32]
+
+
 def read_header(path: Path) -> Any:
     """Read all elements of a file except the pixel data."""
     return _dcmread_checked(path, stop_before_pixels=True)

@@ -100,7 +100,13 @@ class Pacs:
     def scored_images(self) -> list[set[str]]:
         """Return the image UIDs that each structured report with scores references."""
         reports = [result for result in self.results() if attribute_values(result, "NumericValue")]
-        return [set(attribute_values(report, "ReferencedSOPInstanceUID")) for report in reports]
+        return [set(attribute_values(report, "ReferencedSOPInstanceUID")) - predecessors(report) for report in reports]
+
+
+def predecessors(report: Dataset) -> set[str]:
+    """The UIDs of the reports that a report replaces."""
+    studies = report.get("PredecessorDocumentsSequence", ())
+    return {uid for study in studies for uid in attribute_values(study, "ReferencedSOPInstanceUID")}
 
 
 def attribute_values(dataset: Dataset, keyword: str) -> list[str]:
