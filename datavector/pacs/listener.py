@@ -31,6 +31,7 @@ from datavector.pacs.study_completeness import (
     start_inventories,
 )
 from datavector.pacs.study_spool import Files, ResultRecord, StudySpool, digest, list_files, object_uids, open_spool
+from datavector.release.inference.outcome import FAILED
 from datavector.utils.console import format_count
 
 logger = logging.getLogger(__name__)
@@ -73,6 +74,9 @@ class Predictor(Protocol):
             DataError: these files can never be classified, unless the error `is_transient`. After a transient error
                 or any other exception, the listener tries again.
         """
+
+    def count_study(self, prediction: StudyPrediction) -> None:
+        """Count a new result in the metrics."""
 
 
 async def run_listener(settings: ArchiveSettings, models: Predictor) -> None:
@@ -225,7 +229,10 @@ class _Listener:
             )
         except DataError as error:
             logger.error("no result can be written for a study of %s: %s", image_count_text, error)
+            self._models.count_study(study_prediction._replace(outcome=FAILED))
             return
+        if record is None:  # a retry runs the model again, but is no further result
+            self._models.count_study(study_prediction)
         objects = [object_uids(dataset) for dataset in result]
         study_uid = str(result.page.StudyInstanceUID)
         record = ResultRecord(
@@ -241,6 +248,8 @@ class _Listener:
         prediction = study_prediction.samples[0].prediction
         if "error" in prediction:
             logger.warning("a study of %s gets no score: %s", image_count_text, prediction["error"])
+        elif study_prediction.outcome.status == "out_of_distribution":
+            logger.warning("%s finds a study of %s out of distribution", study_prediction.version, image_count_text)
         elif record.state == "sent":
             logger.info("%s classified a study of %s", study_prediction.version, image_count_text)
 

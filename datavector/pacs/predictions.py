@@ -11,6 +11,7 @@ from typing import NamedTuple, TypedDict, final
 
 from datavector.artifacts.base_model import Input
 from datavector.data import ImageRef, InputWarning, warn_of_unreadable
+from datavector.release.inference.outcome import FAILED, ResultOutcome
 from datavector.release.inference.predict import Model
 from datavector.release.inference.prediction_types import RawPrediction, with_warnings
 from datavector.release.inference.result_text import describe_decision, summarize
@@ -77,11 +78,13 @@ class StudyPrediction(NamedTuple):
     Attributes:
         input: the model's input specification.
         unreadable: the number of selected images that could not be decoded.
+        outcome: of the study as a whole.
     """
 
     samples: Sequence[SamplePrediction]
     input: Input
     unreadable: int = 0
+    outcome: ResultOutcome = FAILED
 
     @property
     def version(self) -> str:

@@ -13,6 +13,7 @@ from tritonclient.grpc import service_pb2 as messages
 from datavector.errors import DataVectorError, NotFound, NotReady, UsageError
 from datavector.serving.auth import TOKEN_REQUIRED_MESSAGE, Certificate, Tokens
 from datavector.serving.memory_budget import MEBIBYTE
+from datavector.serving.metrics import PREDICTIONS
 from datavector.serving.model_pool import ModelPool
 from datavector.serving.v2_protocol import (
     EXTENSIONS,
@@ -117,14 +118,17 @@ async def _dispatch(models: ModelPool, name: str, request: Any) -> dict[str, Any
 
 async def _infer(models: ModelPool, request: Any) -> dict[str, Any]:
     served = models.find(request.model_name, request.model_version)
-    tensor = only_input(request.inputs)
-    numbers = getattr(tensor.contents, CONTENT_FIELDS.get(tensor.datatype, "uint_contents"))
-    data = memoryview(request.raw_input_contents[0]) if request.raw_input_contents else np.array(numbers)
-    images = parse_images(tensor.name, tensor.datatype, list(tensor.shape), data, served.model.input)
-    # Triton's classification extension: the number of top classes to return per output; 0 for raw values.
-    top_k_by_output = {output.name: output.parameters["classification"].int64_param for output in request.outputs}
-    requested = resolve_outputs(top_k_by_output, served.model)
-    outputs = select_outputs(await models.infer(served, images), requested, served.model)
+    with PREDICTIONS.counting_failure(served.version, "v2_grpc"):
+        tensor = only_input(request.inputs)
+        numbers = getattr(tensor.contents, CONTENT_FIELDS.get(tensor.datatype, "uint_contents"))
+        data = memoryview(request.raw_input_contents[0]) if request.raw_input_contents else np.array(numbers)
+        images = parse_images(tensor.name, tensor.datatype, list(tensor.shape), data, served.model.input)
+        # Triton's classification extension: the number of top classes to return per output; 0 for raw values.
+        top_k_by_output = {output.name: output.parameters["classification"].int64_param for output in request.outputs}
+        requested = resolve_outputs(top_k_by_output, served.model)
+        all_outputs = await models.infer(served, images)
+    served.count("v2_grpc", all_outputs)
+    outputs = select_outputs(all_outputs, requested, served.model)
     return {
         "model_name": served.name,
         "model_version": served.version,

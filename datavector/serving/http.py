@@ -31,6 +31,7 @@ from datavector.release.inference.prediction_types import RawPrediction
 from datavector.release.inference.results import to_result
 from datavector.serving.auth import Tokens
 from datavector.serving.memory_budget import MEBIBYTE, in_thread
+from datavector.serving.metrics import PREDICTIONS
 from datavector.serving.middleware import JsonLineResponse, RequestGate
 from datavector.serving.model_pool import ModelPool, client_errors
 from datavector.serving.openapi import OPENAPI_PATH, PREDICT_PATH, describe_api
@@ -137,8 +138,10 @@ class ApiHandlers:
         served = self._models.find(**request.path_params)
         length = read_number(request.headers.get(HEADER_LENGTH), f"{HEADER_LENGTH} is a number of bytes")
         body = await read_body(request, self._max_request_mib)
-        inference_request = await to_thread(parse_request, body, length or None, served.model)
-        outputs = await self._models.infer(served, inference_request.images)
+        with PREDICTIONS.counting_failure(served.version, "v2_http"):
+            inference_request = await to_thread(parse_request, body, length or None, served.model)
+            outputs = await self._models.infer(served, inference_request.images)
+        served.count("v2_http", outputs)
         content, headers = encode_response(served.name, served.model, inference_request, outputs)
         return Response(content, headers=headers)
 

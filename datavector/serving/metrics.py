@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
+from datavector.serving.prediction_metrics import PredictionMetrics
+
 # Dashboards rely on the metric names, so older words remain in them: "answers" are responses, and a "look" is a poll.
 METRICS = CollectorRegistry()
 RESPONSES = Counter("datavector_serving_answers", "HTTP responses, by status code.", ["code"], registry=METRICS)
@@ -26,3 +28,5 @@ LAST_POLL = Gauge(
     "When the release folder was last polled, in Unix time. A revocation takes effect at the next poll.",
     registry=METRICS,
 )
+PREDICTIONS = PredictionMetrics()
+METRICS.register(PREDICTIONS)

@@ -27,6 +27,7 @@ from datavector.errors import DataError, DataErrorCode, NotFound, NotReady, Unre
 from datavector.labels import Classes
 from datavector.pacs.predictions import SamplePrediction, StudyPrediction
 from datavector.release import IMAGE_WEIGHTS
+from datavector.release.inference.outcome import ResultOutcome, read_outcomes, study_outcome
 from datavector.release.inference.predict import Model, adjust_for_prevalence
 from datavector.release.inference.prediction_types import RawPrediction, with_warnings
 from datavector.release.inference.prevalence import Prevalence
@@ -37,7 +38,8 @@ from datavector.serving.memory_budget import (
     in_thread,
     max_batch_size,
 )
-from datavector.serving.metrics import IMAGES, MODEL_SECONDS
+from datavector.serving.metrics import IMAGES, MODEL_SECONDS, PREDICTIONS
+from datavector.serving.prediction_metrics import Route
 from datavector.serving.request_files import UploadedFile, as_file, as_files, unpack
 from datavector.utils.console import format_count
 from datavector.utils.cpu_memory import available_cores
@@ -111,6 +113,10 @@ class ServedModel:
     @property
     def version(self) -> str:
         return self.model.version
+
+    def count(self, route: Route, outputs: Outputs) -> None:
+        """Count the results of one request in the metrics."""
+        PREDICTIONS.count(self.version, route, read_outcomes(self.model, outputs))
 
     async def infer(self, images: NDArray[Any]) -> Outputs:
         """Queue images of one shape for the next batch, and return the model's outputs for them.
@@ -255,6 +261,7 @@ class ModelPool:
 
     def activate(self, served: ServedModel) -> None:
         """Serve a release from now on. Requests that are queued for the previous version still run on that one."""
+        PREDICTIONS.track(served.name, served.version, served.model.labels)
         self.served[served.name] = served
         self.ended.pop(served.name, None)
 
@@ -267,20 +274,23 @@ class ModelPool:
         served = self.served.pop(name)
         served.end_reason = self.ended[name] = f"{served.version} {reason}"
 
-    async def classify(self, image: bytes | bytearray, name: str = "", frame: int = 0) -> RawPrediction:
+    async def classify(
+        self, image: bytes | bytearray, name: str = "", frame: int = 0, *, route: Route = "http"
+    ) -> RawPrediction:
         """Classify one image file with an image-level model.
 
         Raises:
             UnreadableData: the file is not an image that the model accepts.
         """
         served = self.find(name)
-        with as_file(image) as path:
+        with PREDICTIONS.counting_failure(served.version, route), as_file(image) as path:
             async with self._decoding:  # seeking in some formats decodes the earlier frames
                 width, height = await in_thread(_size, path, frame)
             async with self._memory.reserve(estimate_bytes(1, height, width, served.model.input)):
                 async with self._decoding:
                     pixels, warnings = await in_thread(_decode, path, served.model.input, frame)
                 outputs = await served.infer(pixels[None])
+        served.count(route, outputs)
         return self._add_server_fields(served, with_warnings(served.model.to_prediction(outputs), warnings))
 
     async def load_for_display(
@@ -304,7 +314,13 @@ class ModelPool:
         return images
 
     async def classify_case(
-        self, served: ServedModel, uploads: Sequence[UploadedFile], max_request_mib: int, series: str = ""
+        self,
+        served: ServedModel,
+        uploads: Sequence[UploadedFile],
+        max_request_mib: int,
+        series: str = "",
+        *,
+        route: Route = "http",
     ) -> CaseResult:
         """Classify uploaded files as one case. The prediction calls files by their uploaded names.
 
@@ -317,7 +333,7 @@ class ModelPool:
         """
         model = served.model
         async with AsyncExitStack() as reservation:
-            with ExitStack() as temporary_files:
+            with PREDICTIONS.counting_failure(served.version, route), ExitStack() as temporary_files:
                 async with self._opening:
                     files = await in_thread(unpack, uploads, max_request_mib)
                     names = await in_thread(temporary_files.enter_context, as_files(files))
@@ -338,6 +354,7 @@ class ModelPool:
                     async with self._decoding:
                         case = await in_thread(dataset.load_case, model.input)
             outputs = await served.infer(case.images)
+        served.count(route, outputs)
         prediction = model.to_prediction(outputs, [(names[path], frame) for path, frame in case.pictures])
         prediction = with_warnings(prediction, dataset.input_warnings(case))
         client_names = {path: name or "the file" for path, name in names.items()}
@@ -366,6 +383,7 @@ class ModelPool:
             for path, frame in dataset.image_refs
         ]
         predictions = list[SamplePrediction]()
+        outcomes = list[ResultOutcome]()
         errors = list[UnreadableData]()
         side = dataset.max_side(model.input)
         for sample in [dataset] if is_case_level else single_images:
@@ -381,6 +399,7 @@ class ModelPool:
             except UnreadableData as error:
                 errors.append(error)
                 continue
+            outcomes += read_outcomes(model, outputs)
             names = [(str(path), frame) for path, frame in case.pictures]
             prediction = self._add_server_fields(served, model.to_prediction(outputs, names if is_case_level else ()))
             prediction = with_warnings(prediction, sample.input_warnings(case))
@@ -395,7 +414,13 @@ class ModelPool:
         prediction["left_out"] = [*prediction["left_out"], *notes]
         predictions = [entry.beside_unreadable(len(errors)) for entry in predictions]
         decoded_count = sum(len(entry.images) for entry in predictions)
-        return StudyPrediction(predictions, model.input, unreadable=len(dataset.image_refs) - decoded_count)
+        return StudyPrediction(
+            predictions, model.input, len(dataset.image_refs) - decoded_count, study_outcome(outcomes)
+        )
+
+    def count_study(self, prediction: StudyPrediction) -> None:
+        """Count a new result for the PACS in the metrics."""
+        PREDICTIONS.count(prediction.version, "pacs", [prediction.outcome])
 
     def _add_server_fields(self, served: ServedModel, prediction: RawPrediction) -> RawPrediction:
         """Add the prevalence adjustment, the thresholds and the time of confirmation to a prediction."""

@@ -86,12 +86,14 @@ class PredictionPage:
         if model.classes.is_case_level:
             if frame:
                 raise HTTPException(400, f"{served.name} classifies a whole case: leave the frame number empty.")
-            prediction, image_weights = await self._models.classify_case(served, files, self._max_request_mib)
+            prediction, image_weights = await self._models.classify_case(
+                served, files, self._max_request_mib, route="web"
+            )
             sources = [(image["image"], image["frame"]) for image in prediction["images"]]
         else:
             if len(files) > 1:
                 raise HTTPException(400, f"{served.name} takes one image: choose one file.")
-            prediction = await self._models.classify(files[0].content, served.name, frame)
+            prediction = await self._models.classify(files[0].content, served.name, frame, route="web")
             image_weights = np.ones((1, len(model.labels)), dtype=np.float32)
             sources = [(files[0].name, frame)]
         result = to_result(prediction, model)

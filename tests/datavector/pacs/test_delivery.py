@@ -12,8 +12,10 @@ from pydicom.uid import SecondaryCaptureImageStorage
 
 from datavector.pacs import listener as listener_module
 from datavector.pacs.study_spool import ResultLog
+from datavector.serving.prediction_metrics import PredictionMetrics
 from tests.datavector.pacs.conftest import WriteStudy
 from tests.datavector.pacs.pacs import attribute_values, deliver, revoke_results, running_listener
+from tests.datavector.serving.test_prediction_metrics import total
 
 pytestmark = pytest.mark.slow
 
@@ -155,3 +157,17 @@ async def test_rejection_note_references_only_objects_that_pacs_stored(
     await asyncio.to_thread(revoke_results, listener_settings, version)
     (note,) = (result for result in pacs.results() if result.Modality == "KO")
     assert set(attribute_values(note, "ReferencedSOPInstanceUID")) == {page.SOPInstanceUID}
+
+
+async def test_metrics_count_each_study_once(
+    pacs, listener_settings, tiny_release, write_study: WriteStudy, monkeypatch
+):
+    metrics = PredictionMetrics()
+    monkeypatch.setattr("datavector.serving.model_pool.PREDICTIONS", metrics)
+    monkeypatch.setattr("datavector.serving.prediction_metrics.REQUESTS_PER_STEP", 1)
+    pacs.status = respond("OT", 0xA700, times=1)
+    pacs.open()
+    *paths, late = write_study()
+    async with running_listener(listener_settings, tiny_release):
+        await deliver(pacs, listener_settings, paths, paths, [late])
+    assert [total(metrics.collect(), route="pacs", status=status) for status in ("classified", "failed")] == [1, 1]
