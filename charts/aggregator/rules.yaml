@@ -470,6 +470,49 @@ groups:
             certificate, or an outage. Meanwhile, ask the aggregator's team whether the model is valid, or stop using it.
           runbook: docs/troubleshooting.md#serving
 
+  # Both charts have this group. The counters move in steps of 20 requests.
+  - name: datavector-predictions
+    rules:
+      - alert: DataVectorManyRefusals
+        expr: >-
+          (sum by (namespace, job, model, route)
+          (increase(datavector_serving_results_total{status!="classified"}[6h])) >= 10)
+          / sum by (namespace, job, model, route) (increase(datavector_serving_results_total{}[6h])) > 0.25
+        labels: {severity: warning}
+        annotations:
+          summary: A model refuses many of its inputs.
+          description: >-
+            In 6 hours, {{ $value | humanizePercentage }} of the inputs to {{ $labels.model }} over {{ $labels.route }}
+            in namespace {{ $labels.namespace }} were out of distribution or failed, and got no decision. Ask whether a
+            scanner, an export or a forwarding rule has changed. `datavector predict --format table` on one of the
+            images gives the reason.
+          runbook: docs/monitoring.md#many-refusals
+      - alert: DataVectorPositiveShareChanged
+        # Compares the last 3 days with the 28 before. For x positives of n, Anscombe's asin(sqrt((x + 3/8) / (n + 3/4)))
+        # has the standard error 0.5 / sqrt(n), whatever the share. The limit is 3.5 standard errors of the difference,
+        # and at least 0.1 (from 10% to 17%), so that a busy server does not alert on a slight change.
+        expr: >-
+          abs(asin(sqrt((0.375 + sum by (namespace, job, model, version, class)
+          (increase(datavector_serving_decisions_total{decision="positive"}[3d])))
+          / (0.75 + sum by (namespace, job, model, version, class)
+          (increase(datavector_serving_decisions_total{decision!="no_decision"}[3d])))))
+          - asin(sqrt((0.375 + sum by (namespace, job, model, version, class)
+          (increase(datavector_serving_decisions_total{decision="positive"}[28d] offset 3d)))
+          / (0.75 + sum by (namespace, job, model, version, class)
+          (increase(datavector_serving_decisions_total{decision!="no_decision"}[28d] offset 3d))))))
+          > 0.1 > 3.5 * 0.5 * sqrt(1 / sum by (namespace, job, model, version, class)
+          (increase(datavector_serving_decisions_total{decision!="no_decision"}[3d]))
+          + 1 / sum by (namespace, job, model, version, class)
+          (increase(datavector_serving_decisions_total{decision!="no_decision"}[28d] offset 3d)))
+        labels: {severity: warning}
+        annotations:
+          summary: The share of positive decisions has left this server's baseline.
+          description: >-
+            In the last 3 days, {{ $labels.version }} in namespace {{ $labels.namespace }} was positive for
+            {{ $labels.class }} clearly more or less often than before, so its decisions may be wrong. Ask whether a
+            scanner, its software or the patients have changed, and run `datavector evaluate` on recent labelled images.
+          runbook: docs/monitoring.md#changed-share-of-positives
+
   # No `for`: the alerts name the instance, and the Pods of an agent in mode cronjob live for minutes.
   - name: datavector-certificates
     rules:

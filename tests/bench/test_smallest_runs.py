@@ -53,6 +53,7 @@ SMALLEST = {
     "models.recipes": (f"{RUNS} --recipes default", {}, "default"),
     "recorded": ("{data}/skin-sites-224 --chart {data}/chart.png", {}, "Verdict"),
     "privacy.release_leak": (f"{RUNS} --hospitals north --recipes default", {}, "+0.000"),
+    "safeguards.positive_share": (f"{RECORDED} --draws 1", {}, "False alarms"),
     "safeguards.result_screening": (f"{RECORDED} --draws 1", {}, "Honest left out"),
     "speed.runtimes": ("{release} {image}", {"SIZES": [(60, 40)]}, "largest difference"),
     "safeguards.screening": ("{data}/knee --size 42 --draws 1", {"REFERENCE_IMAGES": 40}, "Honest excluded"),

@@ -42,6 +42,11 @@ def test_promtool_rule_tests_pass(tool: Callable[[str], str]):
     run(tool("promtool"), "test", "rules", *RULE_TEST_FILES)
 
 
+def test_agent_chart_has_the_same_alerts_on_predictions():
+    (group,) = yaml.safe_load((ROOT / "charts/agent/rules.yaml").read_text())["groups"]
+    assert group in yaml.safe_load(RULES.read_text())["groups"]
+
+
 @pytest.mark.parametrize("name", NAMES)
 def test_every_alert_has_a_firing_and_a_silent_test_case(name: str):
     expected = [
