@@ -16,6 +16,7 @@ from agent.metrics import Metrics as AgentMetrics
 from aggregator.cluster.metrics import OperatorMetrics
 from aggregator.receiver.metrics import Metrics
 from datavector.serving.metrics import METRICS as SERVING
+from tests.charts.rendering import AGENT, NAMESPACE, find, render
 from tests.monitoring.conftest import RULES
 
 pytestmark = pytest.mark.slow
@@ -45,6 +46,14 @@ def test_promtool_rule_tests_pass(tool: Callable[[str], str]):
 def test_agent_chart_has_the_same_alerts_on_predictions():
     (group,) = yaml.safe_load((ROOT / "charts/agent/rules.yaml").read_text())["groups"]
     assert group in yaml.safe_load(RULES.read_text())["groups"]
+
+
+def test_agent_chart_limits_its_alerts_to_its_namespace(helm: Path, tool: Callable[[str], str], tmp_path: Path):
+    spec = find(render(helm, "agent", {**AGENT, "prometheusRule": {"enabled": True}}), "PrometheusRule")["spec"]
+    for rule in spec["groups"][0]["rules"]:
+        assert rule["expr"].count("datavector_") == rule["expr"].count(f'namespace="{NAMESPACE}"')
+    (tmp_path / "rules.yaml").write_text(yaml.safe_dump(spec))
+    run(tool("promtool"), "check", "rules", "--lint-fatal", tmp_path / "rules.yaml")
 
 
 @pytest.mark.parametrize("name", NAMES)
