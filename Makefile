@@ -30,9 +30,9 @@ endif
 export TORCH_BACKEND ?= $(if $(PACKAGE_INDEX),,auto)
 
 # A worker for each core, and one for the time that others wait.
-test test-core test-all test-oldest test-recorded test-released test-rest test-core-properties test-live record e2e-api e2e-helm: export OMP_NUM_THREADS := 1
+test test-core test-all test-oldest test-newest test-recorded test-released test-rest test-core-properties test-live record e2e-api e2e-helm: export OMP_NUM_THREADS := 1
 
-.PHONY: install demo demo-cluster demo-cluster-empty demo-cluster-down e2e-demo test test-core test-all test-oldest test-recorded test-released test-rest test-core-properties test-live record e2e e2e-api e2e-helm e2e-node e2e-smoke e2e-upgrade check docs reference bench bench-gpu stubs crds values lock format clean
+.PHONY: install demo demo-cluster demo-cluster-empty demo-cluster-down e2e-demo test test-core test-all test-oldest test-newest test-recorded test-released test-rest test-core-properties test-live record e2e e2e-api e2e-helm e2e-node e2e-smoke e2e-upgrade check docs reference bench bench-gpu stubs crds values lock format clean
 
 demo: $(USABLE)         ## from images to one merged ONNX model, in minutes
 	@$(BIN)/datavector demo --output $(OUT)
@@ -75,6 +75,13 @@ test-oldest: $(READY)   ## make test with the oldest versions that pyproject.tom
 	.venv-oldest/bin/$(TESTS) $(QUICK)
 	@rm -rf .tests-$@
 	$(BIN)/python tests/tools/check_oldest.py --write
+
+test-newest: $(READY)   ## make test and the GPU's tests without the lock; due before a limit in pyproject.toml is raised
+	$(BIN)/uv venv --quiet --clear --python $(PYTHON) .venv-newest
+	$(BIN)/uv pip install --quiet --python .venv-newest --upgrade --editable '.[dev]'
+	.venv-newest/bin/$(TESTS) $(QUICK) --ignore=tests/gpu
+	.venv-newest/bin/$(TESTS) tests/gpu
+	@rm -rf .tests-$@
 
 test-recorded: $(READY) ## the part of test-released that runs no old code: every recording and interface snapshot
 	$(BIN)/$(TESTS) --dist=loadgroup $(RECORDED)
@@ -157,7 +164,7 @@ values: $(READY)        ## charts' values and tables of settings, from agent/set
 lock:                   ## the newest versions that pyproject.toml allows, with hashes, for development, CI and images
 	PYTHON=$(PYTHON) TORCH_BACKEND= sh images/install.sh .cache/lock uv
 	.cache/lock/bin/uv pip compile --quiet --universal --python-version 3.11 --extra dev --extra gpu --upgrade --generate-hashes \
-	  --no-annotate --no-header --output-file $(LOCK) pyproject.toml
+	  --constraints images/lock-limits.txt --no-annotate --no-header --output-file $(LOCK) pyproject.toml
 	.cache/lock/bin/python tests/tools/check_wheels.py
 
 INSTALL_LOG := .cache/install.log
@@ -182,4 +189,4 @@ $(READY): $(USABLE)
 	@touch $(KUBE)
 
 clean: $(if $(wildcard demo-cluster-out),demo-cluster-down)
-	rm -rf $(VENV) .venv-oldest .cache .tests-* build demo-out
+	rm -rf $(VENV) .venv-* .cache .tests-* build demo-out
