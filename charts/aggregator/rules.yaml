@@ -154,7 +154,7 @@ groups:
           description: >-
             The operator in namespace {{ $labels.namespace }} is paused until they are upgraded: nothing is merged, and
             withdrawn vectors are not erased. Install the CRDs of the operator's version (helm upgrade --install
-            --take-ownership datavector-crds charts/crds --namespace default).
+            --take-ownership datavector-crds charts/crds --namespace default; with Helm 4, add --force-conflicts).
           runbook: docs/upgrading.md#aggregator-in-kubernetes
       - alert: DataVectorReconcileFailing
         expr: >-

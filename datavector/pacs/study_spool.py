@@ -31,6 +31,7 @@ from pydicom import Dataset, dcmread
 
 from datavector.data import DATAVECTOR_MANUFACTURER
 from datavector.errors import ReleaseError, UsageError
+from datavector.release.personalised import release_of
 from datavector.utils.fs import claim_folder, fsync, locked
 
 if TYPE_CHECKING:
@@ -305,9 +306,9 @@ class ResultLog:
         return [record for record in earlier if record.state != "refused"]
 
     def is_revoked(self, version: str) -> bool:
-        """Return whether a version has been revoked, possibly by another process."""
+        """Return whether a version or the release behind it has been revoked, possibly by another process."""
         self._read_new_records()
-        return version in self._revoked
+        return version in self._revoked or release_of(version) in self._revoked
 
     def _read_new_records(self) -> None:
         for end, record in self._read_records(self._offset):

@@ -59,7 +59,7 @@ from datavector.release.lineage import (
     read_description,
     thresholds,
 )
-from datavector.release.signature import read_signature
+from datavector.release.signature import Trust, read_signature
 
 # A placeholder for datavector-release/2, whose ONNX metadata have no `input` and are recognised by `calibrated_sha256`.
 # It only selects decoding as RGB: the graph does all preprocessing.
@@ -99,7 +99,7 @@ class Model:
     is_provisional: bool = False
 
     @classmethod
-    def open(cls, release: Path, ca: Path | None, *, use_gpu: bool = True, local_head: Path | None = None) -> Model:
+    def open(cls, release: Path, ca: Trust | None, *, use_gpu: bool = True, local_head: Path | None = None) -> Model:
         """Load a release, on a GPU if one works. Raise ReleaseError if it fails verification or cannot be loaded.
 
         Args:
@@ -278,7 +278,7 @@ def predict(
 
 
 def open_with_prevalence(
-    release: Path, ca: Path | None, prevalence_file: Path | None, on_provider: Callable[[str], None]
+    release: Path, ca: Trust | None, prevalence_file: Path | None, on_provider: Callable[[str], None]
 ) -> tuple[Model, Prevalence | None]:
     """Load a release and the local class counts for a command.
 
