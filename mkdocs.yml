@@ -45,6 +45,7 @@ nav:
       - join-as-a-hospital.md
       - run-the-aggregator.md
       - use-a-model.md
+      - erasure.md
   - Concepts:
       - architecture.md
       - merging.md
@@ -82,7 +83,9 @@ nav:
       - python.md
   - Operations:
       - certificates.md
+      - rotate-the-ca.md
       - backup-and-restore.md
+      - back-up-the-agent.md
       - monitoring.md
       - troubleshooting.md
       - upgrading.md
@@ -94,6 +97,8 @@ nav:
       - Commands and settings: reference.md
       - Custom resources: resources.md
       - Simulation: simulation.md
+      - special-cases.md
+      - manual-backup.md
       - Agent chart values: charts/agent.md
       - Aggregator chart values: charts/aggregator.md
       - CRD chart: charts/crds.md

@@ -39,7 +39,8 @@ def test_documented_helm_commands_have_valid_flags_and_render(helm: Path, name: 
         values_file.write(backup_values)
     for line in commands(text, "helm"):
         command, *words = shlex.split(line.partition(" | ")[0], comments=True)
-        known_flags = set(re.findall(r"--[a-z-]+", run_helm(helm, command, "--help")))
+        subcommand = words[:1] if command == "get" else []
+        known_flags = set(re.findall(r"--[a-z-]+", run_helm(helm, command, *subcommand, "--help")))
         flags = {word.partition("=")[0] for word in words if word.startswith("--")}
         assert flags <= known_flags, f"`helm {line}` has no {', '.join(sorted(flags - known_flags))}"
         charts = [word for word in words if word.startswith("charts/")]
@@ -114,10 +115,11 @@ def test_section_ends_at_next_heading_of_same_level_and_ignores_code_comments():
 
 
 def write_hospital_values(folder: Path) -> None:
-    """Write the file that a hospital gets with its certificate."""
+    """Write the file that a hospital gets with its certificate, and its backup of the installed values."""
     (folder / "certs").mkdir()
     agent_values = AgentValues("north", "merge.example.org:8443", "registry.example.org/datavector-agent", "brain-mri")
     (folder / "certs/north.yaml").write_text(agent_values.as_yaml())
+    (folder / "north-values.yaml").write_text(agent_values.as_yaml() + "data: {hostPath: /srv/export}\n")
 
 
 def commands(text: str, program: str) -> list[str]:

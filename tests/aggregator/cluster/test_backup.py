@@ -1,4 +1,4 @@
-"""Manual backup and restore of an aggregator, with the commands exactly as docs/backup-and-restore.md shows them."""
+"""Manual backup and restore of an aggregator, with the commands exactly as docs/manual-backup.md shows them."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class ClusterAggregator:
             "kubectl -n datavector ": f"{kubectl} --namespace={self.space.name} ",
         }
         terminal = Terminal(files, {"PATH": "/usr/bin:/bin", "HOME": str(files)}, files / "transcript")
-        for _, line in steps(section(page("docs/backup-and-restore.md"), "Manual backup and restore")):
+        for _, line in steps(section(page("docs/manual-backup.md"), "Manual backup and restore")):
             if (" tar -cf " in line) is (operation != "save"):
                 continue
             if "scale deployment/aggregator-operator --replicas=0" in line:
