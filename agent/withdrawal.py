@@ -21,6 +21,10 @@ from datavector.utils.fs import claim_folder
 from datavector.wire.v1.exchange_pb2 import WithdrawReply
 
 WITHDRAW_RETRY_SECONDS = 300  # long enough for an aggregator restart, short enough for a waiting person
+COST_TO_OTHERS = (
+    "the other hospitals may have to train again, and until then all clients get an earlier or weaker model, or none; "
+    "see docs/erasure.md#what-an-erasure-costs"
+)
 
 
 def withdraw(
@@ -119,7 +123,8 @@ def _describe_consequences(settings: AgentSettings, base_digest: str) -> str:
         return f"what this revokes is not known now: {error.message}"
     vectors = _describe_uploads(reply) or "nothing is there"
     versions = ", ".join(reply.revoked_versions) or "no model"
-    return f"this permanently withdraws: {vectors}\nand revokes: {versions}"
+    cost = f"\n{COST_TO_OTHERS}" if reply.revoked_versions else ""
+    return f"this permanently withdraws: {vectors}\nand revokes: {versions}{cost}"
 
 
 def rejoin(state: StateFolder, *, base_digest: str) -> None:

@@ -1,0 +1,135 @@
+"""The manual's procedures work as typed, with real processes: an erasure, the CA's rotation, an agent's restore."""
+
+import os
+import re
+import shutil
+from dataclasses import replace
+from subprocess import CalledProcessError
+
+import pytest
+
+from agent.state_folder import BACKUP_FILES, StateFolder
+from datavector.pki.certificate import load_certificates
+from datavector.serving.certificate_expiry import CertificateExpiry
+from datavector.utils.fs import sha256_file
+from devcluster.pages import blocks, page, section, typed
+from devcluster.ports import free_port
+from tests.integration.conftest import HOSPITALS, POLICY, TRAINING
+from tests.integration.guide_reader import GuideReader
+from tests.integration.processes import until
+from tests.integration.test_guides import assert_samples_are_printed
+
+NO_EVALUATION = {"smallest_class": 1, "enabled": False}  # as when the fixture's hospitals trained
+
+
+def commands(text: str) -> list[str]:
+    return [line for language, block in blocks(text) if language == "console" for line in typed(block)]
+
+
+def type_all(text: str, folder) -> str:
+    return "".join(map(GuideReader(folder).type, commands(text)))
+
+
+@pytest.mark.slow
+def test_erasure_guide_revokes_the_model_and_replaces_the_own_one(consortium):
+    """The tiny consortium is laid out like the demo. Its lists of vectors and versions have one name each."""
+    demo = consortium.folder / "demo-out"
+    sites = demo / "sites"
+    (demo / "images").mkdir(parents=True)
+    for name in ("aggregator", "north"):
+        shutil.move(consortium.folder / name, sites / name)
+    base = shutil.copytree(consortium.base, demo / "base")
+    certificates = shutil.copytree(consortium.certificates, demo / "certs")
+    like_demo = replace(consortium, folder=sites, base=base, certificates=certificates)
+    aggregator = like_demo.aggregator(POLICY)  # which writes its settings
+    revoked = aggregator.wait_for("Ready", *HOSPITALS).name
+    aggregator.process.terminate()
+    images = sorted((consortium.data / "north").glob("*/*.png"))
+    rows = [f"{path},north-train-{number},{path.parent.name}\n" for number, path in enumerate(images)]
+    (sites / "north/manifest.csv").write_text("".join(["file,patient,label\n", *rows]))
+    changes = {"data": {"path": "manifest.csv"}, "training": TRAINING | {"seed": 0}, "visits": NO_EVALUATION}
+    like_demo.config("north", aggregator.address, **changes)
+    guide = re.sub(r", (demo|north)-[0-9a-f]{10}", "", page("docs/erasure.md", {":8443": f":{free_port()}"}))
+
+    assert_samples_are_printed(re.sub(r"demo-(?=[0-9a-f]{10})", "trial-", guide), consortium.folder)
+
+    copy = demo / "erasure/sites"
+    for name in ("north/state/vector.safetensors", "north/state/training/tuned.safetensors"):
+        assert sha256_file(copy / name) != sha256_file(sites / name)
+    assert f"revoked={revoked}" in (copy / "north/aggregator.log").read_text()
+
+
+@pytest.mark.slow
+def test_ca_rotation_keeps_the_hospital_connected_and_its_check_refuses_an_old_certificate(consortium):
+    team = consortium.folder / "aggregator"
+    north = consortium.folder / "north"
+    shutil.copytree(consortium.certificates, team / "certs")
+    (north / "certs").mkdir()
+    shutil.rmtree(team / "store/releases/trial")  # the fixture has copied this link as a folder
+
+    def send(*names: str) -> None:
+        for name in names:
+            shutil.copy(team / "certs" / name, north / "certs")
+
+    send("ca.crt", "north.crt", "north.key")
+    port = free_port()
+    central = replace(consortium, certificates=team / "certs")
+    aggregator = central.aggregator(POLICY, port=port)
+    replace(consortium, certificates=north / "certs").config("north", aggregator.address)
+    _, create, trust, issue, sign, try_new_ca, check, remove = page("docs/rotate-the-ca.md").split("\n## ")
+
+    def follow(step: str, folder) -> str:
+        printed = type_all(step, folder)
+        consortium.run("north", "lineage").succeed()
+        return printed
+
+    follow(create, team)
+    send("ca.crt", "new-ca.crt")
+    follow(trust, north)
+    shutil.copy(north / "certs/north.csr", team)
+    follow(issue.replace("FINGERPRINT", sha256_file(team / "north.csr")), team)
+    follow(sign, team)
+    aggregator.process.terminate()
+    aggregator = central.aggregator(POLICY, port=port)
+    until((team / "store/releases/trial/model.sig").exists, "the new signature", process=aggregator.process)
+
+    verify, fetch = commands(try_new_ca)
+    with pytest.raises(CalledProcessError):
+        GuideReader(north).type(verify)
+    with pytest.raises(AssertionError, match=r"north\.crt"):
+        GuideReader(north).type(fetch)
+    new_expiry = load_certificates(team / "certs/north.crt")[0].not_valid_after_utc
+    assert CertificateExpiry.read(team / "store").dates["north"] != new_expiry
+
+    send("north.crt")
+    assert_samples_are_printed(try_new_ca, north)
+    assert f"north ({new_expiry:%Y-%m-%d %H:%M}Z)" in follow(check.replace("POLICY", "trial"), team)
+    assert CertificateExpiry.read(team / "store").dates["north"] == new_expiry
+    follow(remove, team)
+    follow(remove, north)
+
+
+@pytest.mark.slow
+def test_agent_restored_from_the_documented_archive_keeps_its_records(consortium):
+    aggregator = consortium.aggregator(POLICY)
+    state = StateFolder(consortium.folder / "north/state")
+    entries = state.ledger.entries()
+    owner = f"-o {os.getuid()} -g {os.getgid()}"
+    replacements = {"sudo ": "", "/srv/datavector/state": str(state.root), "-o 10001 -g 10001": owner}
+    docker = section(page("docs/back-up-the-agent.md", replacements), "With Docker")
+    assert not state.releases.exists(), "the backup must succeed although a file is absent"
+
+    assert "ledger.jsonl" in type_all(section(docker, "Back up"), consortium.folder)
+    shutil.rmtree(state.root)
+    type_all(section(docker, "Restore"), consortium.folder)
+    output = consortium.agent("north", aggregator.address, "--once", visits=NO_EVALUATION).succeed()
+
+    assert re.search("delivered|already uploaded", output)
+    assert "no record of" not in output
+    assert state.ledger.entries()[: len(entries)] == entries
+    assert len(aggregator.vectors()) == len(HOSPITALS)
+
+
+def test_documented_archives_have_all_backup_files():
+    lists = re.findall(r"--ignore-failed-read \\\n(.+) >", page("docs/back-up-the-agent.md"))
+    assert [tuple(names.split()) for names in lists] == [BACKUP_FILES] * 2
