@@ -299,7 +299,8 @@ def reference_section(heading: str) -> str:
 
 
 def anchors(page: Path) -> set[str]:
-    """Return a page's anchors: its headings in lower case, with hyphens and without punctuation."""
+    """Return a page's anchors: explicit ones, and its headings in lower case, with hyphens and no punctuation."""
     text = CODE_BLOCK.sub("", page.read_text())
     headings = re.findall(r"^#+ (.+)$", text, re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    explicit = set(re.findall(r'<a id="([\w-]+)">', text))
+    return explicit | {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
