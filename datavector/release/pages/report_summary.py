@@ -27,6 +27,7 @@ from datavector.release.schema import ReleaseInfo
 from datavector.utils.console import format_count, format_list
 
 ADVICE = "Before any use, test it on your own held-out patients: datavector evaluate."
+OVERLAP_NOT_CHECKED = "Whether hospitals share patients or images is not checked"
 
 
 class Headline(NamedTuple):
@@ -198,7 +199,7 @@ def _describe_population(release: ReleaseInfo, label: str, *, has_decisions: boo
         summary += f" Of {positives} with {label} there: {true_positives} positive."
     elif positives:
         summary += f" Of {positives} with {label} there it detects {true_positives}."
-    return summary, True
+    return f"{summary} {OVERLAP_NOT_CHECKED}.", True
 
 
 def _majority_baseline_warning(release: ReleaseInfo) -> str:

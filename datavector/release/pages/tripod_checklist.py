@@ -26,7 +26,7 @@ from datavector.release.lineage import (
 )
 from datavector.release.pages.leading_auroc import AurocKind, leading_auroc, unranked_pairs
 from datavector.release.pages.population import counted_noun, person_noun, separation_warning
-from datavector.release.pages.report_summary import headline
+from datavector.release.pages.report_summary import OVERLAP_NOT_CHECKED, headline
 from datavector.release.schema import Evaluation, HeadOrigin, ReleaseInfo
 from datavector.utils.console import format_count, format_list
 
@@ -132,11 +132,8 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
     )
     yield "15", "Output", f"A probability for each {label_noun}. Thresholds: {_thresholds(release)}"
     external = [name for name, metrics in evaluated.items() if metrics["external"]]
-    yield (
-        "16",
-        "External validation",
-        f"At {format_list(external, MAX_LISTED)}, which contributed no training data" if external else "none yet",
-    )
+    validation = f"At {format_list(external, MAX_LISTED)}, which contributed no training data. {OVERLAP_NOT_CHECKED}"
+    yield "16", "External validation", validation if external else "none yet"
     yield "17", "Ethics approval", _format_field(release, "ethics")
     yield "18a, 18b", "Funding and conflicts of interest", about.get("funding", MISSING)
     yield "18c, 18d", "Protocol and registration", about.get("protocol", MISSING)

@@ -55,3 +55,8 @@ def test_model_card_documents_ood_output_only_if_model_has_detector(tiny_release
     assert "If `ood_score` is 1 or more, do not rely on them." in card
     assert "datavector release export" in card
     assert "fromhex" not in card
+
+
+def test_model_card_says_that_overlap_is_not_checked(tiny_release: Path) -> None:
+    limitations = model_card(read_description(tiny_release)).partition("## Limitations")[2]
+    assert "Overlap between hospitals, or with the reference set, is not checked." in limitations

@@ -399,6 +399,7 @@ def test_headline_reports_sensitivity_of_critical_class(reference_only):
     assert "It was evaluated on 43 held-out patients of north, west." in text
     assert text.startswith("Of 20 patients without melanoma: 2 positive, 0 indeterminate, 18 negative")
     assert "External validation: west. Of 10 with melanoma there: 10 positive." in text
+    assert "Whether hospitals share patients or images is not checked." in text
     independent = HOSPITAL_RESULTS | {"north": replace(HOSPITAL_RESULTS["north"], untouched=True)}
     assert headline_for(**independent)[0] == "good", "all 20 are positive, and west is external"
     kind, _, text = headline_for(north=independent["north"])
@@ -598,7 +599,9 @@ def test_model_card_has_headline_and_items_in_tripod_order(reference_only, evalu
     assert all(f"- **{item['title']}** ({item['item']}): " in card for item in items)
     texts = {item["title"]: item["text"] for item in items}
     assert texts["Reference standard and assessors"] == "north: two dermatologists, by histology, west: not stated"
-    assert texts["External validation"] == "At west, which contributed no training data"
+    assert texts["External validation"] == (
+        "At west, which contributed no training data. Whether hospitals share patients or images is not checked"
+    )
     assert "melanoma sensitivity95 0.0587" in texts["Output"]
 
 
