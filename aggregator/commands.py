@@ -53,7 +53,7 @@ def aggregator(config: ConfigOption = None, overrides: SetOption = None) -> None
 
 @app.command(rich_help_panel=AGGREGATOR_PANEL)
 def status(store: Annotated[Path, typer.Option(help="The aggregator's store.")]) -> None:
-    """Show the vectors and versions of an aggregator without Kubernetes, and what each policy is waiting for."""
+    """Show hospitals by class and, without Kubernetes, the vectors, the versions and what each policy waits for."""
     from aggregator.embedded.main import print_status
 
     print_status(store)

@@ -118,7 +118,7 @@ class Aggregator:
 
     # --- Hospitals
 
-    def upload(self, hospital: str, *, retrained: bool = False) -> None:
+    def upload(self, hospital: str, *, retrained: bool = False, class_counts: tuple[int, ...] = ()) -> None:
         if hospital in self.expected.denied:
             return
         view = ResourceView(self.root)
@@ -130,6 +130,7 @@ class Aggregator:
         sha256 = hashlib.sha256(content).hexdigest()
         generation = start.spec.generation + 1 if start else 0
         info = VectorInfo(sha256=sha256, size=len(content), sequence=sequence, sample_count=10, generation=generation)
+        info.class_counts.extend(class_counts)
         self.expected.tags[f"sha256:{sha256}"] = tag
         self.store.blob(hospital, sha256).parent.mkdir(exist_ok=True)
         self.store.blob(hospital, sha256).write_bytes(content)
