@@ -80,6 +80,10 @@ def check_images(
     ] = None,
     config: Annotated[Path | None, typer.Option(help="The agent's TOML file, for its `data` section.")] = None,
     report: Annotated[Path | None, typer.Option(help="HTML report to write; it contains patient images.")] = None,
+    summary: Annotated[
+        Path | None,
+        typer.Option(help="Text file to write for the coordinator: patients by class, size, colour and modality."),
+    ] = None,
     table: Annotated[
         Path | None, typer.Option("--write-manifest", help="CSV file to write, with every image's name and problems.")
     ] = None,
@@ -124,6 +128,7 @@ def check_images(
         max_images=images_per_case,
         page=report,
         table=table,
+        summary_file=summary,
         state=StateFolder(settings.state) if os.access(settings.state, os.R_OK | os.X_OK) else None,
         min_patients=settings.privacy.min_class_size,
         **preprocessing,

@@ -28,6 +28,7 @@ from datavector.backbones.pretrained import RANDOM_WEIGHTS
 from datavector.data import CheckResult, DataSummary, ImageDataset, ImageRecord, check_dataset
 from datavector.data.checks.csv_report import require_writable_report_path, write_csv_report
 from datavector.data.checks.html_report import write_html_report
+from datavector.data.checks.shareable_summary import build_shareable_summary, require_summary_options
 from datavector.errors import GpuBusy
 from datavector.labels import Classes, encode_labels, multilabel_classes
 from datavector.training.activation_cache import count_batches
@@ -41,6 +42,7 @@ from datavector.training.lr_schedule import BatchSchedule
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 from datavector.utils.console import format_duration, progress, wide_console
+from datavector.utils.fs import atomic_write
 
 
 def run_check(
@@ -53,6 +55,7 @@ def run_check(
     max_images: int = 1,
     page: Path | None = None,
     table: Path | None = None,
+    summary_file: Path | None = None,
     state: StateFolder | None = None,
     min_patients: int = 1,
     **preprocessing: Unpack[InputOptions],
@@ -66,6 +69,7 @@ def run_check(
         max_images: maximum number of images per case; 1 if every image has its own label.
         page: the HTML report to write.
         table: the CSV report to write.
+        summary_file: where to save the summary for the coordinator, which is then printed too.
         state: the agent's folder, whose training history keeps patients out of the test split.
         min_patients: the setting `privacy.min_class_size`.
         preprocessing: pixel value type, window and percentiles.
@@ -80,6 +84,8 @@ def run_check(
         else Classes(class_names, max_images=max_images)
     )
     effective_classes = base_model.classes if base_model else listed_classes
+    if summary_file:
+        require_summary_options(summary_file, effective_classes)
     input_spec = (
         base_model.input if base_model else Input(DEFAULT_INPUT_PIXELS, IMAGENET_MEAN, IMAGENET_STD, **preprocessing)
     )
@@ -113,6 +119,12 @@ def run_check(
     if table and (result.records or data.path.is_dir()):
         write_csv_report(table, result, data.path, effective_classes)
         print(f"{table}: names files, and is for this hospital alone")
+    if summary_file and result.decode_report:
+        summary = build_shareable_summary(result.decode_report, effective_classes, input_spec, min_patients)
+        with atomic_write(summary_file) as file:
+            file.write(f"{summary}\n".encode())
+        print(f"\n{summary}\n")
+        print(f"{summary_file}: holds this summary; send the coordinator only that file, not the other lines")
     print(result.verdict)
     return result
 

@@ -284,3 +284,29 @@ def test_check_shows_the_splits_that_the_agent_will_use(tmp_path: Path, monkeypa
     result = run_check(Data(path=tmp_path / "images"), TrainSettings())
     assert result.summary
     assert result.summary.splits == {"train": 48, "test": 12}
+
+
+def test_summary_is_printed_and_saved_also_if_the_check_fails(folder, tmp_path, capsys):
+    classes = tmp_path / "classes.txt"
+    classes.write_text("red\nother\n")
+    summary = tmp_path / "summary.txt"
+    for min_patients, expected in ((5, "5 to 9"), (10, "0 to 9")):  # the second replaces the first
+        run_check(Data(path=folder), TrainSettings(), classes=classes, summary_file=summary, min_patients=min_patients)
+        printed = capsys.readouterr().out
+        assert re.search(rf"class +red +{expected}\n", summary.read_text())
+        assert summary.read_text() in printed
+        assert printed.endswith("\nfailed\n")
+
+
+@pytest.mark.parametrize("is_multilabel", [False, True])
+def test_summary_needs_agreed_classes(folder, tmp_path, is_multilabel):
+    with pytest.raises(UsageError, match="needs the agreed classes"):
+        run_check(Data(path=folder), TrainSettings(), is_multilabel=is_multilabel, summary_file=tmp_path / "new.txt")
+
+
+def test_summary_overwrites_no_other_file(folder, tmp_path):
+    classes = tmp_path / "classes.txt"
+    classes.write_text("red\nother\n")
+    for existing in (classes, folder):
+        with pytest.raises(UsageError, match="is not a summary"):
+            run_check(Data(path=folder), TrainSettings(), classes=classes, summary_file=existing)
