@@ -5,6 +5,7 @@ words that depend on them, such as a predicted class.
 """
 
 import re
+import shutil
 
 import pytest
 
@@ -30,6 +31,7 @@ GUIDES = {
         "--size": TINY,
         "Refused images             1 of 80   0 of 80   0 of 80   0 of 80\n": "",  # the tiny network gets no detector
     },
+    "compare-your-data": {"../sites/aggregator/store": "../unchanged-store"},
     "join-as-a-hospital": {},
     "run-the-aggregator": {
         "--size": TINY,
@@ -83,6 +85,13 @@ def run_demo(folder) -> None:
         demo.succeed()
     finally:
         demo.terminate()  # it stops its child processes
+    copy_store_for_status(folder / "demo-out")
+
+
+def copy_store_for_status(demo) -> None:
+    """Keep the store's small files, as the hospital's guide may add a fifth hospital at any time."""
+    large_files = shutil.ignore_patterns("blobs", "reserve", "*.safetensors", "*.onnx")
+    shutil.copytree(demo / "sites/aggregator/store", demo / "unchanged-store", symlinks=True, ignore=large_files)
 
 
 def test_sample_may_differ_in_figures_but_not_in_wording():
