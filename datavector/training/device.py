@@ -215,7 +215,7 @@ def move_model(model: nn.Module, device: torch.device) -> None:
     """
     model.to(device)
     if device.type in ("cpu", "cuda"):
-        model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+        model.to(memory_format=torch.channels_last)
 
 
 def release_gpu_memory() -> None:

@@ -34,7 +34,7 @@ from datavector.release.graph.ood import OodDetector
 from datavector.release.lineage import read_description
 from datavector.utils.console import ProgressCallback
 
-OWN = "own."  # the prefix of the own network's tensors
+OWN_PREFIX = "own."  # the prefix of the own network's tensors
 
 
 class Output(Enum):
@@ -122,7 +122,7 @@ class Ensemble:
         logits = "logits"
         if self.base.classes.is_case_level:  # those of the images, before they are pooled
             logits = next(node.input[0] for node in model.graph.node if IMAGE_PROBABILITIES in node.output)
-        names = {Output.RELEASE_LOGITS: logits, Output.OWN_LOGITS: OWN + logits, Output.OOD_SCORE: OOD_SCORE}
+        names = {Output.RELEASE_LOGITS: logits, Output.OWN_LOGITS: OWN_PREFIX + logits, Output.OOD_SCORE: OOD_SCORE}
         if Output.OWN_LOGITS in outputs:
             self._add_own_network(model.graph)
         if Output.FEATURES in outputs:
@@ -138,7 +138,7 @@ class Ensemble:
             for scale, layer in scaled_layers(self.base.layout.by_name.keys() - present).items():
                 for name in tensors.keys() & {f"{layer}.weight", f"{layer}.bias"}:
                     tensors[name] = (tensors[name].T * pretrained.read(scale)).T
-        add_branch(graph, {WEIGHT_PREFIX + name: tensors[name] for name in tensors if name in present}, OWN)
+        add_branch(graph, {WEIGHT_PREFIX + name: tensors[name] for name in tensors if name in present}, OWN_PREFIX)
 
 
 def holds_two_networks(release: Path, base: BaseModel) -> bool:
@@ -167,7 +167,7 @@ def _average_logits(graph: onnx.GraphProto, is_averaged: NDArray[np.bool_], *, i
     def log_total(logits: str) -> str:
         return add("ReduceLogSumExp", add("Gather", logits, "mean.columns", axis=1), "mean.axis")
 
-    mean = add("Mul", add("Add", "release.logits", f"{OWN}logits"), "mean.half")
+    mean = add("Mul", add("Add", "release.logits", f"{OWN_PREFIX}logits"), "mean.half")
     if not is_multilabel:
         mean = add("Add", mean, add("Sub", log_total("release.logits"), log_total(mean)))
     add("Where", "mean.mask", mean, "release.logits", output="logits")

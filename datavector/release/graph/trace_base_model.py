@@ -6,6 +6,7 @@ import logging
 import warnings
 from collections.abc import Sequence
 from pathlib import Path
+from typing import cast
 
 import numpy as np
 import torch
@@ -101,7 +102,7 @@ class ServedNetwork(nn.Module):
             return pixels
         height, width = pixels.shape[-2:]
         pad = self.input.fit == "pad"
-        side = (torch.sym_max if pad else torch.sym_min)(height, width)  # type: ignore[no-untyped-call]
+        side = cast(int, (torch.sym_max if pad else torch.sym_min)(height, width))
 
         def margins(length: int) -> tuple[int, int]:
             before = (side - length) // 2 if pad else -((length - side) // 2)  # ONNX rounds negative halves differently
