@@ -42,6 +42,7 @@ nav:
       - run-on-kubernetes.md
       - tutorial.md
       - simulate-your-images.md
+      - compare-your-data.md
       - join-as-a-hospital.md
       - run-the-aggregator.md
       - use-a-model.md
