@@ -30,9 +30,9 @@ endif
 export TORCH_BACKEND ?= $(if $(PACKAGE_INDEX),,auto)
 
 # A worker for each core, and one for the time that others wait.
-test test-core test-all test-oldest test-newest test-recorded test-released test-rest test-core-properties test-live record e2e-api e2e-helm: export OMP_NUM_THREADS := 1
+test test-core test-all test-oldest test-newest test-recorded test-released test-rest test-core-properties test-live mark-slow record e2e-api e2e-helm: export OMP_NUM_THREADS := 1
 
-.PHONY: install demo demo-cluster demo-cluster-empty demo-cluster-down e2e-demo test test-core test-all test-oldest test-newest test-recorded test-released test-rest test-core-properties test-live record e2e e2e-api e2e-helm e2e-node e2e-smoke e2e-upgrade check docs reference bench bench-gpu stubs crds values lock format clean
+.PHONY: install demo demo-cluster demo-cluster-empty demo-cluster-down e2e-demo test test-core test-all test-oldest test-newest test-recorded test-released test-rest test-core-properties test-live mark-slow record e2e e2e-api e2e-helm e2e-node e2e-smoke e2e-upgrade check docs reference bench bench-gpu stubs crds values lock format clean
 
 demo: $(USABLE)         ## from images to one merged ONNX model, in minutes
 	@$(BIN)/datavector demo --output $(OUT)
@@ -67,6 +67,12 @@ test-rest: $(READY)     ## with test-core-properties, what test-all adds to test
 
 test-core-properties: $(READY)
 	$(BIN)/$(TESTS) -m "hypothesis and not kubernetes" --hypothesis-profile=many $(CORE)
+	@rm -rf .tests-$@
+
+mark-slow: $(READY)     ## measures every test, and lists those that make test leaves out in tests/slow.txt
+	@rm -f .cache/seconds.jsonl
+	$(BIN)/$(TESTS) -m "not kubernetes" --measure=.cache/seconds.jsonl
+	$(BIN)/python -m tests.harness.slow .cache/seconds.jsonl
 	@rm -rf .tests-$@
 
 test-oldest: $(READY)   ## make test with the oldest versions that pyproject.toml allows; due when these have changed

@@ -27,8 +27,6 @@ from datavector.pki.certificate import load_certificates
 from tests.agent.transport.offline_hospital import OfflineHospital, consents, queue_withdrawal
 from tests.peers.serving import Serving, announce, write_random_vector
 
-pytestmark = pytest.mark.slow
-
 COPY_NAMES = [
     "{way}-south (1).letter", "Copy of {way}-south.letter", "{way}-south.letter.bin", "{WAY}-SO~1.LET", "attachment",
 ]  # fmt: skip

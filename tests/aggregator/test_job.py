@@ -46,8 +46,6 @@ from tests.datavector.release.samples import release_multilabel
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.peers.serving import make_base
 
-pytestmark = pytest.mark.slow
-
 HOSPITALS = ("north", "south", "east")
 HEAD = {"head.weight", "head.bias"}
 

@@ -33,7 +33,6 @@ def simulate_tiny(data, output, **options):
     return simulate(data / "manifest.csv", output=output, architecture=ARCHITECTURE, size=42, min_steps=10, **options)
 
 
-@pytest.mark.slow
 def test_table_of_results_has_the_simulations_gains(data, tmp_path, monkeypatch):
     output = tmp_path / "out"
     result = simulate_tiny(data, output, rows="alone,merged")
@@ -49,14 +48,12 @@ def test_table_of_results_has_the_simulations_gains(data, tmp_path, monkeypatch)
     assert LOCAL_HEADS in columns["lesions"]
 
 
-@pytest.mark.slow
 def test_another_seed_gets_its_own_folder(data, tmp_path):
     output = tmp_path / "out"
     simulate_tiny(data, output, rows="base", seed=1)
     assert recorded.add_models(output, output / PREDICTIONS_FILE, data) == f"{RECIPE}-seed-1"
 
 
-@pytest.mark.slow
 def test_run_with_other_settings_is_not_recorded(data, tmp_path):
     output = tmp_path / "out"
     simulate_tiny(data, output, rows="base", seed=1, settings={"training.batch_size": 8})
@@ -65,7 +62,6 @@ def test_run_with_other_settings_is_not_recorded(data, tmp_path):
     assert not recorded.RESULTS.exists()
 
 
-@pytest.mark.slow
 def test_baseline_with_half_the_steps_is_not_recorded(data, tmp_path):
     output = tmp_path / "out"
     simulate_tiny(data, output, rows="merged,pooled", generations=0)

@@ -18,8 +18,6 @@ from datavector.demo.images.synthetic import synthesise
 from tests.datavector.training.dinov2 import TINY_SHAPE
 from tests.files.graph_cache import write_graph_cached
 
-pytestmark = pytest.mark.slow
-
 RUNS = "{data} knee-0 --output {data}/results --size 42 --epochs 1"
 RECORDED = "{data}/skin-sites-224 --recipe 224px-12-epochs-200-steps"
 TINY = {"architecture": "dinov2_small", "size": 42}

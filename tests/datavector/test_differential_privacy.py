@@ -24,7 +24,6 @@ DRAWS = 1000
 
 
 @pytest.mark.parametrize(("auroc_bound", "queries"), [(0.7, 1), (0.7, 4), (0.9, 1)])
-@pytest.mark.slow
 def test_optimal_membership_attack_matches_the_auroc_bound(auroc_bound, queries):
     attack_auroc, standard_error = attack(auroc_bound, DRAWS, looks=queries)
     assert abs(attack_auroc - auroc_bound) < 5 * standard_error

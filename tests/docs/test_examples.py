@@ -48,7 +48,6 @@ def test_plain_pytorch_example_exports_the_sum_and_beats_each_hospital(tmp_path,
     assert pretrained < min(hospitals) <= max(hospitals) < merged
 
 
-@pytest.mark.slow
 def test_simulation_and_prediction(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     register_tiny_dinov2(monkeypatch)

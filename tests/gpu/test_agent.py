@@ -37,8 +37,6 @@ from tests.datavector.training.dinov2 import small_base
 from tests.files.graph_cache import write_graph_cached
 from tests.integration.conftest import CLASSES, draw_images
 
-pytestmark = pytest.mark.slow
-
 FOREVER = 10**6
 FAILURES_PER_INFERENCE = 7  # with batches of 64, 32, ... 1 images
 

@@ -15,8 +15,6 @@ from tests.gpu.emulator import OTHER_ACCELERATOR
 from tests.integration.conftest import draw_images
 from tests.integration.processes import Process
 
-pytestmark = pytest.mark.slow
-
 TINY = ("--architecture", ARCHITECTURE, "--weights", "random", "--size", "42")
 SUMMARY = re.compile(r"products on the GPU: (.*); on the CPU: (.*)")
 

@@ -38,7 +38,6 @@ KINDS = {
     "timm ViT": {"architecture": "timm/test_vit", "model_args": {"depth": 1}, "size": 32},
     "torchvision": {"architecture": "shufflenet_v2_x0_5", "size": 32},
 }
-QUICK_KINDS = ("full", "blocks")
 
 
 def make_base(folder, kind="full"):
@@ -81,9 +80,7 @@ def vector_of(base, result):
         return np.concatenate([(tensors[name] - start.read(name)).ravel() for name in names])
 
 
-@pytest.mark.parametrize(
-    "kind", [pytest.param(kind, marks=() if kind in QUICK_KINDS else pytest.mark.slow) for kind in KINDS]
-)
+@pytest.mark.parametrize("kind", KINDS)
 def test_gpu_training_resumes_to_same_weights_and_approximates_cpu_training(gpu, hardware, fine_tune, kind, tmp_path):
     base = make_base(tmp_path, kind)
     if kind == "multi-label cases":  # Avoid activation checkpointing, which is slow to emulate; "case-level" has it.
@@ -148,7 +145,6 @@ def test_training_enables_determinism_and_restores_torch_settings(gpu, fine_tune
     torch.testing.assert_close(random_states(), states_before)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["full", "blocks"])
 def test_float32_trains_a_network_that_overflows_in_float16(gpu, fine_tune, kind, tmp_path):
     base = make_base(tmp_path, kind)

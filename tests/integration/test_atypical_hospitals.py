@@ -25,8 +25,6 @@ from tests.integration.conftest import CLASSES, HOSPITALS, POLICY
 from tests.integration.processes import Consortium
 from tests.peers.serving import make_base
 
-pytestmark = pytest.mark.slow
-
 POLICY_OF_THREE = POLICY | {"trigger": {"minHospitals": 3, "quietPeriodSeconds": 0}}
 
 

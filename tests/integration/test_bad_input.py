@@ -26,8 +26,6 @@ from devcluster.ports import free_port
 from tests.integration.conftest import POLICY
 from tests.integration.processes import Aggregator, Consortium, Process, policy_file, serving
 
-pytestmark = pytest.mark.slow
-
 WORKERS = 2
 
 

@@ -15,8 +15,6 @@ from datavector.commands.main import command_line
 from datavector.errors import UsageError
 from datavector.pki.certificate import read_credentials
 
-pytestmark = pytest.mark.slow
-
 
 def command_paths(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
     """Yield the paths of a command and of all its subcommands."""

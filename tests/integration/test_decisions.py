@@ -40,7 +40,6 @@ def count_predicted(release, records, label):
     return [[counts[has_label, decision] for decision in DECISIONS] for has_label in (True, False)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("labels", [CLASSES, FINDINGS], ids=["multiclass", "multilabel"])
 def test_pages_count_the_decisions_of_predict(tiny_release, tmp_path, labels, capsys):
     source = (
@@ -113,7 +112,6 @@ def test_pipe_gets_legacy_json_and_a_warning_for_the_refused_image(arguments):
     assert "black.png" not in result.stderr
 
 
-@pytest.mark.slow
 def test_terminal_gets_the_table_with_the_intended_use(arguments):
     screen, terminal = os.openpty()
     with os.fdopen(screen, "rb") as output, os.fdopen(terminal, "wb") as stdout:

@@ -30,8 +30,6 @@ from tests.integration.processes import ENVIRONMENT, Process, members, until
 HOSPITAL_COLUMN = {"north": "north", "south": "south_bank", "west": "west"}  # their values in the manifest
 PATIENT_ID_PREFIX = "0815"
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def finished_demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, str]]:

@@ -12,8 +12,6 @@ from datavector.commands.main import command_line
 from datavector.errors import BaseModelError
 from tests.integration.conftest import draw_images
 
-pytestmark = pytest.mark.slow
-
 
 def run(*arguments):
     result = CliRunner().invoke(command_line(), [*map(str, arguments)])

@@ -12,8 +12,6 @@ from aggregator.store.inbox import View
 from devcluster.ports import free_port
 from tests.integration.two_years import TwoYears
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def story(tmp_path):

@@ -10,8 +10,6 @@ import pytest
 from tests.integration.conftest import COLOURS, HOSPITALS, POLICY, draw_images
 from tests.integration.processes import Consortium, until
 
-pytestmark = pytest.mark.slow
-
 GUARANTEE = {"guarantee": 0.7}
 
 

@@ -18,6 +18,7 @@ from tests.integration.conftest import HOSPITALS, POLICY
 from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, Consortium
 
 
+@pytest.mark.story
 def test_consortium_lifecycle_from_first_merge_through_head_refit_to_withdrawal(consortium: Consortium, tmp_path: Path):
     aggregator = consortium.aggregator(POLICY)
     first = aggregator.wait_for("Ready", *HOSPITALS)  # merged with no agent connected
@@ -90,7 +91,6 @@ def test_consortium_lifecycle_from_first_merge_through_head_refit_to_withdrawal(
     assert "Traceback" not in aggregator.process.output
 
 
-@pytest.mark.slow
 def test_withdrawn_hospital_uploads_nothing_until_it_rejoins(consortium: Consortium):
     aggregator = consortium.aggregator(POLICY)
     consortium.config("west", aggregator.address)

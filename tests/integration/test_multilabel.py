@@ -8,13 +8,10 @@ from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
-import pytest
 from PIL import Image
 
 from tests.integration.conftest import POLICY
 from tests.integration.processes import Consortium
-
-pytestmark = pytest.mark.slow
 
 FINDINGS = ("dark", "red", "spot")
 ANNOTATED = {"own": FINDINGS, "north": ("dark", "red"), "south": ("dark", "spot")}

@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import shutil
 
-import pytest
-
 from tests.integration.conftest import POLICY
 from tests.integration.processes import Consortium
-
-pytestmark = pytest.mark.slow
 
 
 def test_offline_hospital_uploads_evaluates_fetches_and_withdraws_via_bundles(new_consortium: Consortium):

@@ -30,7 +30,6 @@ def type_all(text: str, folder) -> str:
     return "".join(map(GuideReader(folder).type, commands(text)))
 
 
-@pytest.mark.slow
 def test_erasure_guide_revokes_the_model_and_replaces_the_own_one(consortium):
     """The tiny consortium is laid out like the demo. Its lists of vectors and versions have one name each."""
     demo = consortium.folder / "demo-out"
@@ -59,7 +58,6 @@ def test_erasure_guide_revokes_the_model_and_replaces_the_own_one(consortium):
     assert f"revoked={revoked}" in (copy / "north/aggregator.log").read_text()
 
 
-@pytest.mark.slow
 def test_ca_rotation_keeps_the_hospital_connected_and_its_check_refuses_an_old_certificate(consortium):
     team = consortium.folder / "aggregator"
     north = consortium.folder / "north"
@@ -109,7 +107,6 @@ def test_ca_rotation_keeps_the_hospital_connected_and_its_check_refuses_an_old_c
     follow(remove, north)
 
 
-@pytest.mark.slow
 def test_agent_restored_from_the_documented_archive_keeps_its_records(consortium):
     aggregator = consortium.aggregator(POLICY)
     state = StateFolder(consortium.folder / "north/state")

@@ -18,8 +18,6 @@ from datavector.pacs.settings import ArchiveSettings
 from devcluster.pages import blocks
 from tests.integration.processes import ROOT
 
-pytestmark = pytest.mark.slow
-
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 
 

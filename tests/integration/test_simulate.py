@@ -14,7 +14,6 @@ HOSPITALS = ("north", "south")
 LAST_BLOCKS = ("--trainable-blocks", "1", "--epochs", "1")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("recipe", [LAST_BLOCKS, ()], ids=["last blocks", "default recipe"])
 def test_simulation_releases_same_weights_as_real_consortium(recipe, new_consortium, tmp_path):
     consortium = replace(new_consortium, base=tmp_path / "base", data=tmp_path / "data", training={"epochs": 1})

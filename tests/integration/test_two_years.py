@@ -6,7 +6,6 @@ from devcluster.ports import free_port
 from tests.integration.two_years import TwoYears
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(3600)
 def test_standalone_consortium_lives_through_two_years(tmp_path):
     port = free_port()

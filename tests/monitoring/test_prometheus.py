@@ -12,7 +12,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import pytest
 import yaml
 from prometheus_client import generate_latest, start_http_server
 
@@ -30,7 +29,6 @@ from tests.monitoring.conftest import RULES
 PAGE = ROOT / "docs" / "monitoring.md"
 
 
-@pytest.mark.slow
 def test_prometheus_scrapes_aggregator_and_agent_and_evaluates_every_alert(
     new_consortium: Consortium, tool: Callable[[str], str], tmp_path: Path
 ):

@@ -19,8 +19,6 @@ from datavector.serving.metrics import METRICS as SERVING
 from tests.charts.rendering import AGENT, NAMESPACE, find, render
 from tests.monitoring.conftest import RULES
 
-pytestmark = pytest.mark.slow
-
 ROOT = RULES.parent.parent.parent
 RULE_TEST_FILES = [Path(__file__).parent / name for name in ("rules_test.yaml", "days_test.yaml")]
 ALERTS: list[dict[str, Any]] = [

@@ -41,7 +41,6 @@ def test_read_text_and_write_text_always_specify_encoding():
                 assert "encoding" in {keyword.arg for keyword in call.keywords}, f"{path}:{call.lineno}"
 
 
-@pytest.mark.slow
 def test_every_module_that_a_function_imports_can_be_imported_first():
     """The fork server imports the project in one fixed order, which could hide an import cycle."""
     modules = {

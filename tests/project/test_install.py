@@ -27,7 +27,6 @@ def write_wheel(folder: Path, name: str, version: str, *requirements: str) -> No
         wheel.writestr(f"{info}/RECORD", "")
 
 
-@pytest.mark.slow
 def test_torch_index_is_queried_only_for_torch_and_torchvision(tmp_path: Path):
     requested = set()
 

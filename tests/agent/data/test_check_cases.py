@@ -17,8 +17,6 @@ from datavector.training.settings import TrainSettings
 from tests.agent.data.checking import check_images
 from tests.files.dicom import write_dicom
 
-pytestmark = pytest.mark.slow
-
 INPUT = Input(32, IMAGENET_MEAN, IMAGENET_STD)
 CASES = Classes(max_images=8)
 

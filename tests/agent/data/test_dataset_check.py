@@ -28,8 +28,6 @@ from tests.datavector.training.dinov2 import TINY_SHAPE
 from tests.datavector.training.samples import CLASSES, colour_base
 from tests.files.dicom import write_dicom
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(autouse=True)
 def tiny_default_network(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -39,8 +39,6 @@ from tests.aggregator.receiver.evaluating_hospital import Hospital
 from tests.peers.model_server import FakeTriton
 from tests.peers.serving import Serving, announce, policy_for_base, write_random_vector
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def settings_for(authority: Path, tmp_path: Path) -> Iterator[Callable[[str], AgentSettings]]:

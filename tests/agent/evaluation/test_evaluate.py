@@ -97,7 +97,6 @@ def test_evaluate_reports_threshold_shortfalls_and_ood_images(release, agent_set
     assert evaluate(release, agent_settings, by=[], use_all=True, page=tmp_path / "page.html", ca=None).is_ood is None
 
 
-@pytest.mark.slow
 def test_multilabel_release_is_evaluated_per_finding(agent_settings, tmp_path):
     xray_release = release_multilabel(tmp_path, {})
     lines = [f"{number}.png,{number % 2},{number % 3 % 2}" for number in range(12)]

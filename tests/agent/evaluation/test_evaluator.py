@@ -28,8 +28,6 @@ from datavector.wire.poll_reply import PollReply
 from tests.agent.conftest import BACKBONE_ID, VERSION, AggregatorWithVector
 from tests.datavector.training.samples import noisy_colours
 
-pytestmark = pytest.mark.slow
-
 VALIDATION = noisy_colours(9, 2)
 
 

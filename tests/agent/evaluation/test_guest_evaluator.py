@@ -39,8 +39,6 @@ from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 from tests.agent.conftest import BACKBONE_ID, VERSION, AggregatorWithVector, make_agent_settings
 
-pytestmark = pytest.mark.slow
-
 BUDGET = PrivacyBudget(0.7, 4)
 
 

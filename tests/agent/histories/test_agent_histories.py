@@ -29,8 +29,6 @@ from tests.agent.histories.scripted_receiver import ScriptedReceiver
 from tests.agent.histories.witness import Witness, wrap
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 
-pytestmark = pytest.mark.slow
-
 MODES = ("running", "once", "offline", "guest", "watching", "evaluating")
 EVENTS = 70
 MAX_OBJECTIONS = 7  # images; more could need data.allow_fewer_images

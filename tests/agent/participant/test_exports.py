@@ -15,8 +15,6 @@ from agent.transport.disclosure_ledger import EntryKind
 from datavector.artifacts.base_model import BaseModel
 from tests.files.damage import read_errors
 
-pytestmark = pytest.mark.slow
-
 
 def splits(hospital):
     return [(sample.pixels, sample.split) for sample in Roster.read(hospital.agent.state).samples]

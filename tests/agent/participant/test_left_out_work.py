@@ -23,8 +23,6 @@ from datavector.errors import AlreadyWithdrawn
 from datavector.release.lineage import read_description
 from tests.peers.serving import policy_for_base
 
-pytestmark = pytest.mark.slow
-
 GATE = {"minHospitals": 2, "demands": [{"label": "melanoma", "measure": "auroc", "least": 0.9}]}
 
 

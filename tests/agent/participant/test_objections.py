@@ -17,8 +17,6 @@ from datavector.data import ImageDataset, ImageRecord, parallel_decode
 from datavector.utils.fs import write_json
 from datavector.wire.causes import Cause
 
-pytestmark = pytest.mark.slow
-
 
 def state_files(hospital):
     root = hospital.agent.state.root

@@ -22,8 +22,6 @@ from datavector.release.personalised import is_personalised, release_of
 from tests.integration.processes import Process, until
 from tests.peers.serving import policy_for_base
 
-pytestmark = pytest.mark.slow
-
 
 def configure(hospital, **changes):
     hospital.agent.settings = hospital.agent.settings.model_copy(update=changes)

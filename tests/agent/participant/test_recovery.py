@@ -16,8 +16,6 @@ from datavector.release import DESCRIPTION_FILE
 from datavector.utils.fs import write_json
 from datavector.wire.causes import Cause
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def release(hospital, receiver, caplog):

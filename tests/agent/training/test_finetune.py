@@ -18,8 +18,6 @@ from datavector.wire.v1.exchange_pb2 import PolicyInfo
 from tests.agent.conftest import DAMAGED_JSON, make_agent_settings
 from tests.files.damage import damages
 
-pytestmark = pytest.mark.slow
-
 
 def make_inputs(base: BaseModel, records: list[ImageRecord]) -> TrainingInputs:
     return TrainingInputs(PolicyInfo(), base, ImageDataset(records, base.classes).identified(base.input))

@@ -41,8 +41,6 @@ from tests.datavector.training.samples import CLASSES, COLOURS
 from tests.files.graph_cache import write_graph_cached
 from tests.integration.processes import until
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module", autouse=True)
 def _tiny_dinov2():

@@ -25,8 +25,6 @@ from tests.agent.conftest import make_agent_settings
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.datavector.training.samples import CLASSES, noisy_colours
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def without_reference(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> BaseModel:

@@ -40,8 +40,6 @@ from tests.agent.transport.offline_hospital import OfflineHospital, consents, qu
 from tests.agent.transport.old_aggregator import OldAggregator
 from tests.peers.serving import Serving, announce, make_base, write_random_vector
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def south(tmp_path: Path, authority: Path, receiver: Serving, connect: Callable[..., Client]) -> OfflineHospital:

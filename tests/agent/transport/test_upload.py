@@ -14,8 +14,6 @@ from datavector.wire.upload_chunks import CHUNK_BYTES, serialize_chunk
 from datavector.wire.v1.exchange_pb2 import UploadOpen, UploadRequest
 from tests.peers.serving import announce, make_store, start_process, write_random_vector
 
-pytestmark = pytest.mark.slow
-
 IN_FLIGHT = 8 << 20  # the most that socket buffers and gRPC's windows hold on loopback
 
 

@@ -7,8 +7,6 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Any
 
-import pytest
-
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.job import build_version
 from aggregator.resources.vector import DataVector
@@ -64,7 +62,6 @@ class Killer:
             self._operator.kill()
 
 
-@pytest.mark.slow
 def test_randomly_killed_operator_builds_same_models_with_one_job_per_version(
     space, store, start_kubelet, start_operator, deliver, small_base, tmp_path
 ):

@@ -11,8 +11,6 @@ import pytest
 
 from tests.integration.processes import ROOT
 
-pytestmark = pytest.mark.slow
-
 
 def operator_environment(folder: Path, settings: dict[str, str]) -> dict[str, str]:
     """Return the environment of an operator that has these settings and no cluster."""

@@ -41,8 +41,6 @@ from tests.aggregator.samples import policy, vector, version
 from tests.integration.processes import children, command_line
 from tests.peers.serving import InProcessJobRunner
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def store(tmp_path: Path, small_base: BaseModel, large_base: BaseModel) -> Store:
@@ -331,7 +329,7 @@ async def test_policy_errors_do_not_block_withdrawal_and_policies_recover(
 
 @pytest.mark.parametrize(
     "new_bases",
-    [(), *(pytest.param((base_name,), marks=pytest.mark.slow) for base_name in ("small", "large", "missing"))],
+    [(), ("small",), ("large",), ("missing",)],
     ids=str,
 )
 async def test_withdrawal_revokes_after_policy_is_changed_or_deleted(store, registry, arrive, small_base, new_bases):

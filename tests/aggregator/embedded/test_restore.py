@@ -31,8 +31,6 @@ from datavector.release.verify import verify_release
 from datavector.wire.v1.exchange_pb2 import WithdrawRequest
 from tests.peers.serving import ROOT, InProcessJobRunner, make_settings, make_store, policy_for_base, serve
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def store(tmp_path, small_base, deliver) -> Store:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import numpy as np
-import pytest
 from numpy.typing import NDArray
 
 from aggregator.pipeline.screening import find_contradicting_hospitals
@@ -11,8 +10,6 @@ from datavector.differential_privacy import mu_from_auroc
 from datavector.head.private_statistics import ClippingFrame, compute_noisy_statistics, to_effective_statistics
 from datavector.head.ridge import compute_feature_statistics, solve_ridge_head
 from datavector.labels import Classes
-
-pytestmark = pytest.mark.slow
 
 CLASSES, FEATURES, TRIALS = 3, 6, 300
 

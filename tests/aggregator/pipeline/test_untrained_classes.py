@@ -12,8 +12,6 @@ from datavector.release.inference.predict import predict
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
 from tests.files.graph_cache import write_graph_cached
 
-pytestmark = pytest.mark.slow
-
 COLOURS = {"amyloid": (60, 200, 60), "blue": (60, 60, 200), "red": (200, 60, 60)}  # the rare class comes first
 
 

@@ -33,8 +33,6 @@ from tests.aggregator.samples import policy
 from tests.datavector.release.test_multilabel import result_with_signal
 from tests.peers.serving import Serving, policy_for_base
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def receiver(start_receiver: Callable[..., Serving], small_base: BaseModel) -> Serving:

@@ -23,8 +23,6 @@ from datavector.errors import NotReady, ProtocolError, Replaced, UsageError
 from datavector.wire.v1.exchange_pb2 import Network, VectorInfo
 from tests.peers.serving import DEFAULT_RECIPE, Serving, announce, make_base, policy_for_base, write_random_vector
 
-pytestmark = pytest.mark.slow
-
 HOSPITALS = ("north", "south", "west")
 
 

@@ -66,7 +66,6 @@ def test_denied_hospital_occupies_no_call_slots(start_receiver, small_base, conn
     assert connect(receiver.address).describe().hospital == "north"
 
 
-@pytest.mark.slow
 def test_idle_calls_are_limited_per_hospital_and_time_out(start_receiver, small_base, connect, open_idle_calls):
     receiver = start_receiver(small_base, calls=4, calls_per_hospital=2, idle_timeout_seconds=5)
     open_idle_calls(receiver, "south", connections=3, calls=2)
@@ -89,7 +88,6 @@ def test_saturated_receiver_asks_to_retry_but_accepts_withdrawals(
     assert len(connect(receiver.address).withdraw().vectors) == 1
 
 
-@pytest.mark.slow
 def test_connection_without_tls_handshake_is_closed(receiver):
     host, port = receiver.address.split(":")
     with socket.create_connection((host, int(port)), timeout=60) as connection, suppress(ConnectionResetError):

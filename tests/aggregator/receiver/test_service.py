@@ -553,7 +553,6 @@ def test_describe_release_requires_policy_name_if_there_are_several(receiver, co
         connect(receiver.address).describe_release()
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs /proc to see an open file")
 def test_release_erased_while_being_described_raises_not_ready(start_receiver, small_base, connect):
     receiver = start_receiver(small_base)

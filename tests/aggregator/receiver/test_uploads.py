@@ -43,8 +43,6 @@ from datavector.wire.v1.exchange_pb2 import (
 from tests.integration.processes import until
 from tests.peers.serving import announce, make_base, make_store, write_random_vector
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def vector(small_base, tmp_path):

@@ -60,7 +60,7 @@ def served_members(start_aggregator, backend, seed):
 
 
 @pytest.mark.usefixtures("no_refused_writes")
-@pytest.mark.parametrize("backend", [pytest.param("sqlite", marks=pytest.mark.slow), KUBERNETES], indirect=True)
+@pytest.mark.parametrize("backend", ["sqlite", KUBERNETES], indirect=True)
 @pytest.mark.parametrize("seed", range(int(os.environ.get("HISTORIES", "3"))))
 def test_history_serves_the_same_members_as_in_memory(start_aggregator, backend, seed):
     assert served_members(start_aggregator, backend, seed) == served_members(start_aggregator, MemoryBackend(), seed)

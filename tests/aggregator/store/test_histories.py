@@ -141,7 +141,6 @@ def initial_states(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Aggr
     return states
 
 
-@pytest.mark.slow
 def test_invariants_hold_after_any_history(initial_states, tmp_path):
     @seed(1)
     def new_history() -> Histories:

@@ -52,7 +52,6 @@ def test_wheel_contains_demo_and_py_typed_marker(tmp_path: Path):
     assert Path(wheel).name in page("docs/installation.md")
 
 
-@pytest.mark.slow
 def test_examples_in_python_api_docs_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.chdir(tmp_path)
     for seed, name in enumerate(("north", "south", "test")):

@@ -114,7 +114,6 @@ def test_dinov2_features_match_reference_implementation(tmp_path, rename, blocks
     assert (base.head, base.features) == ("heads.head", 2 * TINY_SHAPE.width)
 
 
-@pytest.mark.slow
 def test_pretrained_dinov2_features_match_transformers(tmp_path):
     try:
         base = create_base(tmp_path, classes=("a", "b"), size=126)

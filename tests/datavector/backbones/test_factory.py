@@ -21,8 +21,6 @@ from datavector.backbones.factory import (
 from datavector.errors import BaseModelError, UsageError, WrongLayout
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
 
-pytestmark = pytest.mark.slow
-
 CLASSES = ("glioma", "meningioma", "no_tumor")
 SMALL_ARCHITECTURE = "shufflenet_v2_x0_5"
 

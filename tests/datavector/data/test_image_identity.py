@@ -94,7 +94,6 @@ def test_transcoded_image_is_a_new_one_but_its_offset_table_does_not_count(tmp_p
     assert identify(tmp_path / "basic").pixels != identify(original).pixels
 
 
-@pytest.mark.slow
 def test_no_real_dicom_file_that_decodes_counts_as_damaged():
     paths = sorted(FILES.glob("*.dcm"))
     damaged = [path for path in paths if digest_file(path).is_malformed]

@@ -302,7 +302,6 @@ def test_invalid_output_path_or_model_list_raises_usage_error(files):
             merge_checkpoints(base, tuned, output)
 
 
-@pytest.mark.slow
 def test_only_pytorch_output_needs_torch(files):
     (files / "folder").mkdir()
     shutil.copy(files / "m1.safetensors", files / "folder" / "model.safetensors")
@@ -322,7 +321,6 @@ def run_merge_command(*arguments):
     )
 
 
-@pytest.mark.slow
 def test_merge_command_merges_and_compares_checkpoints(files):
     base = files / "base.safetensors"
     plot = files / "cosines.png"
@@ -339,7 +337,6 @@ def test_merge_command_merges_and_compares_checkpoints(files):
     assert plot.read_bytes().startswith(b"\x89PNG")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "exit_code", "expected_message"),
     [

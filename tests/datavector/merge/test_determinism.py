@@ -58,7 +58,6 @@ huge_floats = st.floats(-(2.0**40), 2.0**40, width=32)
 tiny_floats = float32_values(0.0, -0.0, 1e-45, -1e-45, 1e-38, 2.0**-46, 3 * 2.0**-46)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("method", method_names())
 @settings(max_examples=15, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())

@@ -16,8 +16,6 @@ from tests.datavector.pacs.conftest import WriteStudy
 from tests.datavector.serving.conftest import serving
 from tests.integration.processes import Process
 
-pytestmark = pytest.mark.slow
-
 
 def run(*arguments: str | Path, log: Path) -> list[str]:
     return Process([*map(str, arguments)], log).succeed().splitlines()

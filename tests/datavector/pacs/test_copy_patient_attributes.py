@@ -18,8 +18,6 @@ from tests.datavector.pacs.conftest import WriteStudy
 from tests.datavector.pacs.pacs import attribute_values, deliver, revoke_results, running_listener
 from tests.datavector.release.samples import INPUT
 
-pytestmark = pytest.mark.slow
-
 NOW = datetime(2026, 1, 2, tzinfo=UTC)
 TEXT_KEYWORDS = ("PatientName", "PatientID", "IssuerOfPatientID", "StudyDescription", "ReferringPhysicianName")
 

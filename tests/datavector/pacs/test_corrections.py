@@ -17,8 +17,6 @@ from datavector.pacs.listener import CORRECTED_PART
 from tests.datavector.pacs.pacs import Pacs, attribute_values, deliver, predecessors, running_listener
 from tests.datavector.pacs.test_delivery import respond
 
-pytestmark = pytest.mark.slow
-
 CORRECTIONS = {
     "pixels": {"PixelData": bytes(range(200)) * 10},
     "greys": {"PhotometricInterpretation": "MONOCHROME1"},

@@ -17,8 +17,6 @@ from tests.datavector.pacs.conftest import WriteStudy
 from tests.datavector.pacs.pacs import attribute_values, deliver, revoke_results, running_listener
 from tests.datavector.serving.test_prediction_metrics import total
 
-pytestmark = pytest.mark.slow
-
 ABORT = None
 
 

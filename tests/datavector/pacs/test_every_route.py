@@ -30,8 +30,6 @@ from tests.datavector.serving.conftest import Server, serving
 from tests.datavector.serving.page_requests import BOUNDARY, form, get
 from tests.files.dicom import write_dicom
 
-pytestmark = pytest.mark.slow
-
 
 class Study(NamedTuple):
     """The headers of a study's images, the code of its warning, and the words of `check` for it."""

@@ -28,8 +28,6 @@ from datavector.utils.names import show_file_paths
 from tests.datavector.release.samples import INPUT
 from tests.files.dicom import write_dicom
 
-pytestmark = pytest.mark.slow
-
 NAMES = ("DOE_JANE", "ROE_RICHARD")
 NOW = datetime(2026, 1, 2, 3, 4, tzinfo=UTC)
 AXIAL = [1, 0, 0, 0, 1, 0]

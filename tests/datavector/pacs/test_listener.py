@@ -31,8 +31,6 @@ from tests.datavector.pacs.pacs import (
 )
 from tests.datavector.release.samples import CLASSES, release_of
 
-pytestmark = pytest.mark.slow
-
 
 async def test_resent_study_gets_one_result_and_spool_is_emptied(pacs, settings, release, write_study: WriteStudy):
     pacs.open()

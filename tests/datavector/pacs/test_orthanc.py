@@ -16,7 +16,7 @@ from devcluster.ports import free_port
 from tests.datavector.pacs.conftest import WriteStudy
 from tests.integration.processes import ROOT, Process
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("Orthanc"), reason="needs Orthanc")]
+pytestmark = pytest.mark.skipif(not shutil.which("Orthanc"), reason="needs Orthanc")
 
 
 class Orthanc:

@@ -15,8 +15,6 @@ from tests.datavector.pacs.conftest import WriteStudy
 from tests.datavector.pacs.pacs import associate, attribute_values, deliver, instance_uids, running_listener, settle
 from tests.datavector.release.samples import CLASSES, release_of
 
-pytestmark = pytest.mark.slow
-
 ORIENTATIONS = [1, 0, 0, 0, 1, 0], [1, 0, 0, 0, 0, -1], [0, 1, 0, 0, 0, -1]
 
 

@@ -108,13 +108,7 @@ def folder(hospital):
     return hospital.install(hospital.fit())
 
 
-@pytest.mark.parametrize(
-    "kind",
-    [
-        "multiclass",
-        *(pytest.param(kind, marks=pytest.mark.slow) for kind in ("multilabel", "cases", "dinov2", "frozen")),
-    ],
-)
+@pytest.mark.parametrize("kind", ["multiclass", "multilabel", "cases", "dinov2", "frozen"])
 def test_served_model_gives_the_scores_thresholds_and_refusals_that_were_fitted(tmp_path, monkeypatch, kind):
     register_tiny_dinov2(monkeypatch)
     if kind in KINDS:

@@ -14,8 +14,6 @@ from datavector.errors import CertificateError, UsageError
 from datavector.pki.authority import server_names
 from datavector.pki.helm_values import default_address
 
-pytestmark = pytest.mark.slow
-
 DIGEST = "sha256:" + "a" * 64
 VALUES = Path("certs/north.yaml")
 

@@ -26,8 +26,6 @@ from tests.datavector.release.inference.edited_releases import notice_bright
 from tests.datavector.release.samples import CLASSES, INPUT, release_of, tiny, train
 from tests.files.dicom import write_dicom
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:

@@ -29,8 +29,6 @@ from datavector.release.write import update_evaluation, update_reports
 from tests.datavector.release.pages.page_checks import text_of
 from tests.datavector.release.samples import FINDINGS, INPUT, release_multilabel, tiny, train
 
-pytestmark = pytest.mark.slow
-
 TRAINING_COUNTS = {"north": [[60, 40], [0, 0]], "south": [[0, 0], [60, 20]]}
 
 

@@ -27,8 +27,6 @@ from datavector.training.inference import run_inference
 from tests.datavector.release.samples import release_tiny, tiny, tiny_base
 from tests.files.dicom import write_dicom
 
-pytestmark = pytest.mark.slow
-
 SHAPES = ((24, 24), (25, 24), (24, 25), (61, 20), (20, 61), (7, 9), (1, 1), (700, 3), (300, 301))
 WINDOW: InputOptions = {"values": "measured", "window": (-160, 240)}
 PERCENTILES: InputOptions = {"values": "measured", "percentiles": (1, 99)}
@@ -45,12 +43,12 @@ def random_image(input: Input, height: int, width: int) -> np.ndarray:
     "input_options",
     [
         {},
-        pytest.param({"fit": "crop"}, marks=pytest.mark.slow),
-        pytest.param({"fit": "stretch"}, marks=pytest.mark.slow),
-        pytest.param({"values": "grey"}, marks=pytest.mark.slow),
-        pytest.param(WINDOW, marks=pytest.mark.slow),
-        pytest.param({**WINDOW, "fit": "stretch"}, marks=pytest.mark.slow),
-        pytest.param(PERCENTILES, marks=pytest.mark.slow),
+        {"fit": "crop"},
+        {"fit": "stretch"},
+        {"values": "grey"},
+        WINDOW,
+        {**WINDOW, "fit": "stretch"},
+        PERCENTILES,
         {**PERCENTILES, "fit": "crop"},
     ],
     ids=str,

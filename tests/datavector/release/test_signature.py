@@ -127,7 +127,6 @@ def test_signature_from_another_ca_is_rejected(sign: Sign, ca: Path, tmp_path: P
     assert verify_release(release, tmp_path / "other" / "ca.crt").ok
 
 
-@pytest.mark.slow
 def test_expired_certificate_cannot_sign_but_its_signatures_stay_valid(sign: Sign, tmp_path: Path) -> None:
     ca = init_authority(tmp_path)
     issue_releases(tmp_path, days=3 / 86400)

@@ -15,7 +15,6 @@ from tests.datavector.release.samples import CLASSES, FINDINGS, release_of
 IMAGES = np.random.default_rng(0).integers(0, 256, (3, 90, 70, 3), np.uint8)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("runtime", ["onnxruntime", "openvino"])
 @pytest.mark.parametrize("classes", [Classes(CLASSES), multilabel_classes(FINDINGS), Classes(CLASSES, max_images=8)])
 def test_exported_file_computes_the_releases_outputs(classes, runtime, tmp_path):

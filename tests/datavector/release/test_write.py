@@ -55,7 +55,6 @@ def contents(folder: Path) -> dict[str, bytes]:
     }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_onnx_release_matches_pytorch_for_every_architecture_family(family: str, tmp_path: Path) -> None:
     torch.manual_seed(3)
@@ -160,7 +159,6 @@ def test_onnx_model_contains_no_local_paths_or_stack_traces(tiny_release: Path) 
     assert not re.search(rb"\.py\b|stack_trace|site-packages|" + re.escape(str(Path.home()).encode()) + rb"/", content)
 
 
-@pytest.mark.slow
 def test_onnx_model_documents_its_version_and_input(tiny_release: Path, tmp_path: Path) -> None:
     model = onnx.load(tiny_release / "1/model.onnx")
     about = json.loads(model.doc_string)
@@ -172,7 +170,6 @@ def test_onnx_model_documents_its_version_and_input(tiny_release: Path, tmp_path
     assert measured.graph.input[0].doc_string.startswith("measured values")
 
 
-@pytest.mark.slow
 def test_release_is_byte_identical_across_processes(tiny_release: Path, tmp_path: Path) -> None:
     program = "from tests.datavector.release.samples import *; release_tiny(Path())"
     environment = {**os.environ, "PYTHONPATH": str(Path.cwd()), "PYTHONHASHSEED": "77"}
@@ -295,7 +292,6 @@ def assert_features_match_pytorch(base: BaseModel, weights: Path, network: nn.Mo
     np.testing.assert_allclose(extract_features(base, weights, pixels), expected, atol=1e-3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("opset", [18, 21])
 def test_release_uses_opset_of_base_model_graph(opset: int, tmp_path: Path) -> None:
     base = tiny_base(tmp_path / "base")
@@ -320,7 +316,6 @@ def test_write_release_rejects_corrupt_base_model_graph(
         write_release(tmp_path / "release", base=base, weights=weights, lineage=lineage())
 
 
-@pytest.mark.slow
 def test_missing_base_model_graph_is_exported_on_demand(tmp_path: Path) -> None:
     base = create_base(tmp_path, architecture="efficientnet_lite0", classes=("a", "b"), size=32)
     model = fill_graph(base, base.path / BASE_WEIGHTS_FILE)
@@ -339,7 +334,6 @@ class Untraceable(nn.Module):
         return logits if float(images.mean()) > 0.1 else 2 * logits
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("network", "message"), [(Untraceable, "cannot be exported"), (lambda: train(tiny()), "differs from torch")]
 )

@@ -27,8 +27,6 @@ from tests.datavector.serving.conftest import Server, serving
 from tests.datavector.serving.page_requests import form, get
 from tests.files.dicom import write_dicom
 
-pytestmark = pytest.mark.slow
-
 CASE_OUTPUTS = ("picture_probabilities", "shares")
 
 

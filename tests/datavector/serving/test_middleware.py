@@ -151,7 +151,6 @@ async def test_cancelled_requests_are_not_sent_to_model(make_release: Callable[[
     assert batch_sizes == [1, 1]
 
 
-@pytest.mark.slow
 def test_pending_request_gets_503_on_shutdown(
     serve: Callable[..., Server], make_release: Callable[[str], Path], tmp_path: Path
 ) -> None:

@@ -39,7 +39,6 @@ def test_errors_are_described(server, size, suffix):
     assert request_and_validate(server, bytes(size), suffix).keys() == {"error"}
 
 
-@pytest.mark.slow
 def test_decisions_and_foreign_images_are_described(serve, make_release, tmp_path):
     release = notice_bright(make_release("brain-1"), tmp_path / "release")
     description = json.loads((release / "release.json").read_bytes())
@@ -57,7 +56,6 @@ def test_decisions_and_foreign_images_are_described(serve, make_release, tmp_pat
     assert results["white"]["status"] == "out_of_distribution"
 
 
-@pytest.mark.slow
 def test_cases_and_findings_are_described(serve, case_release, image, tmp_path):
     case = request_and_validate(serve(case_release), image.read_bytes())
     assert case["classes"][0]["key_image"] == {"index": 0, "weight": 1}

@@ -74,7 +74,6 @@ def test_study_has_its_most_alarming_decision_unless_half_is_refused():
     assert study_outcome([POSITIVE, REFUSED]).status == REFUSED.status
 
 
-@pytest.mark.slow
 def test_server_counts_each_route_but_no_copies_for_heat_maps(serve, make_release, tmp_path):
     release = learn(notice_bright(make_release("brain-1"), tmp_path / "release"), {"specificity90": 0})
     port = free_port()

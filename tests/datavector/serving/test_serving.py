@@ -48,8 +48,6 @@ from tests.datavector.release.samples import CLASSES, release_tiny
 from tests.datavector.serving.conftest import Response, Server
 from tests.files.dicom import write_dicom
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="session")
 def expected(make_release: Callable[[str], Path], image: Path) -> dict:

@@ -46,8 +46,6 @@ from tests.datavector.release.samples import CLASSES, FINDINGS, release_multilab
 from tests.datavector.serving.conftest import Server, serving
 from tests.datavector.serving.page_requests import BOUNDARY, form, get
 
-pytestmark = pytest.mark.slow
-
 REASON = Reason(
     "warn", "No newer model yet: the next one is held back", "lesions-2 is finished, but nobody gets it yet."
 )

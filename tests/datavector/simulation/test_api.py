@@ -24,8 +24,6 @@ from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
 from tests.files.graph_cache import write_graph_cached
 from tests.integration.conftest import draw_images
 
-pytestmark = pytest.mark.slow
-
 HOSPITALS = ("north", "south")
 TINY_MODEL_OPTIONS = {"architecture": ARCHITECTURE, "weights": "random", "size": 42, "epochs": 1}
 

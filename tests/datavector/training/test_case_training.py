@@ -20,8 +20,6 @@ from datavector.training.train import train
 from datavector.utils.fs import sha256_file
 from tests.datavector.training.samples import CLASSES, SIZE, noisy_colours
 
-pytestmark = pytest.mark.slow
-
 SETTINGS = TrainSettings(epochs=8, batch_size=24, learning_rate=1e-3, device="cpu")
 
 

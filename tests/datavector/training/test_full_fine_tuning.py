@@ -26,8 +26,6 @@ from datavector.training.train import train
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2, transformers_state_dict
 from tests.datavector.training.samples import CLASSES, noisy_colours
 
-pytestmark = pytest.mark.slow
-
 SETTINGS = TrainSettings(epochs=2, batch_size=8, device="cpu")
 IMAGES = noisy_colours(26, 1, 42)
 

@@ -125,7 +125,6 @@ def test_multi_label_and_case_level_models_train(tmp_path, name, is_case_level):
     assert base.recipe == create_timm_base(tmp_path / "single-label", name, CLASSES).recipe
 
 
-@pytest.mark.slow
 def test_timm_onnx_graph_matches_torch_features_for_merged_weights(base, tmp_path):
     model = build_model(base)
     write_graph(base, model)

@@ -29,8 +29,6 @@ from datavector.training.trainer import (
 from tests.datavector.training.samples import CLASSES, SIZE
 from tests.harness.forking import popen, start
 
-pytestmark = pytest.mark.slow
-
 SETTINGS = TrainSettings(epochs=3, batch_size=8, device="cpu")
 ONE_EPOCH = SETTINGS.model_copy(update={"epochs": 1})
 

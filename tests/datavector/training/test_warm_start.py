@@ -22,8 +22,6 @@ from datavector.training.settings import TrainSettings
 from datavector.training.warm_start import WARM_START_EPOCHS, LabelledSplit, read_labelled_split, warm_start_base
 from tests.datavector.training.samples import CLASSES, SIZE, noisy_colours
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def images(tmp_path_factory: pytest.TempPathFactory) -> Path:

@@ -64,7 +64,6 @@ def test_only_child_python_module_starts_interpreters_without_safe_path_flag():
     assert starters == {"child_python.py", "processes.py"}  # the next test covers the demo's
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("forks", [True, False])
 def test_demo_processes_ignore_modules_in_working_directory(tmp_path, forks):
     for name in ("random", "socket"):

@@ -48,7 +48,6 @@ def test_memory_limits_include_all_ancestor_cgroups(tmp_path, cgroups, expected)
 
 
 @pytest.mark.skipif(not hasattr(os, "sched_setaffinity"), reason="only Linux binds processes to cores")
-@pytest.mark.slow
 def test_process_pinned_to_one_core_uses_one_thread_and_low_spin_count():
     script = """
 import os

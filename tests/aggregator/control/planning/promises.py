@@ -7,15 +7,11 @@ from collections import Counter
 from itertools import combinations
 
 import numpy as np
-import pytest
 
 from aggregator.control.status.policy_status import explain_wait
 from tests.aggregator.control.consortium import Consortium
 
-SEEDS = [
-    pytest.param(seed, marks=[pytest.mark.slow] if seed >= 4 else [])
-    for seed in range(int(os.environ.get("HISTORIES", "20")))
-]
+SEEDS = range(int(os.environ.get("HISTORIES", "20")))
 
 
 def slots(consortium: Consortium, version) -> list[tuple[str, int]]:

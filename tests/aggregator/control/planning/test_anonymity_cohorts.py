@@ -14,8 +14,6 @@ from aggregator.resources.version import ModelVersion, newest_ready
 from tests.aggregator.control.simulation import Aggregator
 from tests.aggregator.samples import policy
 
-pytestmark = pytest.mark.slow
-
 VECTOR_SIZE = 1000  # random vectors of this size are nearly orthogonal
 
 

@@ -68,7 +68,6 @@ def test_absent_hospital_in_the_fallback_after_a_withdrawal_delays_nobody():
     assert_promises(live(348))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS[: len(SEEDS) // 5])
 @pytest.mark.parametrize(
     "spec",
@@ -175,7 +174,6 @@ def test_model_from_before_a_hospital_joined_is_served_after_its_withdrawal():
     assert consortium.served.name == before
 
 
-@pytest.mark.slow
 def test_hospitals_join_and_send_new_data_at_a_bounded_cost():
     """With HOSPITALS=20 and -s, it prints the figures of bench/README.md#twenty-hospitals."""
     size = int(os.environ.get("HOSPITALS", "8"))

@@ -20,8 +20,8 @@ from tests.aggregator.control.year import DAY, MONTHLY, WEEK, run_year
 
 MAX_CONNECTIONS = 12  # weekly ones, until a hospital's new images are in a served final model
 HARD_SEEDS = [
-    pytest.param(36, id="a move waits for a weekly hospital that grows", marks=pytest.mark.slow),
-    pytest.param(851, id="a late vector hides late statistics", marks=pytest.mark.slow),
+    pytest.param(36, id="a move waits for a weekly hospital that grows"),
+    pytest.param(851, id="a late vector hides late statistics"),
 ]
 
 
@@ -102,13 +102,11 @@ def test_new_images_of_every_hospital_reach_clients(seed):
     assert_promises(consortium)
 
 
-@pytest.mark.slow
 def test_model_freezes_without_updates():
     with pytest.raises(AssertionError, match="the model is frozen"):
         [grow(seed, plans_updates=False) for seed in range(20)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("period", "max_age"), [(None, 45), (WEEK, 65)])
 def test_monthly_min_interval_bounds_the_cost_of_a_year(period, max_age):
     year = run_year(2, period, MONTHLY)

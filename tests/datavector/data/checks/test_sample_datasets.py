@@ -19,8 +19,6 @@ from datavector.backbones.factory import IMAGENET_MEAN, IMAGENET_STD
 from datavector.data import CheckResult, ManifestOptions, check_dataset
 from datavector.labels import Classes
 
-pytestmark = pytest.mark.slow
-
 SCRIPT = Path(__file__).parents[5] / "shared/cases/make.py"
 COLOUR = Input(128, IMAGENET_MEAN, IMAGENET_STD)
 HOUNSFIELD = replace(COLOUR, values="measured", window=(-160, 240))

@@ -117,7 +117,6 @@ def test_preamble_above_header_is_skipped(tmp_path: Path, preamble: str) -> None
     assert labels_by_path(create_manifest(tmp_path, f"{preamble}file;label\r\r\na.png;x\r", "a.png")) == {"a.png": "x"}
 
 
-@pytest.mark.slow
 def test_manifest_above_size_or_row_limit_is_rejected(tmp_path: Path) -> None:
     path = create_manifest(tmp_path, "file,label\n")
     os.truncate(path, 300_000_000)

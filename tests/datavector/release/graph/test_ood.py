@@ -109,7 +109,6 @@ def test_small_reference_set_gets_no_components_and_a_mean_whose_noise_raises_no
     assert detector.distances(features[20:]).max() < 1 < detector.distances(2 * features[20:]).min()
 
 
-@pytest.mark.slow
 def test_agent_and_release_agree_on_a_blocks_detector_and_a_blind_one_is_dropped(tmp_path: Path, monkeypatch):
     register_tiny_dinov2(monkeypatch)
     base = small_base(tmp_path / "initial", ("a", "b")).with_weights(tmp_path / "base", {}, reference_summary={"a": 1})

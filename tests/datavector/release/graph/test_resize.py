@@ -14,8 +14,6 @@ from datavector.release.graph.onnx_graph import fill_graph, save_graph
 from datavector.release.graph.onnx_session import onnx_logits, open_model
 from datavector.release.graph.parity_probes import compare_logits, load_probes
 
-pytestmark = pytest.mark.slow
-
 PHOTOGRAPHS = ((1200, 1700), (1900, 1400), (3000, 4000))  # height, width
 
 

@@ -31,8 +31,6 @@ from tests.datavector.release.browser import CHROMIUM, Browser, browser
 from tests.datavector.release.pages.page_checks import CLIPPED_TABLES, CONTRAST, UNFOLD, XSS_PAYLOAD, text_of
 from tests.datavector.release.samples import lineage, tiny_base
 
-pytestmark = pytest.mark.slow
-
 HOSPITALS = ("north", "south")
 SECTIONS = [
     "Sensitivity, specificity and AUROC",
