@@ -46,6 +46,7 @@ nav:
       - join-as-a-hospital.md
       - run-the-aggregator.md
       - use-a-model.md
+      - deploy-a-model.md
       - erasure.md
   - Concepts:
       - architecture.md

@@ -65,7 +65,8 @@ def start(
 def popen(args: Sequence[str], **options: Any) -> subprocess.Popen[Any] | Forked:
     """Replace `subprocess.Popen`, also in product code: fork `[sys.executable, "-m", ...]` commands if possible."""
     is_module = args[0] == sys.executable and "-m" in args[1:3]
-    if ADDRESS_VARIABLE not in os.environ or not is_module or options.get("stderr") == subprocess.PIPE:
+    needs_real_child = options.get("stderr") == subprocess.PIPE or options.get("preexec_fn")
+    if ADDRESS_VARIABLE not in os.environ or not is_module or needs_real_child:
         return subprocess_popen(args, **options)
     return Forked(list(args[args.index("-m") + 1 :]), **options)
 

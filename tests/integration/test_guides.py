@@ -21,7 +21,7 @@ from tests.datavector.training.dinov2 import ARCHITECTURE
 from tests.integration.guide_reader import GuideReader
 from tests.integration.processes import Process
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]  # a test may first wait for the demo
+pytestmark = pytest.mark.timeout(2400)  # a test may first wait for the demo
 
 TINY = f"--architecture {ARCHITECTURE} --size"
 FINAL_MODEL = r"\(generation 1\) │ final +│ north.*\n.*south: (?s:.*)have retrained\n"
@@ -29,9 +29,10 @@ FINAL_MODEL = r"\(generation 1\) │ final +│ north.*\n.*south: (?s:.*)have re
 GUIDES = {
     "simulate-your-images": {
         "--size": TINY,
-        "Refused images             1 of 80   0 of 80   0 of 80   0 of 80\n": "",  # the tiny network gets no detector
+        "Refused images          1 of 80   0 of 80   0 of 80   0 of 80\n": "",  # the tiny network gets no detector
     },
-    "compare-your-data": {"../sites/aggregator/store": "../unchanged-store"},
+    "compare-your-data": {"../sites/aggregator/store": "../unchanged/aggregator/store"},
+    "deploy-a-model": {"../sites/aggregator": "../unchanged/aggregator", "../certs": "../unchanged/certs"},
     "join-as-a-hospital": {},
     "run-the-aggregator": {
         "--size": TINY,
@@ -69,7 +70,7 @@ def assert_samples_are_printed(guide: str, folder) -> None:
     assert not outdated, "\n".join(outdated)
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def clone():
     """A folder in which the demo has run. The guides share it; only the hospital's changes the demo's store."""
     try:
@@ -85,13 +86,9 @@ def run_demo(folder) -> None:
         demo.succeed()
     finally:
         demo.terminate()  # it stops its child processes
-    copy_store_for_status(folder / "demo-out")
-
-
-def copy_store_for_status(demo) -> None:
-    """Keep the store's small files, as the hospital's guide may add a fifth hospital at any time."""
-    large_files = shutil.ignore_patterns("blobs", "reserve", "*.safetensors", "*.onnx")
-    shutil.copytree(demo / "sites/aggregator/store", demo / "unchanged-store", symlinks=True, ignore=large_files)
+    output = folder / "demo-out"
+    for part in (output / "sites/aggregator", output / "certs"):  # the hospital's guide may change them at any time
+        shutil.copytree(part, output / "unchanged" / part.name, symlinks=True)
 
 
 def test_sample_may_differ_in_figures_but_not_in_wording():
@@ -108,7 +105,9 @@ def test_demo_prints_the_samples_of_the_quickstart(clone):
 @pytest.mark.parametrize("name", GUIDES)
 def test_guide_prints_its_samples(name, clone):
     guide = page(f"docs/{name}.md", GUIDES[name])
-    assert_samples_are_printed(re.sub(r":(8000|8443)\b", f":{free_port()}", guide), clone)
+    for port in (8000, 8443, 9090):
+        guide = re.sub(rf"(?<=[: ]){port}\b", str(free_port()), guide)
+    assert_samples_are_printed(guide, clone)
 
 
 def test_tutorial_prints_its_samples(tmp_path):
