@@ -42,10 +42,13 @@ class StudyContent:
         headers = {file.stem: _digest_header(file, header) for file, header in images.items()}
         pixels = _digest_pixels(file for file in images if file.stem in self.pixels)
         if _differ(self.headers, headers) or _differ(self.pixels, pixels):
-            self.revision = uuid4().hex
-            self.is_outdated = True
+            self.start_revision()
         self.headers |= headers
         self.pixels |= pixels
+
+    def start_revision(self) -> None:
+        self.revision = uuid4().hex
+        self.is_outdated = True
 
     def watch(self, files: Iterable[Path]) -> None:
         """Compare the pixels of these images from now on."""

@@ -298,6 +298,11 @@ class ResultLog:
         self._read_new_records()
         return self._by_request.get((request_digest, version))
 
+    def count(self, study: Path) -> int:
+        """Return the number of a study's results."""
+        self._read_new_records()
+        return len(self._by_study.get(study.name, ()))
+
     def predecessors(self, study: Path, request_digest: str, version: str) -> list[ResultRecord]:
         """Return the results that the PACS has, or may have, for a study from before this one, oldest first."""
         self._read_new_records()

@@ -70,6 +70,17 @@ async def test_undone_correction_gets_a_result_too(pacs, listener_settings, rele
         assert b"Error" not in validator.stderr
 
 
+async def test_study_without_a_misfiled_image_gets_a_new_result(pacs, listener_settings, release, write_study):
+    paths = write_study()
+    async with running_listener(listener_settings, release):
+        await deliver(pacs, listener_settings, paths[:-1], paths)
+        (inventory,) = (listener_settings.spool_dir / "received").iterdir()
+        inventory.unlink()  # as the log advises after a deletion
+        await deliver(pacs, listener_settings, paths[:-1], paths[:-1])
+    _, with_misfiled_image, last = reports(pacs)
+    assert with_misfiled_image.SOPInstanceUID in predecessors(last)
+
+
 async def test_compressed_or_respelled_study_is_no_correction(pacs, listener_settings, release, write_study):
     paths = write_study()
     copies = edited(paths, PatientName="Mueller^Joerg", StudyDescription="Chest")
