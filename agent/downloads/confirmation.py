@@ -10,12 +10,13 @@ from datavector.release import CONFIRMATION_FILE
 from datavector.utils.fs import write_json
 
 CONFIRMATION_INTERVAL_SECONDS = 60  # between rewrites of the file
+_STARTED_AT = time.time()  # a starting server waits for its fetcher's first confirmation
 
 
 def write_confirmation(folder: Path) -> None:
     """Record a successful poll for revocations. In a watched folder, the file begins as `claim_folder`'s empty one."""
     path = folder / CONFIRMATION_FILE
     written_at = path.stat().st_mtime if path.is_file() and path.stat().st_size else 0
-    if abs(time.time() - written_at) > CONFIRMATION_INTERVAL_SECONDS:
+    if written_at < _STARTED_AT or abs(time.time() - written_at) > CONFIRMATION_INTERVAL_SECONDS:
         now = datetime.now(UTC).isoformat(timespec="seconds")
         write_json(path, {"format": "datavector-watch/1", "confirmed": now})

@@ -122,6 +122,14 @@ class ReleaseWatcher:
             hint = "" if self._is_store else f"; {EXPECTED_LAYOUT}"
             self._log_once("", f"{self._path} has no release yet{hint}", logging.INFO)
 
+    def has_unconfirmed_releases(self, since: datetime) -> bool:
+        """Return whether the folder may have releases that the aggregator has not confirmed since that time."""
+        with suppress(OSError):
+            if not self._scan():
+                return False
+        confirmed = self._confirmed()
+        return confirmed is None or confirmed < since
+
     def _is_detached(self) -> bool:
         """Return whether the folder is a mount of one that was deleted, as a Pod's `subPath` is after a restore."""
         try:

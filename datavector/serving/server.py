@@ -43,6 +43,7 @@ from datavector.utils.prometheus import serve_metrics
 logger = logging.getLogger(__name__)
 
 GRACE_SECONDS = 20  # at shutdown, for requests in progress
+MAX_WAIT_FOR_CONTACT = timedelta(seconds=30)  # at startup
 ALL_INTERFACES = ("0.0.0.0", "::")  # noqa: S104
 KEEP_ALIVE_SECONDS = 75  # longer than the 60 s after which load balancers close idle connections
 REPEAT_LOG_SECONDS = 600  # between two log messages about too many open files
@@ -131,6 +132,10 @@ async def _serve(
     server_socket = _listen(options.listen)
     if options.metrics_port:
         serve_metrics(METRICS, options.metrics_port)
+    tasks = []
+    if fetch_command:
+        tasks.append(asyncio.create_task(_run_fetcher(fetch_command)))
+        await _wait_for_first_contact(watcher, tasks[0], server)
     await watcher.poll(models)
     if server.should_exit:
         return
@@ -159,11 +164,8 @@ async def _serve(
             await asyncio.sleep(POLL_SECONDS)
 
     http_task = asyncio.create_task(server.serve([server_socket]))
-    coroutines = [poll_forever()]
-    if fetch_command:
-        coroutines.append(_run_fetcher(fetch_command))
-    coroutines += [create_task(models) for create_task in background_tasks]
-    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+    coroutines = [poll_forever(), *(create_task(models) for create_task in background_tasks)]
+    tasks += [asyncio.create_task(coroutine) for coroutine in coroutines]
     scheme = "https" if certificate else "http"
     logger.info("listening on %s://%s:%d", scheme, options.listen.rpartition(":")[0], server_socket.getsockname()[1])
     await asyncio.wait([http_task, *tasks], return_when=asyncio.FIRST_COMPLETED)
@@ -178,6 +180,18 @@ async def _serve(
     for outcome in await asyncio.gather(*tasks, return_exceptions=True):
         if isinstance(outcome, Exception):
             raise outcome
+
+
+async def _wait_for_first_contact(watcher: ReleaseWatcher, fetcher: asyncio.Task[None], server: uvicorn.Server) -> None:
+    """Let the fetcher erase what was revoked while the server was off. An unreachable aggregator stops no hospital."""
+    started = datetime.now(UTC).replace(microsecond=0)
+    while watcher.has_unconfirmed_releases(since=started) and not server.should_exit:
+        if fetcher.done():
+            fetcher.result()  # raises
+        if datetime.now(UTC) - started > MAX_WAIT_FOR_CONTACT:
+            logger.warning("the aggregator has not answered yet, so the model is served although it may be revoked")
+            return
+        await asyncio.sleep(0.1)
 
 
 async def _run_fetcher(command: Sequence[str]) -> None:
