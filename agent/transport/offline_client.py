@@ -124,6 +124,10 @@ class OfflineClient(Client):
             return acknowledgement  # type: ignore[no-any-return]
         return _reply_type()
 
+    def revoked_versions(self) -> set[str]:
+        """Return what the aggregator's last bundle has revoked. Unlike a poll, this adds nothing to the next bundle."""
+        return self._spool.revoked_versions()
+
     def _fetch_remainder(
         self, _request: FetchRequest, info: FileInfo, partial: Path, on_progress: ProgressCallback | None
     ) -> None:

@@ -195,6 +195,9 @@ class OfflineSpool:
             raise error_from_refusal(part.refusal)
         return part.message
 
+    def revoked_versions(self) -> set[str]:
+        return {version for reply in self._stored_replies(POLL) for version in reply.revoked}
+
     def mark_handled(self, *fields: str) -> None:
         """Clear these fields of the stored poll reply, so that the agent does not act on them twice."""
         path = self._root / "replies" / f"{POLL}-{self._subject(self._poll_request)}"

@@ -11,11 +11,15 @@ from pydantic import ValidationError
 
 from agent.consent.guard import MODEL_IN_USE
 from agent.data.training_history import TrainingHistory
+from agent.metrics import Metrics
+from agent.offline_relay import relay_bundles
 from agent.participant import personalisation
 from agent.personalised_folder import PersonalisedFolder
+from agent.runtime import Agent, connect
 from agent.settings import AgentSettings, Training
 from agent.transport.disclosure_ledger import EntryKind
 from datavector.demo.deployment import write_toml
+from datavector.errors import DataVectorError
 from datavector.pki.authority import issue_hospital
 from datavector.release.lineage import read_description
 from datavector.release.personalised import is_personalised, release_of
@@ -113,8 +117,39 @@ def test_served_model_survives_an_objection_follows_releases_and_ends_with_a_wit
     assert all({*objectors}.isdisjoint(files) for files in fits[1:])
     until(lambda: answering() == folder.served, "the successor", process=server, interval=0.2)
 
+    before_revocation = shutil.copytree(folder.root, tmp_path / "copy", symlinks=True)
     south.agent.client.withdraw("")  # north's agent is off
     until(lambda: not (answering() or folder.releases()), "the revocation", process=server, interval=0.2)
+
+    # A server that was off meanwhile never loads the revoked model.
+    late = Process(["serve", before_revocation, "--signer=copy/signer.crt", *options], tmp_path / "late.log")
+    request.addfinalizer(late.clear)
+    late.wait_for("listening on ")
+    assert "its release is revoked" in late.output
+    assert " is served" not in late.output
+
+
+def test_air_gapped_agent_gets_a_model_and_erases_it_even_without_its_images(members, authority, tmp_path):
+    north, south = members
+    medium = tmp_path / "stick"
+    medium.mkdir()
+    shutil.copy(authority / "north.crt", medium)
+    settings = north.agent.settings.model_copy(update={"aggregator": "", "offline_dir": medium})
+
+    def make_a_trip():
+        relay_bundles(south.agent.settings, medium)
+        with connect(settings, patience_seconds=0) as client:
+            north.agent = Agent(settings, client, Metrics())
+            north.run_once()
+
+    make_a_trip()
+    make_a_trip()
+    assert is_personalised(folder_of(north).served)
+    south.agent.client.withdraw("")
+    shutil.rmtree(north.folder)
+    with pytest.raises(DataVectorError):
+        make_a_trip()
+    assert not folder_of(north).releases()
 
 
 def test_evaluator_gets_a_model_which_moves_the_thresholds_that_others_follow(members, consenting, take_turns):
