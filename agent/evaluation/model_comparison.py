@@ -466,7 +466,7 @@ class Comparison:
         if not (self.personalised and self.overview.gains):
             return [self.verdict()]
         style, title, text = self.overview.verdict(PERSONALISED)
-        text += " It is cross-validated here, and the setting personalised_model builds it."
+        text += " It is cross-validated here, with the release's detector. The setting personalised_model builds it."
         return [self.verdict(), Verdict(style, title, text)]
 
     @property

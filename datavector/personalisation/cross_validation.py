@@ -44,11 +44,16 @@ class DecisionChange(NamedTuple):
         before, after = self.before, self.after
         lost = self.transitions[Transition(True, "positive", "indeterminate")]
         gained = self.transitions[Transition(True, "indeterminate", "positive")]
-        return (
-            f"{self.label}: false positives go from {before.without_class.positive} to {after.without_class.positive}. "
-            f"Of {after.with_class.total} with it, {lost} turn from positive to indeterminate, and {gained} the other "
-            f"way; negative ones go from {before.with_class.negative} to {after.with_class.negative}."
+        text = (
+            f"{self.label}: false positives go from {before.without_class.positive} to {after.without_class.positive}, "
+            f"and true negatives from {before.without_class.negative} to {after.without_class.negative}."
         )
+        if after.with_class.total:
+            text += (
+                f" Of {after.with_class.total} with it, {lost} turn from positive to indeterminate, and {gained} the "
+                f"other way; false negatives go from {before.with_class.negative} to {after.with_class.negative}."
+            )
+        return text
 
     def _count(self, counts: Counter[tuple[bool, str]]) -> ClassDecisions:
         with_class, without_class = (

@@ -66,7 +66,9 @@ class Overview:
         gain = self.gains.get(model)
         if gain is None:
             return Verdict("plain", f"There is no own model to compare {model} with", "")
-        text = f"It has {gain}."
+        text = f"{model.capitalize()} has {gain}."
+        if model == PERSONALISED and RELEASE in self.logits:
+            text += f" Against {RELEASE}, it has {self.test.gain(self.logits[model], self.logits[RELEASE])}."
         if gain.is_clearly_worse and gain.is_clearly_better:
             return Verdict("warn", f"{model.capitalize()} beats {OWN_MODEL} in one figure, and loses in one", text)
         if gain.is_clearly_worse:

@@ -20,6 +20,7 @@ class Origin(StrEnum):
     LOCAL = "chosen on your test split"
     FEW_PATIENTS = "too few patients: flags the same share of them as the release's"
     CAUTIOUS = "lowered, to rule out no more patients than the release's"
+    RAISED = "raised to the threshold before it, to keep them in order"
     RELEASE = "the release's, as your own model lacks it"
 
 
@@ -60,8 +61,8 @@ def choose_thresholds(
             value, origin = matched[name], Origin.FEW_PATIENTS
         else:
             continue
-        floor = max(floor, value)
-        chosen[name] = Threshold(floor, origin)
+        chosen[name] = Threshold(value, origin) if value >= floor else Threshold(floor, Origin.RAISED)
+        floor = chosen[name].value
     return chosen
 
 
