@@ -66,6 +66,7 @@ logger = logging.getLogger(__name__)
 RETRY_DELAY = timedelta(seconds=10)  # after an error such as a full disk
 ORPHAN_GRACE_PERIOD = timedelta(days=1)
 CLEANUP_INTERVAL = timedelta(minutes=10)
+INBOX_SCOPE = "the inbox"
 REFUSALS = (ApiRejected, ApiForbidden)
 
 ErrorsByScope = dict[str, Exception]
@@ -287,7 +288,7 @@ class Reconciler:
                     self.registry.add(mark_withdrawn(vector, withdrawal.withdrawn_at) if withdrawal else vector)
             self._record_withdrawals(snapshot, errors)
         except ApiUnavailable as error:
-            errors["the inbox"] = error
+            errors[INBOX_SCOPE] = error  # a webhook that is down may block only these writes
         return bool(uploaded or snapshot.unrecorded_withdrawals)
 
     def _record_withdrawals(self, snapshot: Snapshot, errors: ErrorsByScope) -> None:
@@ -387,7 +388,8 @@ class Reconciler:
     ) -> MergePolicy:
         """Return the policy with a status that says what it is waiting for, or which error blocks it."""
         # The store comes first: if it vanishes during a round, that causes the other errors.
-        for scope in (STORE_SCOPE, policy.name, update_scope(policy.name), STATUS_SCOPE, *_refused(errors, snapshot)):
+        scopes = (STORE_SCOPE, policy.name, update_scope(policy.name), STATUS_SCOPE, INBOX_SCOPE)
+        for scope in (*scopes, *_refused(errors, snapshot)):
             if scope in errors:
                 stopped = with_policy_error(policy, errors[scope], now)
                 if isinstance(errors.get(STORE_SCOPE), ObjectsLost):  # the versions of the last view are still served

@@ -8,7 +8,7 @@ import yaml
 from prometheus_client import CollectorRegistry
 
 from aggregator.control.status.metrics import ReconcileMetrics
-from datavector.errors import ApiForbidden, ApiRejected
+from datavector.errors import ApiForbidden, ApiRejected, ApiUnavailable
 from devcluster.local.control_plane import ControlPlane
 from tests.aggregator.registries.backends import KUBERNETES, MemoryBackend
 from tests.aggregator.samples import policy, vector
@@ -150,3 +150,16 @@ def test_refused_deletion_of_an_expired_resource_is_reported(start_aggregator, m
         assert_reported(aggregator, "ApiForbidden", "not here")
     aggregator.check_settled()
     assert aggregator.registry.vectors() == []
+
+
+def test_upload_that_an_unreachable_webhook_blocks_is_reported(start_aggregator, monkeypatch):
+    def fail(resource):
+        raise ApiUnavailable("the server", "failed calling webhook")
+
+    aggregator = start_aggregator(MemoryBackend())
+    with monkeypatch.context() as patch:
+        patch.setattr(aggregator.registry, "add", fail)
+        aggregator.upload("north")
+        assert_reported(aggregator, "ApiUnavailable", "webhook")
+    aggregator.settle()
+    assert [vector.spec.hospital for vector in aggregator.registry.vectors()] == ["north"]
