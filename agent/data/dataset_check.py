@@ -105,7 +105,7 @@ def run_check(
     print_results(result)
     if result.summary and not effective_classes:
         print(result.summary.classes.describe())
-    if result.summary and result.decode_report and result.verdict != "failed":
+    if result.summary and result.decode_report and result.verdict != "failed" and (page or not summary_file):
         readable = ImageDataset(result.decode_report.cases or result.decode_report.records, result.summary.classes)
         try:
             result = replace(result, costs=estimate_training_cost(readable, base_model, training, **preprocessing))
@@ -121,6 +121,8 @@ def run_check(
         print(f"{table}: names files, and is for this hospital alone")
     if summary_file and result.decode_report:
         summary = build_shareable_summary(result.decode_report, effective_classes, input_spec, min_patients)
+        if result.verdict == "failed":
+            summary = replace(summary, notes=[*summary.notes, "The check has FAILED, so patients may be missing here."])
         with atomic_write(summary_file) as file:
             file.write(f"{summary}\n".encode())
         print(f"\n{summary}\n")

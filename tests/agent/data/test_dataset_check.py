@@ -292,6 +292,7 @@ def test_summary_is_printed_and_saved_also_if_the_check_fails(folder, tmp_path, 
         run_check(Data(path=folder), TrainSettings(), classes=classes, summary_file=summary, min_patients=min_patients)
         printed = capsys.readouterr().out
         assert re.search(rf"class +red +{expected}\n", summary.read_text())
+        assert "The check has FAILED" in summary.read_text()
         assert summary.read_text() in printed
         assert printed.endswith("\nfailed\n")
 
