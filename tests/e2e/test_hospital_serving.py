@@ -1,11 +1,13 @@
 """Follows "Serve in the hospital" on a real node, until another hospital's withdrawal revokes the model.
 
+On the way, the releases are signed again, and the agent is restored from a backup.
 East is installed with the chart, and south runs outside the cluster. Only a local node reaches this machine's Orthanc.
 """
 
 import json
 import shutil
 from contextlib import ExitStack
+from functools import partial
 from urllib.request import Request, urlopen
 
 import numpy as np
@@ -16,12 +18,12 @@ from pydicom.uid import DermoscopicPhotographyImageStorage, generate_uid
 from datavector.release.personalised import is_personalised, release_of
 from devcluster.images import AGENT, AGGREGATOR
 from devcluster.local.node import GATEWAY
-from devcluster.pages import page, section
+from devcluster.pages import blocks, page, section
 from devcluster.ports import free_port
 from tests.datavector.pacs.test_orthanc import Orthanc
 from tests.e2e.conftest import terminal
 from tests.e2e.space import Space
-from tests.e2e.test_documented_workflow import output_of
+from tests.e2e.test_documented_workflow import in_receiver, output_of
 from tests.files.dicom import write_dicom
 from tests.integration.conftest import draw_images
 from tests.integration.processes import Consortium, policy_file
@@ -110,6 +112,31 @@ def send_study(orthanc, east, image):
     return study
 
 
+def shell_blocks(doc, heading):
+    return [text for language, text in blocks(section(doc, heading)) if language == "sh"]
+
+
+def sign_releases_again(shell, aggregator):
+    """Run the cluster's commands of a CA rotation, with the same CA."""
+    names = {"-n datavector": f"-n {NAMESPACE}", "POLICY": "trial", "certs/new-ca.crt": "certs/ca.crt"}
+    doc = page("docs/rotate-the-ca.md", names)
+    shell.type(*shell_blocks(doc, "4. The team signs the releases again"))
+    aggregator.kubectl("rollout", "status", "deployment/aggregator-operator")
+    aggregator.until(lambda: "model.sig" in in_receiver(aggregator, "ls /store/releases/trial/"))
+    printed = shell.type(*shell_blocks(doc, "6. The team checks that all have switched"))
+    assert "ok    signature" in printed
+    assert "east" in printed
+
+
+def restore_agent(shell, east):
+    read_ledger = partial(east.kubectl, "exec", "deployment/east", "--", "cat", "/state/ledger.jsonl")
+    ledger, volume = read_ledger(), east.get("pvc/east-state")["metadata"]["uid"]
+    for commands in shell_blocks(page("docs/back-up-the-agent.md", {"north": "east"}), "In Kubernetes"):
+        shell.type(commands)
+    assert east.get("pvc/east-state")["metadata"]["uid"] != volume
+    assert read_ledger().startswith(ledger)
+
+
 @pytest.mark.timeout(3600)
 def test_hospital_serves_clients_and_its_pacs_until_another_hospital_withdraws(cluster, shell, consortium, orthanc):
     east = Space(cluster, "east")
@@ -129,8 +156,14 @@ def test_hospital_serves_clients_and_its_pacs_until_another_hospital_withdraws(c
     def log(server):
         return east.kubectl("logs", f"deployment/{server}")
 
+    def wait_for_personalised_model():
+        east.until(lambda: "the personalised model trial-" in log("east"), why=lambda: log("east"))
+
     shell.follow(section(doc, "Certificate") + section(doc, "With Helm"))
-    east.until(lambda: "the personalised model trial-" in log("east"), why=lambda: log("east"))
+    wait_for_personalised_model()
+    sign_releases_again(shell, Space(cluster, NAMESPACE))
+    restore_agent(shell, east)
+    wait_for_personalised_model()
     shell.type(f"helm upgrade east charts/agent --namespace east --reset-then-reuse-values --set {AGENT_OFF} --wait")
     plain = f"{AGENT_VALUES},{AGENT_OFF},serving.enabled=true,serving.readerSecret=east-serving-tls"
     shell.type(f"helm install plain charts/agent --namespace east --set {plain},state.existingClaim=none --wait")
