@@ -125,7 +125,7 @@ def test_served_model_survives_an_objection_follows_releases_and_ends_with_a_wit
     late = Process(["serve", before_revocation, "--signer=copy/signer.crt", *options], tmp_path / "late.log")
     request.addfinalizer(late.clear)
     late.wait_for("listening on ")
-    assert "its release is revoked" in late.output
+    late.wait_for("its release is revoked")
     assert " is served" not in late.output
 
 
