@@ -32,7 +32,7 @@ GUIDES = {
         "Refused images          1 of 80   0 of 80   0 of 80   0 of 80\n": "",  # the tiny network gets no detector
     },
     "compare-your-data": {"../sites/aggregator/store": "../unchanged/aggregator/store"},
-    "deploy-a-model": {"../sites/aggregator": "../unchanged/aggregator", "../certs": "../unchanged/certs"},
+    "deploy-a-model": {"../sites/aggregator": "../unchanged/aggregator", " ../certs": " ../unchanged/certs"},
     "join-as-a-hospital": {},
     "run-the-aggregator": {
         "--size": TINY,
