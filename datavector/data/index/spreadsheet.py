@@ -158,7 +158,9 @@ def _read_workbook(path: Path) -> Iterator[Sheet]:
             sheet = book.get_sheet_by_index(sheet_index)
             rows = [*map(_format_row, sheet.iter_rows())]
             first_column = (sheet.start or (0, 0))[1]
-            _fill_merged(rows, sheet.merged_cell_ranges or merged, first_column)
+            if merged is None:  # calamine 0.12 raises if it is asked about an .ods file
+                merged = sheet.merged_cell_ranges or ()
+            _fill_merged(rows, merged, first_column)
             # If there are many sheets, they may be named after patients, so messages use their numbers.
             display_name = name if len(visible) <= MAX_LABELS_IN_MESSAGE else str(sheet_index + 1)
             yield Sheet(
@@ -227,7 +229,7 @@ def _fill_merged(rows: Sequence[list[str]], merged: MergedCells, first_column: i
                 row[column - first_column] = rows[top][column - first_column]
 
 
-def _read_sheet_layout(path: Path, sheet_index: int) -> tuple[Set[int], MergedCells, Set[int]]:
+def _read_sheet_layout(path: Path, sheet_index: int) -> tuple[Set[int], MergedCells | None, Set[int]]:
     """Read what calamine does not report: hidden rows, merged cells (.ods only) and hidden columns (.xlsx only).
 
     Args:
@@ -238,7 +240,7 @@ def _read_sheet_layout(path: Path, sheet_index: int) -> tuple[Set[int], MergedCe
     if not zipfile.is_zipfile(path):
         sheets = XLS_SHEET.split(path.read_bytes())[1:]  # ignores chart sheets, which are rare
         rows = (row for sheet in sheets[sheet_index : sheet_index + 1] for row in XLS_ROW.findall(sheet))
-        return {int.from_bytes(row, "little") + 1 for row, flags in rows if ord(flags) & XLS_HIDDEN_FLAG}, (), set()
+        return {int.from_bytes(row, "little") + 1 for row, flags in rows if ord(flags) & XLS_HIDDEN_FLAG}, None, set()
     with zipfile.ZipFile(path) as file:
         parts = {name.lower(): name for name in file.namelist()}
         if "content.xml" in parts:
@@ -255,7 +257,7 @@ def _read_sheet_layout(path: Path, sheet_index: int) -> tuple[Set[int], MergedCe
             for column in columns
             for index in range(int(column["min"]) - 1, min(int(column["max"]), MAX_EXCEL_COLUMNS))
         }
-        return {int(_xml_attributes(row).get("r", 0)) for row in XLSX_HIDDEN_ROW.findall(content)}, (), hidden_columns
+        return {int(_xml_attributes(row).get("r", 0)) for row in XLSX_HIDDEN_ROW.findall(content)}, None, hidden_columns
 
 
 class _OdfTag(NamedTuple):
