@@ -84,7 +84,7 @@ test-oldest: $(READY)   ## make test with the oldest versions that pyproject.tom
 
 test-newest: $(READY)   ## make test and the GPU's tests without the lock; due before a limit in pyproject.toml is raised
 	$(BIN)/uv venv --quiet --clear --python $(PYTHON) .venv-newest
-	$(BIN)/uv pip install --quiet --python .venv-newest --upgrade --editable '.[dev]'
+	$(BIN)/uv pip install --quiet --python .venv-newest --upgrade --editable '.[dev,gpu]'
 	.venv-newest/bin/$(TESTS) $(QUICK) --ignore=tests/gpu
 	.venv-newest/bin/$(TESTS) tests/gpu
 	@rm -rf .tests-$@
