@@ -82,7 +82,7 @@ test-oldest: $(READY)   ## make test with the oldest versions that pyproject.tom
 	@rm -rf .tests-$@
 	$(BIN)/python tests/tools/check_oldest.py --write
 
-test-newest: $(READY)   ## make test and the GPU's tests without the lock; due before a limit in pyproject.toml is raised
+test-newest: $(READY)   ## make test and the GPU's tests without the lock; due before a release, or a higher limit in pyproject.toml
 	$(BIN)/uv venv --quiet --clear --python $(PYTHON) .venv-newest
 	$(BIN)/uv pip install --quiet --python .venv-newest --upgrade --editable '.[dev,gpu]'
 	.venv-newest/bin/$(TESTS) $(QUICK) --ignore=tests/gpu

@@ -69,7 +69,8 @@ def run_check(
         max_images: maximum number of images per case; 1 if every image has its own label.
         page: the HTML report to write.
         table: the CSV report to write.
-        summary_file: where to save the summary for the coordinator, which is then printed too.
+        summary_file: where to save the summary for the coordinator, which is then printed too. Without `page`, the
+            cost of training is then not estimated.
         state: the agent's folder, whose training history keeps patients out of the test split.
         min_patients: the setting `privacy.min_class_size`.
         preprocessing: pixel value type, window and percentiles.

@@ -1,6 +1,6 @@
 """The summary of `datavector check --summary`, which a hospital can send to the coordinator.
 
-Its only words are the agreed class names and the constants of this module: no text from a manifest, path or header.
+Its only words are the agreed class names and fixed phrases: no text from a manifest, path or header.
 Counts are ranges of patients. A sample without a large class enters no count, so subtraction cannot reveal it.
 """
 
