@@ -18,11 +18,10 @@ from agent.downloads.releases import fetched_releases
 from agent.participant.evaluations import create_evaluator
 from agent.participant.failures import Activity, NotTrained, Reaction, Retry, Task, find_rule
 from agent.participant.phases import Participating, Paused, StandingBy, Starting, Uploading
-from agent.participant.polling import RETRYABLE_ERRORS, poll_aggregator, repeat_withdrawals
+from agent.participant.polling import RETRYABLE_ERRORS, act_on_offline_revocations, poll_aggregator, repeat_withdrawals
 from agent.participant.tasks import Participant
 from agent.personalised_folder import PersonalisedFolder
 from agent.training.retraining import delete_retraining_files
-from agent.transport.offline_client import OfflineClient
 from datavector.errors import (
     AlreadyWithdrawn,
     CertificateError,
@@ -58,8 +57,7 @@ class Loop:
     def run(self) -> None:
         """Run until the agent is stopped; with `once`, until one poll's tasks are done."""
         participant = self._participant
-        if isinstance(self._agent.client, OfflineClient):  # it polls only after its contribution, which may fail
-            PersonalisedFolder(self._agent.state.personalised).erase_revoked(self._agent.client.revoked_versions())
+        act_on_offline_revocations(self._agent)
         polls = self.is_ready()  # the preflight checks come first, and explain a wrong setting better
         while True:
             # 1. Poll, which acts on revocations.

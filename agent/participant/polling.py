@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import shutil
+from collections.abc import Collection
 from contextlib import suppress
 
 from agent.consent.answers import Answers
@@ -13,6 +14,7 @@ from agent.identity import Identity
 from agent.participant.notices import report_notices
 from agent.personalised_folder import PersonalisedFolder
 from agent.runtime import Agent
+from agent.transport.offline_client import OfflineClient
 from datavector.errors import ArtifactError, DiskFull, InternalError, Refused, TryAgain, Unreachable
 from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import AgentLimits
@@ -35,12 +37,11 @@ def poll_aggregator(
     Also act on revoked releases, record the vectors that the aggregator has withdrawn, and schedule a replay of
     withdrawals that the aggregator lacks, as it may after a restore from backup.
     """
-    fetched = fetched_releases(agent.state)
     settings = agent.settings
     agent.status.update("certificate", agent.client.expiry_warning(), logging.WARNING)
     trains = settings.accepts_retraining and can_train
     personalised = PersonalisedFolder(agent.state.personalised)
-    versions = {*fetched, *personalised.releases()}
+    versions = {*fetched_releases(agent.state), *personalised.releases()}
     # Older aggregators take a poll that names versions without `trains` for `release fetch`, which confirms no restore.
     # In offline bundles, further versions could crowd out the fetched ones.
     if trains and not settings.offline_dir:
@@ -58,13 +59,7 @@ def poll_aggregator(
     poll = PollReply.from_message(message)
     agent.metrics.last_poll.set_to_current_time()
     logger.debug("release to evaluate: %s; revoked: %s", poll.version or "none", ", ".join(poll.revoked) or "none")
-    personalised.erase_revoked(poll.revoked)
-    delete_local_heads(agent.state, set(poll.revoked) - agent.revoked)
-    revoked_releases = fetched.keys() & poll.revoked
-    if revoked_releases != agent.revoked:
-        agent.revoked = revoked_releases
-        agent.metrics.revoked_releases.set(len(revoked_releases))
-        log_revoked(sorted(revoked_releases), fetched)
+    _act_on_revocations(agent, poll.revoked)
     ledger = agent.client.ledger
     if ledger and poll.withdrawn_vectors is not None:
         for sha256 in ledger.record_aggregator_withdrawals(poll.withdrawn_vectors):
@@ -82,6 +77,30 @@ def poll_aggregator(
         shutil.rmtree(agent.state.personalised_outputs, ignore_errors=True)
     report_notices(agent, poll.notices)
     return poll
+
+
+def act_on_offline_revocations(agent: Agent) -> None:
+    """Act on what the last offline bundle has revoked, if the agent is air-gapped.
+
+    Such an agent polls only after its contribution, which may fail.
+    """
+    if not isinstance(agent.client, OfflineClient):
+        return
+    state = agent.state
+    held = {*fetched_releases(state), *PersonalisedFolder(state.personalised).releases(), *state.local_head_versions()}
+    _act_on_revocations(agent, held & agent.client.revoked_versions())
+
+
+def _act_on_revocations(agent: Agent, revoked: Collection[str]) -> None:
+    """Erase the personalised models and local heads of revoked releases, and warn of the fetched ones."""
+    PersonalisedFolder(agent.state.personalised).erase_revoked(revoked)
+    delete_local_heads(agent.state, set(revoked) - agent.revoked)
+    fetched = fetched_releases(agent.state)
+    revoked_releases = fetched.keys() & revoked
+    if revoked_releases != agent.revoked:
+        agent.revoked = revoked_releases
+        agent.metrics.revoked_releases.set(len(revoked_releases))
+        log_revoked(sorted(revoked_releases), fetched)
 
 
 def repeat_withdrawals(agent: Agent) -> None:

@@ -23,6 +23,7 @@ from datavector.errors import DataVectorError
 from datavector.pki.authority import issue_hospital
 from datavector.release.lineage import read_description
 from datavector.release.personalised import is_personalised, release_of
+from datavector.utils.fs import write_json
 from tests.integration.processes import Process, until
 from tests.peers.serving import policy_for_base
 
@@ -129,8 +130,9 @@ def test_served_model_survives_an_objection_follows_releases_and_ends_with_a_wit
     assert " is served" not in late.output
 
 
-def test_air_gapped_agent_gets_a_model_and_erases_it_even_without_its_images(members, authority, tmp_path):
+def test_air_gapped_agent_gets_a_model_and_erases_it_even_without_its_images(members, authority, tmp_path, caplog):
     north, south = members
+    state = north.agent.state
     medium = tmp_path / "stick"
     medium.mkdir()
     shutil.copy(authority / "north.crt", medium)
@@ -145,11 +147,18 @@ def test_air_gapped_agent_gets_a_model_and_erases_it_even_without_its_images(mem
     make_a_trip()
     make_a_trip()
     assert is_personalised(folder_of(north).served)
+    release = release_of(folder_of(north).served)
+    fetched = shutil.copytree(state.personalised / release, tmp_path / "fetched")
+    write_json(state.releases, [str(fetched)])
+    assert release in state.local_head_versions()
+
     south.agent.client.withdraw("")
     shutil.rmtree(north.folder)
     with pytest.raises(DataVectorError):
         make_a_trip()
     assert not folder_of(north).releases()
+    assert release not in state.local_head_versions()
+    assert caplog.text.count(f"STOP USING {fetched}") == 1
 
 
 def test_evaluator_gets_a_model_which_moves_the_thresholds_that_others_follow(members, consenting, take_turns):
