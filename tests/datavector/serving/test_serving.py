@@ -16,6 +16,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
+from itertools import takewhile
 from pathlib import Path
 from threading import Event
 
@@ -632,6 +633,31 @@ run(Path(sys.argv[1]), ServerOptions(listen="127.0.0.1:0", log_level="warning", 
         later_lines = process.stdout.read()
     assert json.loads(first_line)["severity"] == "warning"
     assert later_lines == ""
+
+
+def test_server_stops_waiting_for_a_silent_aggregator_and_warns(make_release, tmp_path: Path) -> None:
+    shutil.copytree(make_release("brain-1"), tmp_path / "brain-1")
+    replace_symlink(tmp_path / "current", "brain-1")
+    program = """
+import sys
+from datetime import timedelta
+from pathlib import Path
+from datavector.serving import server
+from datavector.utils.log import log_to_stdout
+log_to_stdout()
+server.MAX_WAIT_FOR_CONTACT = timedelta(0)
+silent_fetcher = [sys.executable, "-c", "import signal; signal.pause()"]
+server.run(Path(sys.argv[1]), server.ServerOptions(listen="127.0.0.1:0"), fetch_command=silent_fetcher)
+"""
+    command = [sys.executable, "-c", program, tmp_path]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            startup = "".join(takewhile(lambda line: "listening on" not in line, process.stdout))
+        finally:  # also at pytest's timeout
+            process.terminate()
+        process.communicate()
+    assert process.returncode == 0
+    assert startup.index("although it may be revoked") < startup.index("brain-1 is served")
 
 
 def test_ca_path_is_read_from_agent_settings(tmp_path: Path) -> None:
