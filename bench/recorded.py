@@ -15,7 +15,7 @@ import json
 import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import numpy as np
@@ -23,12 +23,14 @@ import numpy as np
 from bench.common.cli import create_parser
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.data.predictions_csv import PREDICTIONS_FILE
+from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.labels import LABEL_SEPARATOR
 from datavector.simulation.experiment import PLAIN_SUM, POOLED_TRAINING, ZERO_VECTORS, alone_name, merged_name
-from datavector.simulation.inputs.workspace import INPUTS_FILE
-from datavector.simulation.options import FedAvgOptions, PolicyOptions, RowKind
+from datavector.simulation.federation import Federation
+from datavector.simulation.inputs.partition import Sources, read_partition
+from datavector.simulation.inputs.workspace import INPUTS_FILE, load_federation
+from datavector.simulation.options import FedAvgOptions, PolicyOptions, RowKind, load_agent_settings
 from datavector.simulation.report.chart import draw_chart
 from datavector.simulation.report.cross_site import LOCAL_HEADS, PERSONALISED, CrossSite, ModelLogits
 from datavector.simulation.report.results import Row, SimulationResult
@@ -58,14 +60,22 @@ DEFAULT_INPUTS = {
 
 @dataclass(frozen=True)
 class Recording:
-    """The recorded models of one data set and recipe, by name."""
+    """The recorded models of one data set and recipe.
+
+    Attributes:
+        models: by name.
+        classes: the names of the classes or findings.
+        first_vectors: by hospital, the logits of its first vector's network, which is a part of its personalised model.
+    """
 
     test: StratifiedSamples
     models: Mapping[str, ModelLogits]
+    classes: Sequence[str] = ()
+    first_vectors: Mapping[str, FloatArray] = field(default_factory=dict)
 
     @property
     def alone(self) -> dict[str, FloatArray]:
-        """The logits of the hospitals' own models, by hospital."""
+        """The logits of each hospital alone, by hospital."""
         return {model.hospital: model.logits for model in self.models.values() if model.hospital}
 
     @property
@@ -76,24 +86,36 @@ class Recording:
     @classmethod
     def load(cls, data: Path, recipe: str | None) -> Recording:
         folder = _recipe_folder(data, recipe)
-        rows = _read(data / "manifest.csv")
+        rows = read_table(data / "manifest.csv")
         samples = [row for row in rows if row["split"] == "test"]
         is_multilabel = any(LABEL_SEPARATOR in row["label"] for row in rows)
-        owners = {alone_name(name): name for name in sorted({row["hospital"] for row in rows} - {""})}
-        models = {}
-        for model, kind in (dict.fromkeys(owners, RowKind.ALONE) | SHARED_MODELS).items():
+        hospitals = sorted({row["hospital"] for row in rows} - {""})
+        owners = {alone_name(name): name for name in hospitals}
+        kinds = dict.fromkeys(owners, RowKind.ALONE) | SHARED_MODELS
+        logits = {}
+        for model in (*kinds, *map(first_vector_name, hospitals)):
             path = folder / _file_name(model)
             if not path.is_file():
                 continue
-            by_image = {row.pop("image"): row for row in _read(path)}
+            by_image = {row.pop("image"): row for row in read_table(path)}
             classes = [*next(iter(by_image.values()))]
             probabilities = np.array([[*by_image[Path(row["file"]).name].values()] for row in samples], dtype=float)
             if is_multilabel:  # each finding has a softmax of two classes
                 probabilities = np.stack([1 - probabilities, probabilities], axis=2).reshape(len(samples), -1)
-            models[model] = ModelLogits(model, kind, np.log(probabilities), owners.get(model, ""))
+            logits[model] = np.log(probabilities)
+        models = {
+            model: ModelLogits(model, kind, logits[model], owners.get(model, ""))
+            for model, kind in kinds.items()
+            if model in logits
+        }
         if not models:
             raise SystemExit(f"{folder} has no known model; add some with --add")
-        return cls(_test_set(samples, classes, is_multilabel=is_multilabel), models)
+        first_vectors = {name: logits[model] for name in hospitals if (model := first_vector_name(name)) in logits}
+        return cls(_test_set(samples, classes, is_multilabel=is_multilabel), models, classes, first_vectors)
+
+
+def first_vector_name(hospital: str) -> str:
+    return f"{hospital}, first vector"
 
 
 def main() -> None:
@@ -131,7 +153,7 @@ def add_models(simulation: Path, predictions: Path, data: Path) -> str:
         if inputs[name] != default:  # the recipe's name does not tell it from the default
             raise SystemExit(f"{simulation} has the {name} {inputs[name]}; simulate with the default {name}")
     base = BaseModel.load(simulation / "work/base")
-    samples = {Path(row["file"]).name: row for row in _read(predictions)}
+    samples = {Path(row["file"]).name: row for row in read_table(predictions)}
     labels_by_model = defaultdict(list)
     for column in next(iter(samples.values())):
         model, _, label = column.rpartition(": ")
@@ -153,10 +175,28 @@ def add_models(simulation: Path, predictions: Path, data: Path) -> str:
     return folder.name
 
 
+def open_federation(simulation: Path, data: Path) -> Federation:
+    """Load the hospitals and the test set of a simulation with the default settings."""
+    work = simulation / "work"
+    base = BaseModel.load(work / "base")
+    settings = load_agent_settings(None, {})
+    sources = Sources([data / "manifest.csv"])
+    partition = read_partition(sources, settings.require_data().manifest_options(base.classes), settings)
+    return load_federation(work, partition, base, settings, PolicyOptions())
+
+
+def add_logits(logits: Mapping[str, FloatArray], federation: Federation, data: Path) -> str:
+    """Record further models of a simulation from their test logits, and return the recipe's name."""
+    evaluator = federation.evaluator
+    predictions = federation.folder / "added-models.csv"
+    write_predictions(predictions, evaluator.test.records, evaluator.samples.hospitals, federation.base.classes, logits)
+    return add_models(federation.folder.parent, predictions, data)
+
+
 def _trained_epochs(simulation: Path) -> float:
     """Return the epochs of all generations together; 0 if the simulation has no training curves."""
     curves = simulation / "training.csv"
-    return max(float(point["epoch"]) for point in _read(curves)) if curves.is_file() else 0
+    return max(float(point["epoch"]) for point in read_table(curves)) if curves.is_file() else 0
 
 
 def _recipe_folder(data: Path, recipe: str | None) -> Path:
@@ -185,7 +225,7 @@ def _file_name(model: str) -> str:
     return "-".join(re.findall(r"[\w.-]+", model.lower())) + ".csv"
 
 
-def _read(path: Path) -> list[dict[str, str]]:
+def read_table(path: Path) -> list[dict[str, str]]:
     return [*csv.DictReader(path.read_text(encoding="utf-8-sig").splitlines())]
 
 

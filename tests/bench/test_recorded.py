@@ -6,15 +6,16 @@ import numpy as np
 import pytest
 
 from bench import accuracy, recorded
-from bench.models import full_head
+from bench.models import full_head, personalised, recorded_personalised
 from datavector import simulate
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.data.predictions_csv import PREDICTIONS_FILE
 from datavector.demo.images.synthetic import synthesise
+from datavector.evaluation.patient_counts import softmax
 from datavector.simulation.experiment import merged_name
 from datavector.simulation.options import RowKind
 from datavector.simulation.report.bootstrap import AUROC_WITHIN
-from datavector.simulation.report.cross_site import LOCAL_HEADS, ModelLogits, Question
+from datavector.simulation.report.cross_site import LOCAL_HEADS, PERSONALISED, ModelLogits, Question
 from datavector.simulation.report.within_hospitals import StratifiedSamples
 from tests.datavector.training.dinov2 import ARCHITECTURE, TINY_SHAPE
 
@@ -46,6 +47,29 @@ def test_table_of_results_has_the_simulations_gains(data, tmp_path, monkeypatch)
         assert gain.estimate(AUROC_WITHIN) == pytest.approx(result.cross_site.gains[question].overall, abs=1e-3)
     assert columns["lesions"][recorded.FULL_HEAD].estimate(AUROC_WITHIN).low > 0.5
     assert LOCAL_HEADS in columns["lesions"]
+
+
+def test_recorded_personalised_models_have_the_scores_of_the_agents(data, tmp_path, monkeypatch, capsys):
+    output = tmp_path / "out"
+    simulate_tiny(data, output, rows="alone,merged")
+    recorded.add_models(output, output / PREDICTIONS_FILE, data)
+    with pytest.raises(SystemExit, match="no first vector is recorded"):
+        recorded_personalised.compare(recorded.Recording.load(data, RECIPE), data)
+
+    monkeypatch.setattr(sys, "argv", ["bench", str(data), "--add", str(output)])
+    recorded_personalised.main()
+    printed = capsys.readouterr().out
+    assert all(part in printed for part in ("Elsewhere", "Wrong top classes", "Decisions", "Personalised minus"))
+    recording = recorded.Recording.load(data, RECIPE)
+    comparison = recorded_personalised.compare(recording, data)
+    fitted = personalised.compare([*personalised.fit_models(output)], tmp_path / "cache")
+    for name, test in fitted.tests.items():
+        assert comparison.tests[name].is_trained.tolist() == test.is_trained.tolist()
+        aurocs = [source.samples.auroc(source.own_logits[name]) for source in (comparison, fitted)]
+        assert aurocs[0] == pytest.approx(aurocs[1], abs=1e-3)
+    probabilities = softmax(comparison.personalised_at_home, len(recording.classes))
+    assert probabilities == pytest.approx(np.exp(recording.shared[PERSONALISED]), abs=1e-5)
+    assert probabilities != pytest.approx(np.exp(comparison.release_logits), abs=1e-2)
 
 
 def test_another_seed_gets_its_own_folder(data, tmp_path):

@@ -77,7 +77,7 @@ def test_every_benchmark_has_a_smallest_run():
     root = Path(bench.__file__).parent
     files = [path.relative_to(root) for path in root.rglob("[a-z]*.py") if "\ndef main(" in path.read_text()]
     programs = {".".join(file.with_suffix("").parts) for file in files}
-    assert programs == SMALLEST.keys() | {"models.full_head"}  # see test_recorded.py
+    assert programs == SMALLEST.keys() | {"models.full_head", "models.recorded_personalised"}  # see test_recorded.py
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,90 @@
+"""Personalised models from recorded probabilities: those of the final model, and of each hospital's own model.
+
+    python -m bench.models.recorded_personalised DATA/skin-sites-224
+    python -m bench.models.recorded_personalised DATA/skin-sites-224 --add out/skin-sites-224
+
+An own model is the network of a first vector. `--add` records those of a simulation, for which
+`--rows merged --generations 0` is enough. Probabilities tell nothing of the detectors, so no image counts as refused.
+"""
+
+from __future__ import annotations
+
+from itertools import compress
+from pathlib import Path
+
+from bench.accuracy import ALONE, score_on_all_patients
+from bench.common.cli import create_parser
+from bench.models.personalised_tables import Comparison
+from bench.recorded import Recording, add_logits, first_vector_name, open_federation, read_table
+from datavector.labels import Classes
+from datavector.personalisation.choice import HeldOut, find_trained_classes
+from datavector.simulation.experiment import merged_name
+from datavector.simulation.report.bootstrap import AUROC_WITHIN
+from datavector.simulation.report.results import format_difference
+
+FINAL_MODEL = merged_name(1)
+
+
+def main() -> None:
+    parser = create_parser(__doc__)
+    parser.add_argument("data", type=Path, help="a data set's folder")
+    parser.add_argument("--add", type=Path, help="the output folder of a simulation")
+    parser.add_argument("--recipe", help="the one to show; by default the added one, or the data set's only one")
+    arguments = parser.parse_args()
+    added = add_first_vectors(arguments.add, arguments.data) if arguments.add else None
+    recording = Recording.load(arguments.data, arguments.recipe or added)
+    comparison = compare(recording, arguments.data)
+    comparison.print_aurocs()
+    comparison.print_errors()
+    comparison.print_decisions()
+    if alone := score_on_all_patients(recording).get(ALONE):
+        gain = recording.test.bootstrap(comparison.personalised_at_home) - alone
+        print(f"\nPersonalised minus {ALONE!r}, at home: {format_difference(gain.estimate(AUROC_WITHIN))}")
+
+
+def add_first_vectors(simulation: Path, data: Path) -> str:
+    """Record the test probabilities of the hospitals' own models, and return the recipe's name."""
+    federation = open_federation(simulation, data)
+    logits = {}
+    for hospital in federation.hospitals:
+        vector = federation.vector_path(hospital)
+        if not vector.is_file():
+            raise SystemExit(f"{vector} is missing; simulate with --rows merged")
+        logits[first_vector_name(hospital)] = federation.evaluator.test_logits(federation.local_model(vector))
+    return add_logits(logits, federation, data)
+
+
+def compare(recording: Recording, data: Path) -> Comparison:
+    samples = recording.test
+    if samples.labels.ndim > 1 or not samples.hospital_names:
+        raise SystemExit(f"{data} is multi-label, or its test images name no hospital; use bench.models.personalised")
+    if FINAL_MODEL not in recording.shared:
+        raise SystemExit(f"{FINAL_MODEL!r} is not recorded; add it with bench.recorded")
+    if missing := [name for name in samples.hospital_names if name not in recording.first_vectors]:
+        raise SystemExit(f"no first vector is recorded for {', '.join(missing)}; add a simulation in which they train")
+    release = recording.shared[FINAL_MODEL]
+    classes = Classes(recording.classes)
+    tests = {}
+    for name in samples.hospital_names:
+        is_home = samples.is_at(name)
+        tests[name] = HeldOut(
+            classes,
+            samples.labels[is_home],
+            [*compress(samples.patients, is_home)],
+            release[is_home],
+            recording.first_vectors[name][is_home],
+            find_trained_classes(classes, count_training_patients(data, name, classes)),
+        )
+        if reason := tests[name].why_unusable():
+            raise SystemExit(f"{name} would get no personalised model: {reason}")
+    return Comparison(samples, release, recording.first_vectors, tests)
+
+
+def count_training_patients(data: Path, hospital: str, classes: Classes) -> list[int]:
+    """Count by class, in place of the vector's announced images. Both give the same trained classes."""
+    rows = [row for row in read_table(data / "manifest.csv") if (row["hospital"], row["split"]) == (hospital, "train")]
+    return [len({row["patient"] for row in rows if row["label"] == label}) for label in classes]
+
+
+if __name__ == "__main__":
+    main()
