@@ -80,15 +80,16 @@ def poll_aggregator(
 
 
 def act_on_offline_revocations(agent: Agent) -> None:
-    """Act on what the last offline bundle has revoked, if the agent is air-gapped.
+    """If the agent is air-gapped, act on the last bundle's revocations, and make the next bundle ask for new ones.
 
     Such an agent polls only after its contribution, which may fail.
     """
     if not isinstance(agent.client, OfflineClient):
         return
     state = agent.state
-    held = {*fetched_releases(state), *PersonalisedFolder(state.personalised).releases(), *state.local_head_versions()}
-    _act_on_revocations(agent, held & agent.client.revoked_versions())
+    releases = {*fetched_releases(state), *PersonalisedFolder(state.personalised).releases()}
+    agent.client.ask_if_revoked(releases)
+    _act_on_revocations(agent, agent.client.revoked_versions() & (releases | state.local_head_versions()))
 
 
 def _act_on_revocations(agent: Agent, revoked: Collection[str]) -> None:

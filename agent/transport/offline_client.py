@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Set
 from contextlib import AbstractContextManager
 from pathlib import Path
 from types import TracebackType
@@ -124,8 +124,12 @@ class OfflineClient(Client):
             return acknowledgement  # type: ignore[no-any-return]
         return _reply_type()
 
+    def ask_if_revoked(self, versions: Set[str]) -> None:
+        """Make every further bundle ask whether these versions are revoked."""
+        self._spool.ask_if_revoked(versions)
+
     def revoked_versions(self) -> set[str]:
-        """Return what the aggregator's last bundle has revoked. Unlike a poll, this adds nothing to the next bundle."""
+        """Return what the aggregator's last bundle has revoked."""
         return self._spool.revoked_versions()
 
     def _fetch_remainder(

@@ -18,7 +18,7 @@ from __future__ import annotations
 import logging
 import re
 import shutil
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Set
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -194,6 +194,16 @@ class OfflineSpool:
         if part.HasField("refusal"):
             raise error_from_refusal(part.refusal)
         return part.message
+
+    def ask_if_revoked(self, versions: Set[str]) -> None:
+        """Add versions to the poll that every bundle repeats, and leave the rest of that poll as it is."""
+        path = self._root / "asked" / f"{POLL}-{self._subject(self._poll_request)}"
+        request = PollRequest.FromString(
+            path.read_bytes() if path.is_file() else self._poll_request.SerializeToString()
+        )
+        if new_versions := versions - {*request.held}:
+            request.held.extend(sorted(new_versions))
+            _write(path, request)
 
     def revoked_versions(self) -> set[str]:
         return {version for reply in self._stored_replies(POLL) for version in reply.revoked}

@@ -2,7 +2,8 @@
 
 import json
 import shutil
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from functools import partial
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
@@ -21,6 +22,7 @@ from agent.transport.disclosure_ledger import EntryKind
 from datavector.demo.deployment import write_toml
 from datavector.errors import DataVectorError
 from datavector.pki.authority import issue_hospital
+from datavector.release import DESCRIPTION_FILE
 from datavector.release.lineage import read_description
 from datavector.release.personalised import is_personalised, release_of
 from datavector.utils.fs import write_json
@@ -130,34 +132,58 @@ def test_served_model_survives_an_objection_follows_releases_and_ends_with_a_wit
     assert " is served" not in late.output
 
 
-def test_air_gapped_agent_gets_a_model_and_erases_it_even_without_its_images(members, authority, tmp_path, caplog):
+@pytest.fixture
+def make_a_trip(members, authority, tmp_path):
+    """A function that carries north's bundle to the aggregator, and runs north's agent on the reply."""
     north, south = members
-    state = north.agent.state
     medium = tmp_path / "stick"
     medium.mkdir()
     shutil.copy(authority / "north.crt", medium)
-    settings = north.agent.settings.model_copy(update={"aggregator": "", "offline_dir": medium})
 
-    def make_a_trip():
+    def run():
+        settings = north.agent.settings.model_copy(update={"aggregator": "", "offline_dir": medium})
         relay_bundles(south.agent.settings, medium)
         with connect(settings, patience_seconds=0) as client:
             north.agent = Agent(settings, client, Metrics())
             north.run_once()
 
+    return run
+
+
+def test_air_gapped_agent_gets_a_model_and_erases_it_even_without_its_images(members, make_a_trip):
+    north, south = members
     make_a_trip()
     make_a_trip()
     assert is_personalised(folder_of(north).served)
     release = release_of(folder_of(north).served)
-    fetched = shutil.copytree(state.personalised / release, tmp_path / "fetched")
-    write_json(state.releases, [str(fetched)])
-    assert release in state.local_head_versions()
+    assert release in north.agent.state.local_head_versions()
 
     south.agent.client.withdraw("")
     shutil.rmtree(north.folder)
     with pytest.raises(DataVectorError):
         make_a_trip()
     assert not folder_of(north).releases()
-    assert release not in state.local_head_versions()
+    assert release not in north.agent.state.local_head_versions()
+
+
+@pytest.mark.parametrize("has_images", [True, False])
+def test_air_gapped_agent_warns_once_of_a_revoked_release_that_was_fetched(
+    members, make_a_trip, receiver, tmp_path, caplog, has_images
+):
+    north, south = members
+    configure(north, personalised_model=False)
+    make_a_trip()
+    fetched = tmp_path / "fetched"
+    write_json(fetched / DESCRIPTION_FILE, {"version": receiver.release().name})
+    write_json(north.agent.state.releases, [str(fetched)])
+    if not has_images:
+        shutil.rmtree(north.folder)
+    outcome = nullcontext if has_images else partial(pytest.raises, DataVectorError)
+    with outcome():
+        make_a_trip()
+    south.agent.client.withdraw("")
+    with outcome():
+        make_a_trip()
     assert caplog.text.count(f"STOP USING {fetched}") == 1
 
 
