@@ -88,8 +88,8 @@ def act_on_offline_revocations(agent: Agent) -> None:
         return
     state = agent.state
     releases = {*fetched_releases(state), *PersonalisedFolder(state.personalised).releases()}
-    agent.client.ask_if_revoked(releases)
     _act_on_revocations(agent, agent.client.revoked_versions() & (releases | state.local_head_versions()))
+    agent.client.ask_if_revoked(releases)  # last, as a failed write must not keep a revoked model
 
 
 def _act_on_revocations(agent: Agent, revoked: Collection[str]) -> None:
