@@ -81,7 +81,10 @@ def compare(recording: Recording, data: Path) -> Comparison:
 
 
 def count_training_patients(data: Path, hospital: str, classes: Classes) -> list[int]:
-    """Count by class, in place of the vector's announced images. Both give the same trained classes."""
+    """Count by class, in place of the vector's announced images.
+
+    Both give the same trained classes if the hospital trains on all its rows of the split `train`.
+    """
     rows = [row for row in read_table(data / "manifest.csv") if (row["hospital"], row["split"]) == (hospital, "train")]
     return [len({row["patient"] for row in rows if row["label"] == label}) for label in classes]
 
