@@ -298,9 +298,7 @@ class ConsentGuard:
     def _log_exclusion(self, review: Review) -> None:
         count = format_count(len(review.excluded), self._base.classes.unit)
         logger.info("excluded from now on, and erased from the state folder: %s", count)
-        for note in review.current.notes:
-            if isinstance(note, WarningNote):  # such as the rows of a refusal that has overridden a consent
-                logger.warning("images: %s", note)
+        log_warnings(review.current)
         ledger = self._state.ledger
         if ledger.active_vectors() or any(entry.what == EntryKind.EVALUATION for entry in ledger.entries()):
             logger.warning(EARLIER_UPLOADS)
@@ -385,6 +383,13 @@ def _large_classes(images: ImageDataset, min_patients: int) -> tuple[str, ...]:
         for label in record.labels:
             patients[label].add(record.group or record)
     return tuple(label for label in patients if len(patients[label]) >= min_patients)
+
+
+def log_warnings(images: ImageDataset) -> None:
+    """Log the warnings from indexing, such as the rows of a refusal that has overridden a consent."""
+    for note in images.notes:
+        if isinstance(note, WarningNote):
+            logger.warning("images: %s", note)
 
 
 def _describe(data: Data) -> dict[str, object]:

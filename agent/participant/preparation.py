@@ -8,7 +8,7 @@ from functools import partial
 
 from google.protobuf.json_format import MessageToDict
 
-from agent.consent.guard import ConsentGuard
+from agent.consent.guard import ConsentGuard, log_warnings
 from agent.consent.roster import TRAINING_SPLITS
 from agent.consent.roster_state import Training
 from agent.data.training_history import has_foreign_vector
@@ -83,6 +83,7 @@ def prepare(
         inputs = checks.check_and_get("data", partial(check_data, agent, base, policy))
     checks.raise_first_error()
     assert inputs is not None  # noqa: S101  otherwise a check has failed
+    log_warnings(inputs.images)
     base = inputs.base
     counts = Prevalence.count(inputs.images.records, base.classes, agent.client.hospital, base.digest)
     counts.write(agent.state.frequencies)

@@ -17,6 +17,7 @@ from agent.state_folder import StateFolder, read_stored
 from agent.training.finetune import TrainingInputs
 from datavector.artifacts.base_model import BaseModel
 from datavector.data import ImageDataset
+from datavector.data.input_errors import WarningNote
 from datavector.errors import DiskFull
 from datavector.training.disk_usage import (
     ACTIVATION_CACHE_FILE,
@@ -149,7 +150,7 @@ def _split_and_check(
     if settings.privacy.as_guest:
         _require_disk_space(state, base, listed)
         patients = format_count(len({record.group for record in listed}), "patient")
-        return listed, " ".join((f"{format_count(len(listed), unit)} of {patients}.", *listed.notes))
+        return listed, _with_notes(f"{format_count(len(listed), unit)} of {patients}.", listed)
     if not (is_evaluation_only(settings) or state.has_trained):
         state.test_split_marker.write_text(
             str(choose_test_fraction(listed, data, base.recipe, state)), encoding="utf-8"
@@ -169,14 +170,19 @@ def _split_and_check(
     if not state.vector.is_file():  # no release has seen any of these images
         images = all_for_testing(images)
     _require_disk_space(state, base, images)
-    return images, " ".join((f"{format_count(len(images), unit)}: too few to train on.", *images.notes))
+    return images, _with_notes(f"{format_count(len(images), unit)}: too few to train on.", images)
 
 
 def _check_for_training(settings: AgentSettings, base: BaseModel, images: ImageDataset) -> str:
     summary = images.summary().raise_for_faults()
     cache_bytes = _training_cache_bytes(settings, base, len(images.image_refs))
     _require_disk_space(StateFolder(settings.state), base, images, cache_bytes)
-    return " ".join((f"{summary}.", *images.notes, *map(str, summary.remarks)))
+    return " ".join((_with_notes(f"{summary}.", images), *map(str, summary.remarks)))
+
+
+def _with_notes(text: str, images: ImageDataset) -> str:
+    """Append the notes from indexing. Warnings are logged on lines of their own."""
+    return " ".join((text, *(note for note in images.notes if not isinstance(note, WarningNote))))
 
 
 def _training_cache_bytes(settings: AgentSettings, base: BaseModel, image_count: int) -> int:

@@ -53,7 +53,14 @@ from datavector.data.index.multilabel import (
     is_finding_column,
 )
 from datavector.data.index.patient_ids import find_patient_ids
-from datavector.data.index.row_filter import FRAME_NUMBER, READER_COLUMNS, collect_refusals, column_filters, filter_rows
+from datavector.data.index.row_filter import (
+    FRAME_NUMBER,
+    READER_COLUMNS,
+    collect_refusals,
+    column_filters,
+    filter_rows,
+    warn_of_unfiltered_consent,
+)
 from datavector.data.index.spreadsheet import SNIFF_ROWS, Sheet, cell_text, read_sheets
 from datavector.data.index.study_dates import narrow_to_dates
 from datavector.data.index.study_lookup import SCIENTIFIC_NOTATION
@@ -456,6 +463,7 @@ def _parse_sheet(location: str, sheet: Sheet, options: ManifestOptions, add_note
     filters = column_filters(options, header)
     if missing := [column for column in filters if normalize_name(column) not in map(normalize_name, header)]:
         raise _missing_column_error(location, missing[0], header, options)
+    warn_of_unfiltered_consent(header, filters, add_note)
     numbered_rows, refused_rows = filter_rows(location, numbered_rows, filters, columns["reader"], add_note)
     if not numbered_rows:
         raise _NotAManifest(f"{location} lists no image", remedy="add a row file,label for each image")

@@ -26,6 +26,7 @@ from datavector.utils.console import format_count, format_list
 from datavector.utils.names import normalize_label, normalize_name
 
 READER_COLUMNS = ("reader", "rad_id")
+CONSENT = "consent"  # a part of a column's name
 FRAME_NUMBER = re.compile(r"0*[1-9][0-9]{0,8}")
 
 
@@ -34,6 +35,17 @@ def column_filters(options: ManifestOptions, header: Sequence[str] = ()) -> dict
     dicom_keys = {normalize_name(SERIES_FILTER_KEY)} if options.classes.is_case_level else set()
     dicom_keys -= set(map(normalize_name, header))
     return {column: value for column, value in options.filters.items() if normalize_name(column) not in dicom_keys}
+
+
+def warn_of_unfiltered_consent(header: Iterable[str], filters: Iterable[str], add_note: AddNote) -> None:
+    """Warn if columns are named after consent, and none has a filter. Beside a filtered one, others may hold dates."""
+    names = [repr(name) for name in header if CONSENT in normalize_name(name)]
+    if names and not any(CONSENT in normalize_name(column) for column in filters):
+        text = (
+            f"Consent is not checked: data.filter does not name {format_list(names)}, so patients who have refused "
+            "are included. Add a filter with the value that stands for consent, unless the manifest lists nobody else."
+        )
+        add_note(WarningNote(text))
 
 
 def filter_rows(

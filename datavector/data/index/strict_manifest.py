@@ -24,7 +24,7 @@ from datavector.data.index.group_columns import separate_studies
 from datavector.data.index.image_folder import list_candidate_files
 from datavector.data.index.label_spelling import Spellings
 from datavector.data.index.locate_files import FileLocator, RowTarget
-from datavector.data.index.row_filter import READER_COLUMNS, Refusals
+from datavector.data.index.row_filter import READER_COLUMNS, Refusals, warn_of_unfiltered_consent
 from datavector.data.index.spreadsheet import require_manifest_size
 from datavector.data.records import (
     AMBIGUOUS_PATIENT_SUFFIX,
@@ -57,9 +57,10 @@ def read_strict_manifest(path: Path, options: ManifestOptions, add_note: Callabl
     Raises:
         UnreadableData, DataError: the manifest or one of its rows is ambiguous. The message has the row numbers.
     """
-    names, rows = _read_csv(path, options)
+    header, names, rows = _read_csv(path, options)
     root = options.root or path.parent
     filters = _column_filters(options)
+    warn_of_unfiltered_consent(header, filters, add_note)
     reader_columns = {normalize_name(options.columns.get("reader", name)) for name in READER_COLUMNS}
     records_by_row = dict[int, list[ImageRecord]]()
     refused_rows = dict[int, Mapping[str, str]]()
@@ -150,8 +151,8 @@ def _collect_refusals(
     return refusals
 
 
-def _read_csv(path: Path, options: ManifestOptions) -> tuple[Mapping[str, str], Sequence[RawRow]]:
-    """Return each standard column's name in the header, and the rows. Only the header determines the delimiter."""
+def _read_csv(path: Path, options: ManifestOptions) -> tuple[Sequence[str], Mapping[str, str], Sequence[RawRow]]:
+    """Return the header, each standard column's name in it, and the rows. Only the header determines the delimiter."""
     remedy = "let `datavector check IMAGES --write-manifest images.csv` write the manifest, and check its columns"
     if path.suffix.lower() != ".csv" or not path.is_file():
         raise DataError(f"privacy.dp_max_auroc needs a CSV manifest, and {path} is not one", remedy=remedy)
@@ -173,7 +174,7 @@ def _read_csv(path: Path, options: ManifestOptions) -> tuple[Mapping[str, str], 
         raise DataError(
             f"{path} needs one column {format_list(missing)}", remedy=f"{remedy}; data.columns has other names"
         )
-    return names, rows
+    return header, names, rows
 
 
 def _column_filters(options: ManifestOptions) -> Mapping[str, str]:

@@ -121,6 +121,18 @@ def test_large_loss_is_an_objection_with_allow_fewer_images(north, trainings):
     assert trainings[2:] == [[file for file in trainings[0] if file not in north.objectors]]
 
 
+@pytest.mark.parametrize("trains", [True, False])
+def test_every_start_warns_that_the_consent_column_has_no_filter(hospital, caplog, trains):
+    north = hospital("north", watch=False)
+    training = north.agent.settings.training.model_copy(update={"enabled": trains})
+    north.agent.settings = north.agent.settings.model_copy(update={"training": training})
+    north.write_manifest(north.files[0])
+    caplog.set_level("INFO")
+    north.run_once()
+    north.run_once()
+    assert [line.levelname for line in caplog.records if "Consent is not checked" in line.message] == 2 * ["WARNING"]
+
+
 def test_manifest_is_given_up_only_on_purpose(hospital):
     north = hospital("north")
     north.write_manifest()

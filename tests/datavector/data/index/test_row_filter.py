@@ -165,6 +165,21 @@ def test_reader_filter_chooses_a_row_but_hides_no_refusal(read, column, columns,
     assert (record.path.stem, record.label) == ("c", "x|no y")
 
 
+@also_for_guests
+@pytest.mark.parametrize("column", ["consent", "Research_Consent", "PatientConsented"])
+@pytest.mark.parametrize("filters", [{}, {"label": "x|y"}])
+def test_consent_column_without_a_filter_causes_a_warning(read, column, filters, strict):
+    dataset = read(f"file,label,patient,{column}", *ACCEPTED, "p/b.png,x,P3,no", filters=filters, strict=strict)
+    assert kept(dataset) == "a b c"
+    (warning,) = warnings(dataset)
+    assert f"data.filter does not name {column!r}" in warning
+
+
+@also_for_guests
+def test_date_of_a_filtered_consent_causes_no_warning(read, strict):
+    assert not warnings(read(f"{HEADER},consent_date", *(f"{row},2026-01-02" for row in ACCEPTED), strict=strict))
+
+
 def test_warning_is_bounded(read):
     (warning,) = warnings(read(HEADER, *ACCEPTED * 500, "p,x,P1,no"))
     assert len(warning) < 400
