@@ -16,8 +16,7 @@ from agent.settings import AgentSettings
 from agent.state_folder import StateFolder, read_stored
 from agent.training.finetune import TrainingInputs
 from datavector.artifacts.base_model import BaseModel
-from datavector.data import ImageDataset
-from datavector.data.input_errors import WarningNote
+from datavector.data import ImageDataset, WarningNote
 from datavector.errors import DiskFull
 from datavector.training.disk_usage import (
     ACTIVATION_CACHE_FILE,

@@ -658,11 +658,13 @@ def _missing_column_error(location: str, column: str, header: Sequence[str], opt
     for telltale, problem, remedy in LAYOUTS_TO_CONVERT:
         if column == "file" and telltale in map(normalize_name, header):
             return _NotAManifest(f"{location}, row 1: column 'file' is missing: {problem}", remedy=remedy)
-    return _NotAManifest(
-        f"{location}, row 1: column {column!r} is missing{detail}",
-        remedy="begin the manifest with a header row, such as file,label, or map the columns in data.columns, "
-        "as in label = 'COLUMN'",
+    remedy = (
+        "add that column, or correct its name in data.filter"
+        if column in options.filters
+        else "begin the manifest with a header row, such as file,label, or map the columns in data.columns, "
+        "as in label = 'COLUMN'"
     )
+    return _NotAManifest(f"{location}, row 1: column {column!r} is missing{detail}", remedy=remedy)
 
 
 class SingleLabelFormat(LabelFormat):

@@ -26,7 +26,6 @@ from datavector.utils.console import format_count, format_list
 from datavector.utils.names import normalize_label, normalize_name
 
 READER_COLUMNS = ("reader", "rad_id")
-CONSENT = "consent"  # a part of a column's name
 FRAME_NUMBER = re.compile(r"0*[1-9][0-9]{0,8}")
 
 
@@ -38,14 +37,13 @@ def column_filters(options: ManifestOptions, header: Sequence[str] = ()) -> dict
 
 
 def warn_of_unfiltered_consent(header: Iterable[str], filters: Iterable[str], add_note: AddNote) -> None:
-    """Warn if columns are named after consent, and none has a filter. Beside a filtered one, others may hold dates."""
-    names = [repr(name) for name in header if CONSENT in normalize_name(name)]
-    if names and not any(CONSENT in normalize_name(column) for column in filters):
-        text = (
-            f"Consent is not checked: data.filter does not name {format_list(names)}, so patients who have refused "
-            "are included. Add a filter with the value that stands for consent, unless the manifest lists nobody else."
-        )
-        add_note(WarningNote(text))
+    """Warn of each column without a filter whose name suggests consent, but not the date of one."""
+    filtered = {*map(normalize_name, filters)}
+    for column in header:
+        name = normalize_name(column)
+        if "consent" in name and "date" not in name and name not in filtered:
+            advice = "If it records refusals, name it in data.filter, with the value of the rows that may be used."
+            add_note(WarningNote(f"The column {column!r} excludes nobody, because it has no filter. {advice}"))
 
 
 def filter_rows(

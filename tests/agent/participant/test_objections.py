@@ -130,7 +130,7 @@ def test_every_start_warns_that_the_consent_column_has_no_filter(hospital, caplo
     caplog.set_level("INFO")
     north.run_once()
     north.run_once()
-    assert [line.levelname for line in caplog.records if "Consent is not checked" in line.message] == 2 * ["WARNING"]
+    assert [line.levelname for line in caplog.records if "excludes nobody" in line.message] == 2 * ["WARNING"]
 
 
 def test_manifest_is_given_up_only_on_purpose(hospital):

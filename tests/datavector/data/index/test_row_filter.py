@@ -172,12 +172,20 @@ def test_consent_column_without_a_filter_causes_a_warning(read, column, filters,
     dataset = read(f"file,label,patient,{column}", *ACCEPTED, "p/b.png,x,P3,no", filters=filters, strict=strict)
     assert kept(dataset) == "a b c"
     (warning,) = warnings(dataset)
-    assert f"data.filter does not name {column!r}" in warning
+    assert f"{column!r} excludes nobody" in warning
 
 
 @also_for_guests
-def test_date_of_a_filtered_consent_causes_no_warning(read, strict):
-    assert not warnings(read(f"{HEADER},consent_date", *(f"{row},2026-01-02" for row in ACCEPTED), strict=strict))
+def test_filter_on_consent_leaves_a_warning_of_its_withdrawal_but_not_of_its_date(read, strict):
+    rows = (f"{row},2026-01-02,no" for row in ACCEPTED)
+    (warning,) = warnings(read(f"{HEADER},consent_date,consent_withdrawn", *rows, strict=strict))
+    assert "'consent_withdrawn'" in warning
+
+
+def test_error_for_a_missing_column_of_a_filter_names_the_setting(read):
+    with pytest.raises(DataError, match=r"'consent' is missing, found are .*Patient Consent") as error:
+        read("file,label,patient,Patient Consent", *ACCEPTED)
+    assert "data.filter" in error.value.remedy
 
 
 def test_warning_is_bounded(read):
