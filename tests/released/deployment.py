@@ -97,10 +97,11 @@ class Deployment:
         """Withdraw a hospital's vectors, and return the output."""
         return self._run_first_supported(checkout, name, address, ("withdraw",), ("withdraw", "--yes"))
 
-    def predict(self, checkout: Path) -> list[dict[str, Any]]:
-        """Return the predictions of the folder `release`, for an image of each class."""
+    def predict(self, checkout: Path, *model: str) -> list[dict[str, Any]]:
+        """Return the predictions for an image of each class: of the folder `release`, unless `model` names another."""
         images = sorted(path.relative_to(self.folder) for path in self.folder.glob("data/centre/*/*00a.png"))
-        output = self.start(checkout, "predict", *self.trust, "release", *images, log="predict").succeed()
+        model = model or (*self.trust, "release")
+        output = self.start(checkout, "predict", *model, *images, log="predict").succeed()
         return [json.loads(line) for line in output.splitlines() if line.startswith("{")]
 
     @property

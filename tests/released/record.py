@@ -7,7 +7,7 @@ import pytest
 
 from tests.released.conftest import check_out
 from tests.released.deployment import Deployment
-from tests.released.recording import SIMULATION, add_evaluator, pack, populate
+from tests.released.recording import SIMULATION, add_evaluator, add_personalised_model, pack, populate
 
 
 @pytest.mark.parametrize("name", os.environ["RECORD"].split())
@@ -18,5 +18,6 @@ def test_record(name, tmp_path, tmp_path_factory):
         deployment = Deployment(tmp_path, tmp_path, running)
         populate(checkout, deployment, variant)
         add_evaluator(checkout, deployment)
+        add_personalised_model(checkout, deployment)
         deployment.start(checkout, *SIMULATION, "--rows", "merged", log="simulate").succeed()
     pack(tmp_path, name)

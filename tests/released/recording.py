@@ -1,13 +1,14 @@
 """What a release has written with its default recipe: recorded once, and opened by every later version.
 
 North and south have a final model. West has withdrawn, east was stopped during training, and centre has not started.
-Since 9c8c35c, a further hospital has only evaluated that model.
+Since 9c8c35c, a further hospital has only evaluated that model. Since d4256ac, south has personalised it.
 
     base/, data/                  the base model, and synthetic images
     site/store/, backup/          the aggregator's store, and its backup if the release has that command
     HOSPITAL/state/               an agent's state folder
     release/, ca.crt              south's download, and the CA that signed it
     predictions.jsonl             the release's own predictions
+    personalised.jsonl            those of south's personalised model
     simulation/                   the output of `simulate`, with only the merged model; since 6ade160
     base.yaml, interfaces.json    the BaseModel resource, and the output of interfaces.py
 """
@@ -24,6 +25,7 @@ import numpy as np
 from PIL import Image
 
 from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital, issue_releases
+from datavector.release.personalised import is_personalised
 from datavector.serving.status_overview import record_heartbeat
 from tests.harness.forking import start
 from tests.integration.processes import ENVIRONMENT, until
@@ -38,6 +40,8 @@ SIMULATION = (
     "simulate", "data/north", "data/south", "--base", "base", "--epochs", "1", "--generations", "0",
     "--output", "simulation",
 )  # fmt: skip
+PERSONALISING_AGENT = ("agent", "--once", "--set", "personalised_model=true")
+PERSONALISED_MODEL = ("--signer", "south/state/personalised/signer.crt", "south/state/personalised/current")
 QUIET_SECONDS = 20  # releases have no common way to say that they are finished
 
 
@@ -98,6 +102,16 @@ def add_evaluator(checkout: Path, deployment: Deployment) -> None:
     assert aggregator.process.terminate() == 0, aggregator.process.output
 
 
+def add_personalised_model(checkout: Path, deployment: Deployment) -> None:
+    """Let south personalise the served model."""
+    aggregator = deployment.start_aggregator(checkout)
+    output = deployment.run_hospital(checkout, "south", aggregator.address, *PERSONALISING_AGENT).succeed()
+    assert is_personalised((deployment.folder / PERSONALISED_MODEL[-1]).resolve().name), output
+    assert aggregator.process.terminate() == 0, aggregator.process.output
+    predictions = deployment.predict(checkout, *PERSONALISED_MODEL)
+    (deployment.folder / "personalised.jsonl").write_text("\n".join(map(json.dumps, predictions)))
+
+
 def has_evaluated_version(deployment: Deployment) -> bool:
     """Whether both hospitals have evaluated a Ready version. Releases without `spec.visits` always wait for both."""
     phases = [(resource.get("status", {}).get("phase"), resource) for resource in stored_resources(deployment)]
@@ -135,7 +149,7 @@ def pack(folder: Path, name: str) -> None:
     """Archive a populated folder with its modification times, but without keys, settings, logs and random ballast."""
 
     def without_secrets(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
-        is_omitted = member.name.endswith(("/certs", ".log", ".toml", "/key.pem", "store/reserve"))
+        is_omitted = member.name.endswith(("/certs", ".log", ".toml", "/key.pem", ".key", "store/reserve"))
         return None if is_omitted else member.replace(uid=0, gid=0, uname="", gname="", deep=False)
 
     RECORDINGS.mkdir(exist_ok=True)
