@@ -54,7 +54,7 @@ class Tls(Section):
 class Data(Section):
     """The hospital's images."""
 
-    FILTERS: ClassVar = {"filter": "only"}
+    FILTERS: ClassVar = {"consent": "", "select": "", "filter": "only"}
 
     path: Path = Field(description="Folder with one subfolder per class, or a manifest of images.")
     root: Path | None = Field(
@@ -71,11 +71,21 @@ class Data(Section):
         "images; * matches all labels that are not a class. For multi-label data, maps columns or labels to findings, "
         "and an empty finding is ignored.",
     )
+    consent: TextMap = Field(
+        default_factory=dict,
+        description="The manifest's columns for consent, with the values that mean yes, such as {consent: 'yes'}. Any "
+        "other answer excludes all of that patient's images: see docs/consent.md. Helm's --set-json replaces the "
+        "table, so use --set-string. Before a rollback to 0.20.0 or older, move the entries to data.filter.",
+    )
+    select: TextMap = Field(
+        default_factory=dict,
+        description="Chooses the manifest's rows with these values, such as {Frontal/Lateral: Frontal}. With "
+        "study-level labels, SeriesDescription selects the series. Do not use it for consent.",
+    )
     filter: TextMap = Field(
         default_factory=dict,
-        description="Row filter: values that manifest columns must have, such as {Frontal/Lateral: Frontal}. With "
-        "study-level labels, SeriesDescription selects the series. It is combined with the filters of other sources, "
-        "and with one under its old name. But Helm's --set-json replaces it: use --set-string.",
+        description="Superseded by data.consent and data.select: see docs/old-names.md. A row without these values "
+        "excludes its images, even if another row lists them.",
     )
     uncertain: CellMeaning = Field(
         default="",
@@ -131,7 +141,7 @@ class Data(Section):
             self.labels,
             self.root,
             classes,
-            self.filter,
+            {**self.select, **self.filter, **self.consent},
             self.uncertain,
             self.blank,
             self.assessed_findings,

@@ -35,8 +35,8 @@ class Section(BaseModel):
     Attributes:
         OLD_NAMES: of a top-level section, each renamed setting's old dotted name. One may stand for several settings.
         OLD_ENV_PREFIX: the prefix that its environment variables once had.
-        FILTERS: its tables that select data, each with its old name. No source overrides another's entries, as one may
-            stand for consent.
+        FILTERS: its tables that select data, each with its old name or "". No source overrides another's entries, as
+            one may stand for consent.
     """
 
     OLD_NAMES: ClassVar[Mapping[str, str]] = {}

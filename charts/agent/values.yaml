@@ -29,7 +29,7 @@ data:
   nfs:
     # The NFS server's name or address.
     server: ""
-    # The exported folder, such as /export/images.
+    # The shared folder, such as /export, that is never replaced. Name the images inside it in data.path.
     path: ""
   # Name of a PersistentVolumeClaim with the images, in the release's namespace.
   existingClaim: ""
@@ -45,9 +45,15 @@ data:
   # labels that are not a class. For multi-label data, maps columns or labels to findings, and an empty finding is
   # ignored.
   labels: {}
-  # Row filter: values that manifest columns must have, such as {Frontal/Lateral: Frontal}. With study-level labels,
-  # SeriesDescription selects the series. It is combined with the filters of other sources, and with one under its old
-  # name. But Helm's --set-json replaces it: use --set-string. Default: {}.
+  # The manifest's columns for consent, with the values that mean yes, such as {consent: 'yes'}. Any other answer
+  # excludes all of that patient's images: see docs/consent.md. Helm's --set-json replaces the table, so use --set-
+  # string. Before a rollback to 0.20.0 or older, move the entries to data.filter.
+  consent: {}
+  # Chooses the manifest's rows with these values, such as {Frontal/Lateral: Frontal}. With study-level labels,
+  # SeriesDescription selects the series. Do not use it for consent.
+  select: {}
+  # Superseded by data.consent and data.select: see docs/old-names.md. A row without these values excludes its images,
+  # even if another row lists them. Default: {}.
   filter: null
   # Meaning of -1 in a finding's column: unknown, yes or no. Required if the manifest contains -1.
   uncertain: ""

@@ -184,3 +184,24 @@ def test_chart_combines_filters(helm, data, variables):
     extra = [{"name": PREFIX + name, "value": value} for name, value in variables.items()]
     settings = agent_settings(render(helm, "agent", AGENT | {"data": AGENT["data"] | data, "extraEnv": extra}))
     assert settings.data.filter == {"consent": "yes", "view": "PA"}
+
+
+@pytest.mark.parametrize("name", ["consent", "select"])
+def test_no_source_widens_consent_or_a_selection(tmp_path, name):
+    (tmp_path / "agent.toml").write_text(f'data.{name} = {{research = "yes|1", withdrawn = "|no"}}')
+    flags = parse_settings([f"data.{name}={{}}", f"data.{name}.withdrawn=", f"data.{name}.adult=1"])
+    variables = {f"{PREFIX}DATA__{name.upper()}": '{"Research": "yes|no"}'}
+    data = load(tmp_path / "agent.toml", flags, variables).data
+    assert getattr(data, name) == {"research": "yes", "withdrawn": "", "adult": "1"}
+    for wrong in ({f"data.{name}.research": "no"}, {f"data.{name}": "yes"}):
+        with pytest.raises(ConfigError):
+            load(tmp_path / "agent.toml", wrong)
+
+
+@pytest.mark.parametrize("name", ["consent", "select"])
+def test_chart_lets_no_variable_replace_consent_or_a_selection(helm, name):
+    table = {"Research use": "yes", "withdrawn": ""}
+    values = AGENT | {"data": AGENT["data"] | {name: table}}
+    assert getattr(agent_settings(render(helm, "agent", values)).data, name) == table
+    with pytest.raises(HelmFailed, match="would replace"):
+        render(helm, "agent", values | {"extraEnv": [{"name": f"{PREFIX}DATA__{name.upper()}", "value": "{}"}]})

@@ -169,7 +169,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
   value: {{ printf "/data/%s" . | quote }}
 {{- end }}
 {{- range $group := list "data" "training" }}
-{{- range $key, $value := omit (get $root.Values $group) "hostPath" "nfs" "existingClaim" "path" "root" "allowFewerImages" "fewer" "maxGeneration" "maxRetrainsPerDay" "mostAgain" "precision" "watch" "filter" "only" "assessedFindings" "known" "retrain" "again" }}
+{{- range $key, $value := omit (get $root.Values $group) "hostPath" "nfs" "existingClaim" "path" "root" "allowFewerImages" "fewer" "maxGeneration" "maxRetrainsPerDay" "mostAgain" "precision" "watch" "consent" "select" "filter" "only" "assessedFindings" "known" "retrain" "again" }}
 {{- if and (eq $key "device") (eq (toString $value) "auto") (int $root.Values.gpu.count) }}{{ $value = "cuda" }}{{ end }}
 {{- $value = ternary $.device $value (and (eq $key "device") (hasKey $ "device")) }}
 - name: DATAVECTOR_AGENT_{{ upper $group }}__{{ $key | snakecase | upper }}
@@ -181,6 +181,16 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- if .personalisedModel }}
 - name: DATAVECTOR_AGENT_PERSONALISED_MODEL
   value: "true"
+{{- end }}
+{{- range $key, $table := pick .data "consent" "select" }}
+{{- if $table }}
+{{- $variable := printf "DATAVECTOR_AGENT_DATA__%s" (upper $key) }}
+{{- range $root.Values.extraEnv }}
+{{- if eq .name $variable }}{{ fail (printf "%s in extraEnv would replace data.%s: move its entries there" $variable $key) }}{{ end }}
+{{- end }}
+- name: {{ $variable }}
+  value: {{ toJson $table | quote }}
+{{- end }}
 {{- end }}
 {{- if .data.watch }}
 - name: DATAVECTOR_AGENT_DATA__WATCH

@@ -7,10 +7,10 @@
 
 {{- $nfs := or .data.nfs.server .data.nfs.path -}}
 {{- $volumes := len (compact (list .data.hostPath (ternary "nfs" "" (not (not $nfs))) .data.existingClaim)) -}}
-{{- if eq $volumes 0 }}{{ fail "no images: set one of data.hostPath, data.nfs and data.existingClaim, such as --set data.hostPath=/srv/images" }}{{ end -}}
+{{- if eq $volumes 0 }}{{ fail "no images: set one of data.hostPath, data.nfs and data.existingClaim, such as --set data.hostPath=/srv/export --set data.path=images" }}{{ end -}}
 {{- if gt $volumes 1 }}{{ fail "data.hostPath, data.nfs and data.existingClaim exclude one another: set only the one where the images are" }}{{ end -}}
-{{- if and .data.hostPath (not (hasPrefix "/" .data.hostPath)) }}{{ fail (printf "data.hostPath is %q, but must be a folder's full path on the node, such as --set data.hostPath=/srv/images" .data.hostPath) }}{{ end -}}
-{{- if and $nfs (not (and .data.nfs.server (hasPrefix "/" .data.nfs.path))) }}{{ fail "data.nfs needs both data.nfs.server and data.nfs.path, such as --set data.nfs.server=nas.example.org --set data.nfs.path=/export/images" }}{{ end -}}
+{{- if and .data.hostPath (not (hasPrefix "/" .data.hostPath)) }}{{ fail (printf "data.hostPath is %q, but must be a folder's full path on the node, such as --set data.hostPath=/srv/export --set data.path=images" .data.hostPath) }}{{ end -}}
+{{- if and $nfs (not (and .data.nfs.server (hasPrefix "/" .data.nfs.path))) }}{{ fail "data.nfs needs both data.nfs.server and data.nfs.path, such as --set data.nfs.server=nas.example.org --set data.nfs.path=/export --set data.path=images" }}{{ end -}}
 {{- range $name := list "path" "root" }}
 {{- $path := get $.Values.data $name }}
 {{- if or (hasPrefix "/" $path) (has ".." (splitList "/" $path)) }}{{ fail (printf "data.%s is %q, but must be relative to the volume and stay inside it, such as --set data.%s=brain-mri" $name $path $name) }}{{ end -}}
