@@ -193,7 +193,7 @@ state:
   size: 20Gi
   # StorageClass; by default the cluster's.
   storageClassName: ""
-  # Access modes.
+  # Access modes, also those of existingClaim. With ReadWriteMany, a personalised model's server may run on any node.
   accessModes: [ReadWriteOnce]
   # Name of a PersistentVolumeClaim to use instead of a new one.
   existingClaim: ""
@@ -374,7 +374,7 @@ podMonitor:
   # Labels by which your Prometheus selects it.
   labels: {}
 
-# Alerts on the server's predictions, for the Prometheus Operator; see docs/monitoring.md.
+# Alerts on the server and its predictions, for the Prometheus Operator; see docs/monitoring.md.
 prometheusRule:
   # Create a PrometheusRule.
   enabled: false

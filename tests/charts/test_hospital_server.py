@@ -33,6 +33,18 @@ def test_one_value_serves_the_release_apart_from_the_agent_and_admits_nobody(hel
     assert not find(objects, "NetworkPolicy", "north-serving")["spec"]["ingress"]
 
 
+def test_read_write_many_frees_the_server_from_the_agents_node(helm):
+    objects = render(helm, "agent", {**FULL, "state": {"accessModes": ["ReadWriteMany"]}})
+    assert server_of(objects)["affinity"] == pod_of(find(objects, "CronJob"))["spec"]["affinity"] == FULL["affinity"]
+
+
+def test_cronjob_with_a_gpu_must_name_its_nodes_unless_it_is_suspended(helm):
+    values = {**FULL, "nodeSelector": {}, "affinity": {}}
+    assert find(render(helm, "agent", values, "--set=cronjob.suspend=true"), "CronJob")["spec"]["suspend"]
+    with pytest.raises(HelmFailed, match="name the GPU nodes"):
+        render(helm, "agent", values)
+
+
 def test_settings_files_load_and_keep_users_text(helm, tmp_path):
     for name, text in find(render(helm, "agent", FULL), "ConfigMap")["data"].items():
         (tmp_path / name).write_text(text)
@@ -53,8 +65,8 @@ def test_network_policy_admits_only_the_named_clients_and_pacs(helm):
 
 def test_alerts_are_limited_to_the_namespace_and_both_pods_are_scraped(helm):
     objects = render(helm, "agent", {**FULL, "podMonitor": {"enabled": True}, "prometheusRule": {"enabled": True}})
-    (group,) = find(objects, "PrometheusRule")["spec"]["groups"]
-    assert ['{namespace="site",' in rule["expr"] for rule in group["rules"]] == [True, True]
+    groups = find(objects, "PrometheusRule")["spec"]["groups"]
+    assert ['{namespace="site",' in rule["expr"] for group in groups for rule in group["rules"]] == [True] * 2
     selector = find(objects, "PodMonitor")["spec"]["selector"]["matchLabels"]
     for kind in ("CronJob", "Deployment"):
         assert selector.items() <= pod_of(find(objects, kind))["metadata"]["labels"].items()

@@ -267,7 +267,7 @@ labels:
   {{- include "agent.selector" . | nindent 2 }}
   app.kubernetes.io/component: agent
   app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
-  {{- with .Values.podLabels }}
+  {{- with merge (include "agent.placementLabel" . | fromYaml) .Values.podLabels }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
 {{- with .Values.podAnnotations }}

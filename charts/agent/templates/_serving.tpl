@@ -70,14 +70,28 @@ pacs.toml: |
 {{- toJson $peers -}}
 {{- end -}}
 
+{{/* Non-empty if agent and server share a volume that only one node can mount. */}}
+{{- define "agent.sharesNode" -}}
+{{ if and .Values.serving.enabled .Values.personalisedModel (not (has "ReadWriteMany" .Values.state.accessModes)) }}true{{ end }}
+{{- end -}}
+
+{{/* A label of both Pods for all that decides on the node of an agent that always runs. If it changes, both are replaced,
+     and the new Pods ignore the terminating ones, which would otherwise hold them on the old node. */}}
+{{- define "agent.placementLabel" -}}
+{{- if and (include "agent.sharesNode" .) (eq .Values.mode "deployment") -}}
+datavector.dev/placement: {{ pick .Values "gpu" "resources" "nodeSelector" "affinity" "tolerations" | toJson | sha256sum | trunc 8 | quote }}
+{{- end -}}
+{{- end -}}
+
 {{/* A Pod's affinity. Takes (dict "root" $ "neighbours" ...): the components whose node it must share, if agent and server
      share the state volume. A Pod that is among its own neighbours may go to any node while none of them runs. */}}
 {{- define "agent.affinity" -}}
 {{- $affinity := deepCopy .root.Values.affinity -}}
-{{- if and .root.Values.serving.enabled .root.Values.personalisedModel -}}
+{{- if include "agent.sharesNode" .root -}}
 {{- $required := "requiredDuringSchedulingIgnoredDuringExecution" -}}
 {{- $component := dict "key" "app.kubernetes.io/component" "operator" "In" "values" .neighbours -}}
-{{- $selector := dict "matchLabels" (include "agent.selector" .root | fromYaml) "matchExpressions" (list $component) -}}
+{{- $labels := merge (include "agent.selector" .root | fromYaml) (include "agent.placementLabel" .root | fromYaml) -}}
+{{- $selector := dict "matchLabels" $labels "matchExpressions" (list $component) -}}
 {{- $terms := append (dig "podAffinity" $required list $affinity) (dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector) -}}
 {{- $affinity = mergeOverwrite $affinity (dict "podAffinity" (dict $required $terms)) -}}
 {{- end -}}

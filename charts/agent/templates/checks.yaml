@@ -30,7 +30,8 @@
 {{- if and $pacs.enabled (not (and $pacs.senders $pacs.results.aeTitle (regexMatch ".:[0-9]+$" $pacs.results.address))) }}{{ fail "serving.pacs needs senders, results.aeTitle and results.address (host:port): see docs/serve-in-the-hospital.md" }}{{ end -}}
 {{- if and .serving.enabled .personalisedModel -}}
 {{- if has "ReadWriteOncePod" .state.accessModes }}{{ fail "the agent and the server of a personalised model share the state volume: set state.accessModes to ReadWriteOnce" }}{{ end -}}
-{{- if and (ne .mode "deployment") (int .gpu.count) (not (or .nodeSelector .affinity)) }}{{ fail "the server could take the state volume to a node without a GPU: name the GPU nodes in nodeSelector" }}{{ end -}}
+{{- $runsJobs := or (eq .mode "job") (and (eq .mode "cronjob") (not .cronjob.suspend)) -}}
+{{- if and (include "agent.sharesNode" $) $runsJobs (int .gpu.count) (not (or .nodeSelector .affinity)) }}{{ fail "the server could take the state volume to a node without a GPU: name the GPU nodes in nodeSelector" }}{{ end -}}
 {{- end -}}
 
 {{- if and (eq .mode "cronjob") (gt (len $.Release.Name) 52) }}{{ fail (printf "the release's name %s is too long for mode cronjob: Kubernetes allows 52 characters" $.Release.Name) }}{{ end -}}

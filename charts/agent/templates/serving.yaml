@@ -41,7 +41,7 @@ spec:
       labels:
         {{- include "agent.servingSelector" $ | nindent 8 }}
         app.kubernetes.io/version: {{ $.Chart.AppVersion | quote }}
-        {{- with $.Values.podLabels }}
+        {{- with merge (include "agent.placementLabel" $ | fromYaml) $.Values.podLabels }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
       annotations:
