@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import shutil
 from unittest.mock import Mock
 
 import pytest
 
 import datavector.training.train
+from agent import runtime
 from agent.metrics import Metrics
+from agent.offline_relay import relay_bundles
 from agent.participant import Loop, Participant
 from agent.runtime import Agent
 from agent.settings import AgentSettings
@@ -20,6 +23,7 @@ from tests.conftest import build_once
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.files.graph_cache import write_graph_cached
 from tests.integration.conftest import CLASSES, draw_images
+from tests.peers.serving import policy_for_base
 
 
 @pytest.fixture
@@ -51,6 +55,10 @@ class Hospital:
         settings = settings.model_copy(update={"data": settings.data.model_copy(update=data)})
         self.agent = Agent(settings, self.agent.client, Metrics())
         self._loop = Loop(Participant(self.agent), once=False)
+
+    def configure(self, **changes) -> None:
+        self.agent.settings = self.agent.settings.model_copy(update=changes)
+        self.restart()
 
     def run_once(self) -> None:
         self.restart()
@@ -146,3 +154,45 @@ def north(consenting, receiver, trainings):
     consenting("south").run(1)
     receiver.release()
     return north
+
+
+@pytest.fixture
+def take_turns(receiver):
+    def run(*hospitals, rounds=3):
+        for _ in range(rounds):
+            for hospital in hospitals:
+                hospital.run(1)
+            release = receiver.release().name
+        return release
+
+    return run
+
+
+@pytest.fixture
+def members(consenting, receiver, take_turns):
+    """North and south, which have both evaluated a final release."""
+    (policy,) = receiver.registry.policies()
+    base = receiver.store.base(policy.spec.base_model_ref)
+    receiver.registry.set_policies([policy_for_base(base, generations={"most": 0})])
+    hospitals = consenting("north"), consenting("south")
+    take_turns(*hospitals)
+    hospitals[0].configure(personalised_model=True)
+    return hospitals
+
+
+@pytest.fixture
+def make_a_trip(members, authority, tmp_path):
+    """A function that carries north's bundle to the aggregator, and runs north's agent on the reply."""
+    north, south = members
+    medium = tmp_path / "stick"
+    medium.mkdir()
+    shutil.copy(authority / "north.crt", medium)
+
+    def run():
+        settings = north.agent.settings.model_copy(update={"aggregator": "", "offline_dir": medium})
+        relay_bundles(south.agent.settings, medium)
+        with runtime.connect(settings, patience_seconds=0) as client:
+            north.agent = Agent(settings, client, Metrics())
+            north.run_once()
+
+    return run

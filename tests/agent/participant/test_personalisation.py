@@ -12,11 +12,8 @@ from pydantic import ValidationError
 
 from agent.consent.guard import MODEL_IN_USE
 from agent.data.training_history import TrainingHistory
-from agent.metrics import Metrics
-from agent.offline_relay import relay_bundles
 from agent.participant import personalisation
 from agent.personalised_folder import PersonalisedFolder
-from agent.runtime import Agent, connect
 from agent.settings import AgentSettings, Training
 from agent.transport.disclosure_ledger import EntryKind
 from datavector.demo.deployment import write_toml
@@ -27,12 +24,6 @@ from datavector.release.lineage import read_description
 from datavector.release.personalised import is_personalised, release_of
 from datavector.utils.fs import write_json
 from tests.integration.processes import Process, until
-from tests.peers.serving import policy_for_base
-
-
-def configure(hospital, **changes):
-    hospital.agent.settings = hospital.agent.settings.model_copy(update=changes)
-    hospital.restart()
 
 
 def folder_of(hospital):
@@ -42,30 +33,6 @@ def folder_of(hospital):
 def uploads(hospital):
     """A restarted agent announces its vector again, and learns that it has arrived."""
     return [entry for entry in hospital.agent.state.ledger.entries() if entry.what != EntryKind.ANNOUNCEMENT]
-
-
-@pytest.fixture
-def take_turns(receiver):
-    def run(*hospitals, rounds=3):
-        for _ in range(rounds):
-            for hospital in hospitals:
-                hospital.run(1)
-            release = receiver.release().name
-        return release
-
-    return run
-
-
-@pytest.fixture
-def members(consenting, receiver, take_turns):
-    """North and south, which have both evaluated a final release."""
-    (policy,) = receiver.registry.policies()
-    base = receiver.store.base(policy.spec.base_model_ref)
-    receiver.registry.set_policies([policy_for_base(base, generations={"most": 0})])
-    hospitals = consenting("north"), consenting("south")
-    take_turns(*hospitals)
-    configure(hospitals[0], personalised_model=True)
-    return hospitals
 
 
 @pytest.fixture
@@ -132,24 +99,6 @@ def test_served_model_survives_an_objection_follows_releases_and_ends_with_a_wit
     assert " is served" not in late.output
 
 
-@pytest.fixture
-def make_a_trip(members, authority, tmp_path):
-    """A function that carries north's bundle to the aggregator, and runs north's agent on the reply."""
-    north, south = members
-    medium = tmp_path / "stick"
-    medium.mkdir()
-    shutil.copy(authority / "north.crt", medium)
-
-    def run():
-        settings = north.agent.settings.model_copy(update={"aggregator": "", "offline_dir": medium})
-        relay_bundles(south.agent.settings, medium)
-        with connect(settings, patience_seconds=0) as client:
-            north.agent = Agent(settings, client, Metrics())
-            north.run_once()
-
-    return run
-
-
 def test_air_gapped_agent_gets_a_model_and_erases_it_even_without_its_images(members, make_a_trip):
     north, south = members
     make_a_trip()
@@ -171,7 +120,7 @@ def test_air_gapped_agent_warns_once_of_a_revoked_release_that_was_fetched(
     members, make_a_trip, receiver, tmp_path, caplog, has_images
 ):
     north, south = members
-    configure(north, personalised_model=False)
+    north.configure(personalised_model=False)
     make_a_trip()
     fetched = tmp_path / "fetched"
     write_json(fetched / DESCRIPTION_FILE, {"version": receiver.release().name})
@@ -192,7 +141,7 @@ def test_evaluator_gets_a_model_which_moves_the_thresholds_that_others_follow(me
     north.run_once()
     first = folder_of(north).served
     west = consenting("west")
-    configure(west, personalised_model=True, training=Training(enabled=False, device="cpu"))
+    west.configure(personalised_model=True, training=Training(enabled=False, device="cpu"))
     take_turns(west, north, rounds=2)
     origin = read_description(folder_of(west).current)["personalised"]
     assert origin == {"release": release_of(first), "vector": "", "scores": "no_network", "detector": "local"}
@@ -208,7 +157,7 @@ def test_evaluator_gets_a_model_which_moves_the_thresholds_that_others_follow(me
 
 def test_release_itself_is_served_while_it_is_provisional(north, receiver, caplog):
     release = receiver.release().name
-    configure(north, personalised_model=True)
+    north.configure(personalised_model=True)
     north.run_once()
     assert (folder_of(north).served, "because it is provisional" in caplog.text) == (release, True)
 
@@ -218,13 +167,13 @@ def test_release_itself_returns_without_the_setting_without_independence_and_aft
     state = north.agent.state
     history = TrainingHistory.read(state)
     changes = {
-        "personalised_model is off": lambda: configure(north, personalised_model=False),
+        "personalised_model is off": lambda: north.configure(personalised_model=False),
         "may have been trained on": lambda: history.model_copy(update={"whole": False}).write(state),
         "this hospital has withdrawn": lambda: state.ledger.decide(EntryKind.WITHDRAWAL, ""),
     }
     for reason, change in changes.items():
         history.write(state)
-        configure(north, personalised_model=True)
+        north.configure(personalised_model=True)
         north.run(1)
         version = folder_of(north).served
         assert read_description(state.personalised / version)["personalised"]["vector"] == history.delivered
