@@ -308,7 +308,7 @@ def release_fetch(
     """Download and verify the served model. Needs a hospital's or a read-only client's certificate."""
     if triton is not None and not watch:
         raise UsageError("--triton needs --watch", remedy="add --watch: Triton must also unload revoked models")
-    from agent.downloads.releases import fetch_release, verify_and_log, watch_releases
+    from agent.releases.watch import fetch_release, verify_and_log, watch_releases
     from datavector.commands.inference import verify
 
     settings = _settings(config, parse_settings(assignments))

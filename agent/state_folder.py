@@ -22,7 +22,7 @@ releases.json           the folders into which releases were fetched
 evaluation.*            local report on the newest release, as HTML, JSON and CSV
 baselines/              cached outputs of networks, for that report and for the personalised model
 local-heads/            a head for each evaluated release, fitted on the hospital's images; never sent
-personalised/           the model to serve in this hospital: see agent.personalised_folder; never sent
+personalised/           the model to serve in this hospital: see agent.releases.personalised_folder; never sent
 personalised.json       what it was fitted from
 signer.key              signs it
 post/                   an air-gapped hospital's pending requests and replies: see agent.transport.offline_spool
@@ -41,7 +41,8 @@ from google.protobuf.json_format import Parse, ParseError
 
 from agent.transport.disclosure_ledger import Ledger
 from datavector.errors import UsageError
-from datavector.release.personalised import PERSONALISED_FOLDER, SIGNER_FILE
+from datavector.release import CURRENT_LINK
+from datavector.release.personalised import PERSONALISED_FOLDER, SIGNER_FILE, is_personalised
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
 logger = logging.getLogger(__name__)
@@ -100,6 +101,10 @@ class StateFolder:
     def has_trained(self) -> bool:
         """Whether a training has begun here, or in the folder from whose backup this one is restored."""
         return self.training.is_dir() or (self.training_history.is_file() and self.test_split_marker.is_file())
+
+    @property
+    def serves_personalised_model(self) -> bool:
+        return is_personalised((self.personalised / CURRENT_LINK).resolve().name)
 
     def base(self, digest: str) -> Path:
         """The folder of a base model."""

@@ -6,9 +6,9 @@ import shutil
 from collections.abc import Callable, Collection
 from contextlib import suppress
 
-from agent.downloads.releases import delete_local_heads
 from agent.identity import RENAMING_GUIDE, Identity, SentVector, find_unlisted, record_withdrawn
-from agent.personalised_folder import PersonalisedFolder
+from agent.releases.personalised_folder import PersonalisedFolder
+from agent.releases.watch import delete_local_heads
 from agent.runtime import connect, open_agent
 from agent.settings import AgentSettings
 from agent.state_folder import AGENT, UNCLAIMED_FILES, StateFolder

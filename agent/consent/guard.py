@@ -35,7 +35,6 @@ from agent.consent.roster_state import Trained, Training
 from agent.consent.samples import Sample, list_records
 from agent.data.splits import assign_splits
 from agent.data.training_history import TrainingHistory
-from agent.personalised_folder import PersonalisedFolder
 from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
@@ -45,7 +44,6 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.data import ImageDataset, WarningNote, is_image_folder
 from datavector.data.image_identity import short_digest
 from datavector.errors import DataVectorError, ImagesChanged, Interrupted
-from datavector.release.personalised import is_personalised
 from datavector.training.settings import TrainSettings
 from datavector.utils.console import format_count
 from datavector.utils.fs import atomic_write
@@ -302,7 +300,7 @@ class ConsentGuard:
         ledger = self._state.ledger
         if ledger.active_vectors() or any(entry.what == EntryKind.EVALUATION for entry in ledger.entries()):
             logger.warning(EARLIER_UPLOADS)
-        if is_personalised(PersonalisedFolder(self._state.personalised).served):
+        if self._state.serves_personalised_model:
             logger.warning(MODEL_IN_USE)
 
     def _adopt_state_folder(self, review: Review, assigned: ImageDataset) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from agent.evaluation.last_result import cached_array
+from agent.data.last_result import cached_array
 from agent.evaluation.prevalence_adjusted import BASE
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.local_layers import local_layers_path

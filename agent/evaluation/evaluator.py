@@ -29,10 +29,10 @@ from agent.consent.answers import Answers
 from agent.data.splits import is_test_split_independent
 from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import write_tables
-from agent.evaluation.local_heads import LocalHeads
 from agent.evaluation.model_comparison import Comparison
 from agent.evaluation.prevalence_adjusted import LOCAL_HEAD
 from agent.identity import Identity
+from agent.releases.local_heads import LocalHeads
 from agent.settings import PrivacySettings
 from agent.state_folder import StateFolder
 from agent.transport.client import Client

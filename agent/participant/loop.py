@@ -14,13 +14,13 @@ from agent.consent.errors import ConsentUnknown
 from agent.consent.mounts import restart_renews_mounts
 from agent.consent.restarts import is_starved
 from agent.data.training_history import has_ever_delivered
-from agent.downloads.releases import fetched_releases
 from agent.participant.evaluations import create_evaluator
 from agent.participant.failures import Activity, NotTrained, Reaction, Retry, Task, find_rule
 from agent.participant.phases import Participating, Paused, StandingBy, Starting, Uploading
 from agent.participant.polling import RETRYABLE_ERRORS, act_on_offline_revocations, poll_aggregator, repeat_withdrawals
 from agent.participant.tasks import Participant
-from agent.personalised_folder import PersonalisedFolder
+from agent.releases.personalised_folder import PersonalisedFolder
+from agent.releases.watch import fetched_releases
 from agent.training.retraining import delete_retraining_files
 from datavector.errors import (
     AlreadyWithdrawn,

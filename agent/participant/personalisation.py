@@ -14,13 +14,13 @@ from agent.consent.guard import ConsentGuard
 from agent.consent.roster import ALL_SPLITS
 from agent.data.splits import is_test_split_independent
 from agent.data.training_history import delivered_vectors, has_complete_history
-from agent.downloads.confirmation import write_confirmation
-from agent.downloads.release_download import ReleaseDownload
-from agent.downloads.releases import verify_and_log
-from agent.evaluation.personalised_model import install_model, run_cached
 from agent.participant.phases import Participating, Phase, StandingBy
 from agent.participant.polling import poll_aggregator
-from agent.personalised_folder import PersonalisedFolder
+from agent.releases.confirmation import write_confirmation
+from agent.releases.download import ReleaseDownload
+from agent.releases.personalised_folder import PersonalisedFolder
+from agent.releases.personalised_model import install_model, run_cached
+from agent.releases.watch import verify_and_log
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from agent.training.finetune import load_images

@@ -8,11 +8,11 @@ from collections.abc import Collection
 from contextlib import suppress
 
 from agent.consent.answers import Answers
-from agent.downloads.confirmation import write_confirmation
-from agent.downloads.releases import delete_local_heads, fetched_releases, log_revoked
 from agent.identity import Identity
 from agent.participant.notices import report_notices
-from agent.personalised_folder import PersonalisedFolder
+from agent.releases.confirmation import write_confirmation
+from agent.releases.personalised_folder import PersonalisedFolder
+from agent.releases.watch import delete_local_heads, fetched_releases, log_revoked
 from agent.runtime import Agent
 from agent.transport.offline_client import OfflineClient
 from datavector.errors import ArtifactError, DiskFull, InternalError, Refused, TryAgain, Unreachable

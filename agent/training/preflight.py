@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import TypeVar
 
 from agent.data.splits import is_evaluation_only
-from agent.downloads.base_models import load_or_fetch_base
 from agent.identity import require_same_hospital
 from agent.runtime import policy_name
 from agent.settings import AgentSettings, PrivacySettings
 from agent.state_folder import AGENT, UNCLAIMED_FILES, StateFolder
+from agent.training.base_models import load_or_fetch_base
 from agent.training.time_window import is_within_hours
 from agent.transport.client import Client
 from agent.transport.connection import require_hospital

@@ -16,8 +16,8 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
+from agent.data.last_result import cached_array
 from agent.data.splits import split_for_training
-from agent.evaluation.last_result import cached_array
 from agent.settings import Data
 from agent.training.finetune import disclosable_counts
 from bench.common.cli import create_parser

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from agent.evaluation.local_heads import fit_local_head
+from agent.releases.local_heads import fit_local_head
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.head.linear import LinearHead
 from datavector.release.inference.prevalence import Prevalence

@@ -13,7 +13,7 @@ from pydantic import ValidationError
 from agent.consent.guard import MODEL_IN_USE
 from agent.data.training_history import TrainingHistory
 from agent.participant import personalisation
-from agent.personalised_folder import PersonalisedFolder
+from agent.releases.personalised_folder import PersonalisedFolder
 from agent.settings import AgentSettings, Training
 from agent.transport.disclosure_ledger import EntryKind
 from datavector.demo.deployment import write_toml

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from agent.downloads.releases import fetch_release, fetched_releases
+from agent.releases.watch import fetch_release, fetched_releases
 from agent.settings import AgentSettings, Tls
 from agent.state_folder import StateFolder
 from agent.transport.client import Client

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 import datavector
 from agent.evaluation.evaluate import run_release
-from agent.evaluation.personalised_model import install_model
+from agent.releases.personalised_model import install_model
 from agent.state_folder import StateFolder
 from datavector.artifacts.local_layers import write_vector_for_upload
 from datavector.artifacts.safetensors_io import write_tensors

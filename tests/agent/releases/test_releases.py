@@ -17,8 +17,8 @@ from typing import Any
 
 import pytest
 
-from agent.downloads import releases
-from agent.downloads.releases import _export_class_counts
+from agent.releases import watch as releases
+from agent.releases.watch import _export_class_counts
 from agent.runtime import Agent, open_agent
 from agent.settings import AgentSettings, PrivacySettings, Tls
 from agent.state_folder import StateFolder

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 from torch import nn
 
-from agent.evaluation.last_result import cached_array
+from agent.data.last_result import cached_array
 from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray

@@ -14,9 +14,9 @@ import pytest
 from google.protobuf import text_format
 from tritonclient.grpc.model_config_pb2 import ModelConfig
 
-from agent.downloads import triton as driver
-from agent.downloads.triton import Triton
 from agent.metrics import Metrics
+from agent.releases import triton as driver
+from agent.releases.triton import Triton
 from datavector.errors import UsageError
 from tests.integration.processes import until
 from tests.peers.model_server import INVALID_MODEL, Core, FakeTriton, Server

@@ -11,8 +11,8 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from agent.downloads.release_download import staging_folder
-from agent.evaluation.last_result import cached_array
+from agent.data.last_result import cached_array
+from agent.releases.download import staging_folder
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from datavector.artifacts.safetensors_io import FloatArray

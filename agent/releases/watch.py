@@ -16,10 +16,10 @@ from functools import partial
 from pathlib import Path
 from threading import Event
 
-from agent.downloads.confirmation import write_confirmation
-from agent.downloads.release_download import ReleaseDownload, Verify, staging_folder
-from agent.downloads.triton import Triton
-from agent.personalised_folder import PersonalisedFolder
+from agent.releases.confirmation import write_confirmation
+from agent.releases.download import ReleaseDownload, Verify, staging_folder
+from agent.releases.personalised_folder import PersonalisedFolder
+from agent.releases.triton import Triton
 from agent.runtime import Agent, connect, open_agent, policy_name, require_connection
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
