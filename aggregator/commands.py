@@ -218,10 +218,12 @@ def serve(
 ) -> None:
     """Serve predictions over HTTP and gRPC. New versions are loaded and revoked ones unloaded automatically."""
     from datavector.config import load_settings, read_ca_path, read_state_path
+    from datavector.release.current_link import find_followed_folder
     from datavector.release.personalised import PERSONALISED_FOLDER, SIGNER_FILE
     from datavector.serving.server import BackgroundTask, ServerOptions, run
     from datavector.serving.web_ui import make_web_routes
 
+    source = find_followed_folder(source)
     if ca is None and config is not None:
         ca = read_ca_path(config)
     if not signer and config and source.resolve() == (read_state_path(config) / PERSONALISED_FOLDER).resolve():

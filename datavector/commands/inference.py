@@ -21,8 +21,9 @@ from datavector.commands.groups import (
     resolve_trust,
 )
 from datavector.errors import DataError, ReleaseError, UsageError
+from datavector.release.current_link import find_release
 
-ReleaseArgument = Annotated[Path, typer.Argument(help="A release folder.")]
+ReleaseArgument = Annotated[Path, typer.Argument(help="A release folder, or one with the link `current`.")]
 
 
 @app.command(rich_help_panel=ANYWHERE_PANEL)
@@ -32,6 +33,7 @@ def verify(
     """Verify a release: signature, checksums, metadata, and ONNX Runtime's outputs against the stored ones."""
     from datavector.release.verify import verify_release
 
+    release = find_release(release)
     report = verify_release(release, resolve_trust(release, ca, signer, unsigned))
     for check in report.checks:
         typer.echo(f"{'ok  ' if check.ok else 'FAIL'}  {check.name:<12} {check.detail}")
@@ -86,6 +88,7 @@ def predict(
     format = format or ("table" if sys.stdout.isatty() else "legacy")
     failures = 0
     predictions = []
+    release = find_release(release)
     trusted_ca = resolve_trust(release, ca, signer, unsigned)
     log = partial(typer.echo, err=True)
     model, class_counts = open_with_prevalence(release, trusted_ca, prevalence, on_provider=log)
@@ -127,6 +130,7 @@ def release_export(
     from datavector.release.lineage import read_description
     from datavector.release.standalone_onnx import export_trusted, notice
 
+    release = find_release(release)
     outputs = export_trusted(release, file, resolve_trust(release, ca, signer, unsigned))
     typer.echo(f"{file} has the outputs {', '.join(outputs)}.\n{notice(read_description(release))}")
     if "ood_score" not in outputs:

@@ -10,6 +10,7 @@ import asyncio
 import errno
 import json
 import logging
+import os
 import time
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -110,8 +111,9 @@ class ReleaseWatcher:
         for link, release in releases.items():
             if self._needs_loading(link, release):
                 await self._load(link, release, models)
-            if link in self._loaded and not self._loaded[link][0].folder.is_dir():
-                self._unload(link, models, reason)
+            with suppress(OSError):
+                if link in self._loaded and not _exists(self._loaded[link][0].folder):  # its successor has not loaded
+                    self._unload(link, models, reason)
         LAST_POLL.set_to_current_time()
         models.confirmed = self._confirmed()
         models.default_name = read_default_model(self._path.parent) if self._is_store else ""
@@ -184,21 +186,27 @@ class ReleaseWatcher:
         )
 
     def _scan(self) -> dict[str, ReleaseSnapshot]:
-        """Return the releases that should be served, by link name."""
-        if (self._path / MODEL_FILE).is_file():
-            return {"": self._snapshot("")}
+        """Return the releases that should be served, by link name. One whose path does not exist is gone."""
+        releases = {}
+        for link in self._links():
+            with suppress(FileNotFoundError, NotADirectoryError):
+                releases[link] = self._snapshot(link)
+        return releases
+
+    def _links(self) -> list[str]:
+        if not _exists(self._path):
+            return []
+        if _exists(self._path / MODEL_FILE):
+            return [""]
         if not self._is_store and (self._path / RELEASES_OF_STORE).is_dir():
             self._is_store = True
             self._path = self._path / RELEASES_OF_STORE
-        releases = {}
-        for link in self._path.iterdir():
-            if link.is_symlink() and link.is_dir() and (self._is_store or link.name == CURRENT_LINK):
-                releases[link.name] = self._snapshot(link.name)
-        return releases
+        links = (entry.name for entry in os.scandir(self._path) if entry.is_symlink())
+        return [link for link in links if self._is_store or link == CURRENT_LINK]
 
     def _snapshot(self, link: str) -> ReleaseSnapshot:
         path = self._path / link
-        folder = self._path / path.readlink() if link else path
+        folder = self._path / path.readlink() if link else path.resolve()  # the path may be a link too
         return ReleaseSnapshot.read(
             folder, self._frequencies or Prevalence.find_beside(path), signed=self._ca is not None
         )
@@ -219,3 +227,12 @@ class ReleaseWatcher:
         if self._last_messages.get(link) != text:
             logger.log(level, "%s", text)
         self._last_messages[link] = text
+
+
+def _exists(path: Path) -> bool:
+    """Unlike `Path.exists`, raise any other error, which is no revocation."""
+    try:
+        path.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True

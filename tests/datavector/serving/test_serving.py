@@ -406,6 +406,28 @@ def test_server_is_not_live_once_its_mounted_releases_are_deleted(
         models.find("brain")
 
 
+@pytest.mark.parametrize("given", ["volume/brain-1", "volume/current", "volume"])
+def test_missing_release_is_gone_until_it_returns_but_an_unreadable_one_stays(make_release, tmp_path, given):
+    volume = tmp_path / "volume"
+    shutil.copytree(make_release("brain-1"), volume / "brain-1")
+    replace_symlink(volume / "current", "brain-1")
+    watcher = ReleaseWatcher(tmp_path / given, None)
+    models = ModelPool()
+
+    def served():
+        asyncio.run(watcher.poll(models))
+        return [*models.served]
+
+    assert served() == ["brain"]
+    away = volume.rename(tmp_path / "away")
+    volume.symlink_to(volume)  # an error that even root gets
+    assert served() == ["brain"]
+    volume.unlink()
+    assert served() == []
+    away.rename(volume)
+    assert served() == ["brain"]
+
+
 def test_server_without_models_asks_clients_to_retry_any_name() -> None:
     with pytest.raises(NotReady):
         ModelPool().find("brain")

@@ -1,0 +1,35 @@
+"""A watched folder, like an agent's `personalised`, has a link to its release. Commands take either of the two."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from datavector.errors import ReleaseError
+from datavector.release import CONFIRMATION_FILE, CURRENT_LINK, MODEL_FILE
+from datavector.release.personalised import PERSONALISED_FOLDER, SIGNER_FILE
+
+
+def find_release(path: Path) -> Path:
+    """Return the link for such a folder, and any other path as it is."""
+    folder = find_followed_folder(path)
+    if not _is_maintained(folder):
+        return path
+    if not (folder / CURRENT_LINK).exists():
+        raise ReleaseError(
+            f"{folder} has no model: none has arrived yet, or it was revoked",
+            remedy="let the agent, or `release fetch --watch`, bring the next one",
+        )
+    return folder / CURRENT_LINK
+
+
+def find_followed_folder(path: Path) -> Path:
+    """Return the folder for such a link, which need not exist, and any other path as it is."""
+    is_link = path.name == CURRENT_LINK and (path.is_symlink() or not path.exists())
+    # A server may start before the agent has marked its folder.
+    is_followed = is_link and (_is_maintained(path.parent) or path.parent.name == PERSONALISED_FOLDER)
+    return path.parent if is_followed else path
+
+
+def _is_maintained(folder: Path) -> bool:
+    is_marked = any((folder / name).is_file() for name in (SIGNER_FILE, CONFIRMATION_FILE))
+    return is_marked and not (folder / MODEL_FILE).exists()
