@@ -166,12 +166,14 @@ def evaluate_release(
     settings = _settings(config, PLACEHOLDER_CONNECTION | {name: value for name, value in overrides.items() if value})
     from agent.evaluation.evaluate import evaluate
     from agent.state_folder import StateFolder
+    from datavector.release.current_link import find_release
     from datavector.release.signature import is_signed_by_agent
     from datavector.utils.names import show_file_paths
 
     if names:
         show_file_paths()
 
+    release = find_release(release)
     columns = [name.strip() for name in by.split(",") if name.strip()]
     if config and not signer and is_signed_by_agent(release):
         signer = StateFolder(settings.state).signer_certificate
@@ -308,17 +310,16 @@ def release_fetch(
     """Download and verify the served model. Needs a hospital's or a read-only client's certificate."""
     if triton is not None and not watch:
         raise UsageError("--triton needs --watch", remedy="add --watch: Triton must also unload revoked models")
-    from agent.releases.watch import fetch_release, verify_and_log, watch_releases
-    from datavector.commands.inference import verify
+    from agent.releases.download import verify_download
+    from agent.releases.fetch import fetch_release
+    from agent.releases.watch import watch_releases
 
     settings = _settings(config, parse_settings(assignments))
+    verify = partial(verify_download, ca=resolve_signature_ca(settings.tls.ca, unsigned))
     if watch:
-        verify_download = partial(verify_and_log, ca=resolve_signature_ca(settings.tls.ca, unsigned))
-        watch_releases(settings, output, verify_download, newest=newest, triton=triton, triton_header=triton_header)
+        watch_releases(settings, output, verify, newest=newest, triton=triton, triton_header=triton_header)
     else:
-        fetch_release(
-            settings, output, lambda release: verify(release, settings.tls.ca, unsigned=unsigned), newest=newest
-        )
+        fetch_release(settings, output, partial(verify, report=typer.echo), newest=newest)
 
 
 def _settings(config: Path | None, flags: dict[str, Any]) -> Any:

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from functools import partial
 
 from agent.consent.mounts import remember_mounts
 from agent.participant import Loop, Participant
 from agent.participant.polling import repeat_withdrawals
 from agent.participant.preparation import check_this_machine, prepare, preview_images
+from agent.releases.revocation import check_held_models, end_models, held_versions
 from agent.runtime import exit_on_signal, lock_state_folder, open_agent, require_connection
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from agent.training import preflight
-from datavector.errors import (
-    Interrupted,
-)
+from datavector.errors import DataVectorError, Interrupted
 from datavector.utils.console import print_line
 from datavector.utils.log import configure_logging
 from datavector.utils.names import redact_labels
@@ -42,7 +42,11 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
     if not once:
         require_connection(settings, "with `offline_dir` the agent needs --once")
     try:
-        check_this_machine(settings, preflight.log_check)
+        try:
+            check_this_machine(settings, preflight.log_check)
+        except DataVectorError:
+            _check_models_without_starting(settings)
+            raise
         with lock_state_folder(StateFolder(settings.state)), open_agent(settings) as agent:
             loop = Loop(Participant(agent, trains=trains, scans=not once), once=once)
             if settings.metrics_port:
@@ -54,6 +58,16 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
         if once:
             raise
         logger.info("%s; %s", stopped.message, stopped.remedy)  # a signal is the normal end of a daemon
+
+
+def _check_models_without_starting(settings: AgentSettings) -> None:
+    """An agent that cannot start, as without its GPU, must not keep a revoked model in use."""
+    state = StateFolder(settings.state)
+    with suppress(DataVectorError, OSError):
+        end_models(state)  # a withdrawal needs no valid certificate
+        if held_versions(state):
+            with lock_state_folder(state), open_agent(settings) as agent:
+                check_held_models(agent)
 
 
 def run_preflight(settings: AgentSettings) -> None:

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Callable, Collection
 from contextlib import suppress
 
 from agent.identity import RENAMING_GUIDE, Identity, SentVector, find_unlisted, record_withdrawn
-from agent.releases.personalised_folder import PersonalisedFolder
-from agent.releases.watch import delete_local_heads
+from agent.releases.revocation import end_models
 from agent.runtime import connect, open_agent
 from agent.settings import AgentSettings
 from agent.state_folder import AGENT, UNCLAIMED_FILES, StateFolder
@@ -45,9 +43,7 @@ def withdraw(
         print_line("nothing was withdrawn")
         return
     state.ledger.decide(EntryKind.WITHDRAWAL, base_digest)
-    shutil.rmtree(state.local_heads, ignore_errors=True)
-    personalised = PersonalisedFolder(state.personalised)
-    personalised.erase_withdrawn(state.ledger.vectors(withdrawn=True))
+    end_models(state)
     scope = f" for {base_digest}" if base_digest else ""
     nothing_leaves = f"nothing{scope} leaves from here any more"
     try:
@@ -60,8 +56,7 @@ def withdraw(
             f"{error.message}; {nothing_leaves}, but the aggregator has NOT been told yet, or has not confirmed it",
             f"{first_step}run `datavector withdraw` again, until it says what was withdrawn",
         ) from error
-    delete_local_heads(state, reply.revoked_versions)
-    personalised.erase_revoked(reply.revoked_versions)
+    end_models(state, reply.revoked_versions)
     unlisted = find_unlisted(state, agent.client.hospital, reply.vectors, base_digest)
     with suppress(DiskFull):  # only a later change of name needs this record
         record_withdrawn(state, agent.client.hospital, reply.vectors)
@@ -138,6 +133,7 @@ def rejoin(state: StateFolder, *, base_digest: str) -> None:
     """
     _validate_arguments(state, base_digest)
     was_guest = PrivacyBudget.from_ledger(state.ledger.entries()) is not None
+    end_models(state)  # in case `withdraw` was interrupted
     state.ledger.decide(EntryKind.REJOIN, base_digest)
     if was_guest and base_digest:
         advice = "it stays a guest: to send vectors, run `datavector rejoin` without --base"

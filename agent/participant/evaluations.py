@@ -18,7 +18,8 @@ from agent.identity import Identity
 from agent.participant.phases import (
     Participating,
 )
-from agent.releases.watch import export_local_head, fetched_releases
+from agent.releases.exports import export_local_head
+from agent.releases.fetched import fetched_releases
 from agent.runtime import Agent
 from agent.training.finetune import TrainingInputs, load_images, report_progress
 from agent.transport.privacy_budget import PrivacyBudget
@@ -72,7 +73,7 @@ def fit_missing_local_heads(agent: Agent, inputs: TrainingInputs, guard: Consent
         return load_images(agent, replace(inputs, images=guard.permit(TRAINING_SPLITS).images), ("train",))[0]
 
     heads = LocalHeads(agent.state, inputs.base)
-    for version, release in fetched_releases(agent.state).items():
+    for release, version in fetched_releases(agent.state).items():
         try:
             if version not in agent.revoked and heads.fit_if_missing(release, load_training):
                 export_local_head(agent, release, version)

@@ -17,10 +17,9 @@ from agent.data.training_history import has_ever_delivered
 from agent.participant.evaluations import create_evaluator
 from agent.participant.failures import Activity, NotTrained, Reaction, Retry, Task, find_rule
 from agent.participant.phases import Participating, Paused, StandingBy, Starting, Uploading
-from agent.participant.polling import RETRYABLE_ERRORS, act_on_offline_revocations, poll_aggregator, repeat_withdrawals
+from agent.participant.polling import RETRYABLE_ERRORS, poll_aggregator, repeat_withdrawals
 from agent.participant.tasks import Participant
-from agent.releases.personalised_folder import PersonalisedFolder
-from agent.releases.watch import fetched_releases
+from agent.releases.revocation import check_held_models
 from agent.training.retraining import delete_retraining_files
 from datavector.errors import (
     AlreadyWithdrawn,
@@ -57,7 +56,7 @@ class Loop:
     def run(self) -> None:
         """Run until the agent is stopped; with `once`, until one poll's tasks are done."""
         participant = self._participant
-        act_on_offline_revocations(self._agent)
+        check_held_models(self._agent)
         polls = self.is_ready()  # the preflight checks come first, and explain a wrong setting better
         while True:
             # 1. Poll, which acts on revocations.
@@ -187,8 +186,8 @@ class Loop:
                 self._retries.clear()
                 self._participant.stand_by()
             case Reaction.EXIT:
-                self._retries[activity] = retry
-                self._poll_before_exit()
+                if isinstance(error, AlreadyWithdrawn):
+                    self._replace_withdrawn_model()
                 raise error
             case Reaction.START_OVER:
                 self._retries = {Activity.CONTRIBUTION: retry}
@@ -228,11 +227,12 @@ class Loop:
             message += "; until then consent cannot be checked, so nothing is sent"
         self._agent.status.update(activity.name, message, level)
 
-    def _poll_before_exit(self) -> None:
-        """Ask what is revoked, which an agent that fails at every start would otherwise never learn."""
+    def _replace_withdrawn_model(self) -> None:
+        """Put the release in the place of the erased personalised model, as an agent that stands by would."""
+        self._participant.stand_by()
         with suppress(DataVectorError, OSError), self._agent.client.single_attempts():
-            if fetched_releases(self._agent.state) or PersonalisedFolder(self._agent.state.personalised).releases():
-                self._poll()
+            for task in self._participant.personalisation():
+                task.run()
 
     def _diagnose_gpu(self, name: str, retry: Retry, error: GpuBusy) -> DataVectorError:
         """Replace the error after two failures on an idle GPU. At the first, a program may just have ended."""

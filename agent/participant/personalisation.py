@@ -10,17 +10,17 @@ from typing import Literal
 
 from pydantic import BaseModel, ValidationError
 
+from agent.consent.errors import WorkOutdated
 from agent.consent.guard import ConsentGuard
 from agent.consent.roster import ALL_SPLITS
 from agent.data.splits import is_test_split_independent
 from agent.data.training_history import delivered_vectors, has_complete_history
 from agent.participant.phases import Participating, Phase, StandingBy
-from agent.participant.polling import poll_aggregator
 from agent.releases.confirmation import write_confirmation
-from agent.releases.download import ReleaseDownload
+from agent.releases.download import ReleaseDownload, download_release, verify_download
 from agent.releases.personalised_folder import PersonalisedFolder
 from agent.releases.personalised_model import install_model, run_cached
-from agent.releases.watch import verify_and_log
+from agent.releases.revocation import check_held_models, end_models
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from agent.training.finetune import load_images
@@ -81,7 +81,7 @@ def follow_served_release(agent: Agent, phase: Phase, policy: str) -> None:
         if not _is_still_served(agent, policy, release.name):
             return
         folder.switch_to(version)
-        folder.erase_withdrawn(state.ledger.vectors(withdrawn=True))  # `withdraw` may have run meanwhile
+        end_models(state)  # `withdraw` may have run meanwhile
         if not agent.settings.offline_dir:
             write_confirmation(folder.root)
     if reason:
@@ -100,11 +100,13 @@ def _require_signing_key(state: StateFolder) -> None:
 
 
 def _download(agent: Agent, policy: str) -> Path:
-    release = agent.client.describe_release(policy)
-    download = ReleaseDownload(release, safe_join(agent.state.personalised, release.version))
+    describe = partial(agent.client.describe_release, policy)
+    folder_of = partial(safe_join, agent.state.personalised)
+    release = describe()
+    download = ReleaseDownload(release, folder_of(release.version))
     if not download.is_installed():
-        download.reuse_installed_files()
-        download.fetch(agent.client, partial(verify_and_log, ca=agent.settings.tls.ca, level=logging.DEBUG))
+        verify = partial(verify_download, ca=agent.settings.tls.ca, report=logger.debug)
+        download = download_release(agent, release, describe, folder_of, verify)
         if download.folder.is_dir():
             download.update_folder()
         else:
@@ -115,7 +117,8 @@ def _download(agent: Agent, policy: str) -> Path:
 def _is_still_served(agent: Agent, policy: str, release: str) -> bool:
     """A fit takes minutes, in which the release may be revoked. Offline, this makes the next bundle ask about it."""
     if agent.settings.offline_dir:
-        return release not in poll_aggregator(agent, policy).revoked
+        check_held_models(agent)
+        return release in PersonalisedFolder(agent.state.personalised).releases()
     return agent.client.describe_release(policy).version == release
 
 
@@ -177,7 +180,16 @@ def _digest_sources(state: StateFolder, release: ReleaseInfo, own_model: OwnMode
 def _fit(agent: Agent, phase: Participating, release: Path, own_model: OwnModel | None) -> tuple[str, str]:
     base = phase.inputs.base
     guard = ConsentGuard(agent.settings, base, agent.stop, phase.watch.update.number)
+    ledger = agent.state.ledger
+    decisions = ledger.decisions()
+    ledger.require_consent(base.digest)
     permit = guard.permit(ALL_SPLITS)
+
+    def require_valid() -> None:
+        permit.require_valid(guard.check())
+        if ledger.decisions() != decisions:  # even a rejoin does not save a fit from before the withdrawal
+            raise WorkOutdated("this hospital has withdrawn or rejoined during the fit", remedy="it is discarded")
+
     if reason := _why_unusable(agent.state, phase, permit.images):
         return release.name, reason
     training, test = load_images(agent, replace(phase.inputs, images=permit.images), ("train", "test"))
@@ -186,6 +198,6 @@ def _fit(agent: Agent, phase: Participating, release: Path, own_model: OwnModel 
     model = fit_personalised_model(release, base, own_model, training, test, partial(run_cached, agent))
     if reason := model.test.why_unusable():
         return release.name, reason
-    version = install_model(agent.state, model, lambda: permit.require_valid(guard.check()))
+    version = install_model(agent.state, model, require_valid)
     logger.info("%s has these scores: %s; and this detector: %s", version, model.choice.scores, model.detector_source)
     return version, ""

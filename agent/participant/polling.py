@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import logging
-import shutil
-from collections.abc import Collection
 from contextlib import suppress
 
 from agent.consent.answers import Answers
@@ -12,9 +10,8 @@ from agent.identity import Identity
 from agent.participant.notices import report_notices
 from agent.releases.confirmation import write_confirmation
 from agent.releases.personalised_folder import PersonalisedFolder
-from agent.releases.watch import delete_local_heads, fetched_releases, log_revoked
+from agent.releases.revocation import act_on_revocations, versions_for_poll
 from agent.runtime import Agent
-from agent.transport.offline_client import OfflineClient
 from datavector.errors import ArtifactError, DiskFull, InternalError, Refused, TryAgain, Unreachable
 from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import AgentLimits
@@ -40,15 +37,9 @@ def poll_aggregator(
     settings = agent.settings
     agent.status.update("certificate", agent.client.expiry_warning(), logging.WARNING)
     trains = settings.accepts_retraining and can_train
-    personalised = PersonalisedFolder(agent.state.personalised)
-    versions = {*fetched_releases(agent.state), *personalised.releases()}
-    # Older aggregators take a poll that names versions without `trains` for `release fetch`, which confirms no restore.
-    # In offline bundles, further versions could crowd out the fetched ones.
-    if trains and not settings.offline_dir:
-        versions |= agent.state.local_head_versions()
     message = agent.client.poll(
         policy,
-        sorted(versions),
+        sorted(versions_for_poll(agent.state, trains=trains)),
         as_guest=settings.privacy.as_guest,
         trains=trains,
         repeats_withdrawals=not settings.offline_dir,
@@ -59,49 +50,23 @@ def poll_aggregator(
     poll = PollReply.from_message(message)
     agent.metrics.last_poll.set_to_current_time()
     logger.debug("release to evaluate: %s; revoked: %s", poll.version or "none", ", ".join(poll.revoked) or "none")
-    _act_on_revocations(agent, poll.revoked)
+    act_on_revocations(agent, poll.revoked)
     ledger = agent.client.ledger
     if ledger and poll.withdrawn_vectors is not None:
         for sha256 in ledger.record_aggregator_withdrawals(poll.withdrawn_vectors):
             logger.warning("the aggregator has withdrawn vector %s of this hospital", sha256[:16])
+            act_on_revocations(agent, poll.revoked)
         unconfirmed = set(ledger.vectors(withdrawn=True)) - poll.withdrawn_vectors
         unconfirmed -= Identity.read(agent.state).former_vectors
         has_withdrawn_results = not poll.evaluated.isdisjoint(ledger.withdrawn_results())
         agent.withdrawal_replay.update(is_missing=bool(unconfirmed) or has_withdrawn_results)
-    if personalised.releases():
-        personalised.erase_withdrawn(agent.state.ledger.vectors(withdrawn=True))
-        if not settings.offline_dir:  # a bundle's reply may be weeks old
-            with suppress(DiskFull, OSError):
-                write_confirmation(personalised.root)
-    else:
-        shutil.rmtree(agent.state.personalised_outputs, ignore_errors=True)
+    if (
+        PersonalisedFolder(agent.state.personalised).releases() and not settings.offline_dir
+    ):  # a bundle may be weeks old
+        with suppress(DiskFull, OSError):
+            write_confirmation(agent.state.personalised)
     report_notices(agent, poll.notices)
     return poll
-
-
-def act_on_offline_revocations(agent: Agent) -> None:
-    """If the agent is air-gapped, act on the last bundle's revocations, and make the next bundle ask for new ones.
-
-    Such an agent polls only after its contribution, which may fail.
-    """
-    if not isinstance(agent.client, OfflineClient):
-        return
-    state = agent.state
-    releases = {*fetched_releases(state), *PersonalisedFolder(state.personalised).releases()}
-    _act_on_revocations(agent, agent.client.revoked_versions() & (releases | state.local_head_versions()))
-    agent.client.ask_if_revoked(releases)  # last, as a failed write must not keep a revoked model
-
-
-def _act_on_revocations(agent: Agent, revoked: Collection[str]) -> None:
-    """Erase the personalised models and local heads of revoked releases, and warn of the fetched ones."""
-    PersonalisedFolder(agent.state.personalised).erase_revoked(revoked)
-    delete_local_heads(agent.state, set(revoked) - agent.revoked)
-    fetched = fetched_releases(agent.state)
-    revoked_releases = fetched.keys() & revoked
-    if revoked_releases != agent.revoked:
-        agent.revoked = revoked_releases
-        agent.metrics.revoked_releases.set(len(revoked_releases))
-        log_revoked(sorted(revoked_releases), fetched)
 
 
 def repeat_withdrawals(agent: Agent) -> None:

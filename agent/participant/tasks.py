@@ -89,7 +89,7 @@ class Participant:
         if isinstance(self.phase, Paused) and not must_wait(self.agent, "training"):
             self.phase = Training(self.phase.inputs)
         if poll and not isinstance(self.phase, Participating):
-            yield from self._personalisation()
+            yield from self.personalisation()
         if isinstance(self.phase, Preparing | Training | Uploading):
             yield Task(Activity.CONTRIBUTION, partial(self._contribute, has_polled=poll is not None))
         elif poll:
@@ -106,9 +106,9 @@ class Participant:
             fit = partial(fit_missing_local_heads, self.agent, self.phase.inputs, self._guard(self.phase))
             yield Task(Activity.LOCAL_HEADS, fit)
         if isinstance(self.phase, Participating):
-            yield from self._personalisation()
+            yield from self.personalisation()
 
-    def _personalisation(self) -> Iterator[Task]:
+    def personalisation(self) -> Iterator[Task]:
         """Once the folder is in use, it is kept current even without the setting: a server may still follow it."""
         if self.agent.settings.personalised_model or self.agent.state.signer_certificate.is_file():
             from agent.participant.personalisation import follow_served_release  # imports ONNX Runtime

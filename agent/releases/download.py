@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+import logging
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
+from agent.runtime import Agent, policy_name
 from agent.transport.client import Client, is_up_to_date, safe_join
+from datavector.errors import ArtifactError, NotFound, ProtocolError, ReleaseError, TryAgain
 from datavector.release import CHECKSUMS_FILE, DESCRIPTION_FILE, SIGNATURE_FILE, local_model_path
 from datavector.utils.console import progress
 from datavector.utils.fs import fsync, link_or_copy
 from datavector.wire.v1.exchange_pb2 import DescribeReleaseReply, FileInfo
+
+logger = logging.getLogger(__name__)
+
+MAX_ATTEMPTS = 30  # all hospitals evaluate a new release at about the same time
+SIGNING_SECONDS = 1.0  # longer than the aggregator takes to sign a release again after updating its reports
 
 # One of these changes whenever a release does. They are replaced last and in this order, because a server reloads when
 # the signature changes or, if it verifies none, the description.
@@ -19,6 +27,69 @@ UPDATE_MARKERS = (CHECKSUMS_FILE, DESCRIPTION_FILE, SIGNATURE_FILE)
 
 Verify = Callable[[Path], None]
 """Raises DataVectorError if a release folder fails verification."""
+
+
+def download_release(
+    agent: Agent,
+    release: DescribeReleaseReply,
+    describe: Callable[[], DescribeReleaseReply],
+    folder_of: Callable[[str], Path],
+    verify: Verify,
+) -> ReleaseDownload:
+    """Download and verify a release, or what has taken its place meanwhile. The caller installs it.
+
+    A release's reports are rewritten whenever a hospital has evaluated it, and signed a moment later. So wrong
+    checksums are an error only if the aggregator still describes the release as before.
+
+    Args:
+        describe: asks the aggregator for that description again.
+        folder_of: returns the folder for a version.
+    """
+    for _ in range(MAX_ATTEMPTS):
+        download = ReleaseDownload(release, folder_of(release.version))
+        try:
+            download.fetch(agent.client, verify)
+            return download
+        except (ArtifactError, NotFound, ProtocolError):
+            agent.stop.wait(SIGNING_SECONDS)
+            release = describe()
+            if release == download.release:
+                raise
+            logger.debug("the aggregator has just updated this release; fetching it again")
+    raise TryAgain(f"the aggregator keeps updating {release.version}", remedy="fetch it again later")
+
+
+def describe_release(agent: Agent, fetched: Iterable[str], *, newest: bool = False) -> DescribeReleaseReply:
+    """Describe the served, or the newest, release of the configured policy.
+
+    If no policy is configured and the aggregator has several, use the policy of a fetched release, or else the one that
+    the agent used at its last start.
+
+    Args:
+        fetched: versions of the local releases. Each begins with its policy's name, as in lesions-0123456789.
+    """
+    try:
+        return agent.client.describe_release(agent.settings.policy or "", newest=newest)
+    except NotFound:
+        policy = next((version.rpartition("-")[0] for version in fetched), "") or policy_name(agent.settings)
+        if agent.settings.policy or not policy:
+            raise
+        return agent.client.describe_release(policy, newest=newest)
+
+
+def verify_download(release: Path, ca: Path | None, report: Callable[[str], None] = logger.info) -> None:
+    """Verify a release as `datavector verify` does. `ca=None` skips the signer check.
+
+    Args:
+        report: gets a line for each check, if all have passed. Failed ones are only in the error, which may be a race.
+    """
+    from datavector.release.verify import verify_release
+
+    checks = verify_release(release, ca).checks
+    if failures := [f"FAIL  {check.name:<12} {check.detail}" for check in checks if not check.ok]:
+        raise ReleaseError(f"{release} does not verify: {'; '.join(failures)}", remedy="fetch the release again")
+    for check in checks:
+        report(f"ok    {check.name:<12} {check.detail}")
 
 
 def staging_folder(folder: Path) -> Path:
@@ -41,7 +112,7 @@ class ReleaseDownload:
         """Whether the folder is up to date. The model is not read."""
         return all(self._has(file) for file in self.release.files if file.name in UPDATE_MARKERS)
 
-    def reuse_installed_files(self) -> None:
+    def _reuse_installed_files(self) -> None:
         """Stage the files that have not changed, so that `fetch` skips them."""
         for file in self.release.files:
             staged = safe_join(self._staging, file.name)
@@ -50,6 +121,7 @@ class ReleaseDownload:
 
     def fetch(self, client: Client, verify: Verify) -> None:
         """Complete the staging folder, resuming if possible, and verify it."""
+        self._reuse_installed_files()
         version = self.release.version
         targets = {safe_join(self._staging, file.name): file for file in self.release.files}
         with progress(f"release {version}") as on_progress:

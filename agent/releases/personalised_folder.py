@@ -5,7 +5,7 @@
     RELEASE.DIGEST/     the personalised model
     signer.crt          the certificate of the agent's signing key
 
-Only the agent adds models. Whoever learns of a revocation first removes them: the agent, `withdraw`, or a server.
+Only the agent adds models. `revocation.end_models` removes them.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 
+from agent.transport.disclosure_ledger import Ledger
 from datavector.errors import ReleaseError, TryAgain
 from datavector.release import CURRENT_LINK
 from datavector.release.lineage import read_description
@@ -55,30 +56,38 @@ class PersonalisedFolder:
     def erase_revoked(self, releases: Collection[str]) -> None:
         self._erase(lambda folder: release_of(_version_in(folder)) in releases, "its release is revoked")
 
-    def erase_withdrawn(self, vectors: Collection[tuple[str, str]]) -> None:
-        """Erase the models with the network of one of these vectors, each a base model's digest and a SHA-256."""
+    def erase_withdrawn(self, ledger: Ledger) -> bool:
+        """Erase the personalised models that a withdrawal ends, and return whether there were any.
 
-        def has_network(folder: Path) -> bool:
+        None is built while a withdrawal is in force, and `rejoin` calls this first. So no clock is needed.
+        """
+
+        def is_withdrawn(folder: Path) -> bool:
             try:
                 description = read_description(folder)
-            except (ReleaseError, OSError):  # it is incomplete, and may have one
-                return True
-            return (description["base"]["digest"], description["personalised"]["vector"]) in vectors
+            except (ReleaseError, OSError):  # it is incomplete, and the agent may be writing it for another base model
+                return ledger.active_withdrawal("") is not None
+            base = description["base"]["digest"]
+            has_withdrawn_network = (base, description["personalised"]["vector"]) in ledger.vectors(withdrawn=True)
+            return has_withdrawn_network or ledger.active_withdrawal(base) is not None
 
-        if vectors:
-            reason = "this hospital's vector is withdrawn"
-            self._erase(lambda folder: is_personalised(_version_in(folder)) and has_network(folder), reason)
+        reason = "this hospital's contribution is withdrawn"
+        return self._erase(lambda folder: is_personalised(_version_in(folder)) and is_withdrawn(folder), reason)
 
     def _folders(self) -> list[Path]:
-        return [path for path in self.root.glob("*") if path.is_dir() and not path.is_symlink()]
+        with suppress(PermissionError):  # a client may run beside another user's agent
+            return [path for path in self.root.glob("*") if path.is_dir() and not path.is_symlink()]
+        return []
 
-    def _erase(self, is_due: Callable[[Path], bool], reason: str = "") -> None:
-        for folder in filter(is_due, self._folders()):
+    def _erase(self, is_due: Callable[[Path], bool], reason: str = "") -> bool:
+        folders = [*filter(is_due, self._folders())]
+        for folder in folders:
             with locked(self._lock):  # or the link could just have moved to a successor
                 if folder.name == self.served:
                     self.current.unlink()
                     logger.warning("%s is no longer served, and is erased: %s", folder.name, reason)
                 shutil.rmtree(folder, ignore_errors=True)  # the next poll erases any remains
+        return bool(folders)
 
 
 def _version_in(folder: Path) -> str:

@@ -196,13 +196,13 @@ class OfflineSpool:
         return part.message
 
     def ask_if_revoked(self, versions: Set[str]) -> None:
-        """Add versions to the poll that every bundle repeats, and leave the rest of that poll as it is."""
+        """Name just these versions in the poll that every bundle repeats, and leave the rest of that poll as it is."""
         path = self._root / "asked" / f"{POLL}-{self._subject(self._poll_request)}"
         request = PollRequest.FromString(
             path.read_bytes() if path.is_file() else self._poll_request.SerializeToString()
         )
-        if new_versions := versions - {*request.held}:
-            request.held.extend(sorted(new_versions))
+        if versions != {*request.held}:
+            request.held[:] = sorted(versions)
             _write(path, request)
 
     def revoked_versions(self) -> set[str]:

@@ -15,7 +15,7 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from agent.offline_relay import relay_bundles
-from agent.releases.watch import fetch_release
+from agent.releases.fetch import fetch_release
 from agent.runtime import connect as connect_to
 from agent.settings import AgentSettings, Tls
 from agent.transport.client import Client

@@ -102,8 +102,7 @@ def test_merge_job_builds_release_that_hospital_fetches(hospital: Terminal, aggr
     fetch, copy_out = (line for line in page("docs/validation.md").splitlines() if re.search(" /state[/ ]model", line))
     fetched = hospital.type(fetch)
     assert version in fetched
-    last_attempt = fetched.rpartition("fetching it again")[2]  # an evaluation may renew the release meanwhile
-    assert "FAIL" not in last_attempt
+    assert "FAIL" not in fetched
     hospital.type(copy_out)
     assert (hospital.folder / "model/release.json").is_file()
     assert json.loads((hospital.folder / "model.frequencies.json").read_bytes())["of"] == "north"

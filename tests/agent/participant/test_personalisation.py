@@ -58,7 +58,7 @@ def test_served_model_survives_an_objection_follows_releases_and_ends_with_a_wit
     settings = north.agent.settings.model_dump(include={"aggregator", "state", "tls"})
     write_toml(tmp_path / "agent.toml", settings)
     options = ["--config=agent.toml", "--listen=127.0.0.1:0", "--max-stale-days=1", "--web"]
-    server = Process(["serve", folder.root, *options], tmp_path / "server.log")
+    server = Process(["serve", folder.current, *options], tmp_path / "server.log")
     request.addfinalizer(server.clear)
     address = server.wait_for("listening on ")
 
@@ -75,6 +75,10 @@ def test_served_model_survives_an_objection_follows_releases_and_ends_with_a_wit
     server.wait_for(f"small: {first} is served")
     with urlopen(address) as page:
         assert b"reveals who was a patient" in page.read()
+
+    for path in (folder.root, folder.current):
+        predict = ["predict", path, north.files[1], f"--signer={north.agent.state.signer_certificate}"]
+        assert first in Process(predict, tmp_path / "predict.log").succeed()
 
     objectors = fits[0][0], fits[0][-1]
     north.write_manifest(*objectors)

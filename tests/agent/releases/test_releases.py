@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
+import shutil
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -17,8 +19,10 @@ from typing import Any
 
 import pytest
 
-from agent.releases import watch as releases
-from agent.releases.watch import _export_class_counts
+from agent.releases import watch
+from agent.releases.download import verify_download
+from agent.releases.exports import export_class_counts
+from agent.releases.fetch import fetch_release
 from agent.runtime import Agent, open_agent
 from agent.settings import AgentSettings, PrivacySettings, Tls
 from agent.state_folder import StateFolder
@@ -83,7 +87,7 @@ def wait_for(condition: Callable[[], object], description: str) -> None:
 def test_watch_removes_revoked_release_and_downloads_next_one(
     aggregator, upload_vectors, connect, settings_for, small_base, authority, tmp_path, monkeypatch, capfd
 ):
-    monkeypatch.setattr(releases, "POLL_SECONDS", 0.1)
+    monkeypatch.setattr(watch, "POLL_SECONDS", 0.1)
     ca = authority / "ca.crt"
     output = tmp_path / "serving"
     current = output / "current"
@@ -104,7 +108,7 @@ def test_watch_removes_revoked_release_and_downloads_next_one(
             assert verify_release(current, ca).ok
             assert Prevalence.read(Prevalence.path_beside(current)) == prevalence.suppressed(5)
             replace(prevalence, base="sha256:other").write(StateFolder(settings.state).frequencies)
-            _export_class_counts(settings, current)
+            export_class_counts(settings, current)
             assert Prevalence.read(Prevalence.path_beside(current)).base == prevalence.base, "kept during a move"
             replace(prevalence, base="sha256:other").write(Prevalence.path_beside(current))
             wait_for(lambda: not Prevalence.path_beside(current).exists(), "another base model's prevalence is removed")
@@ -127,7 +131,7 @@ def test_watch_removes_revoked_release_and_downloads_next_one(
 
     with ThreadPoolExecutor(1) as pool:
         future = pool.submit(scenario)
-        releases.watch_releases(settings, output, partial(verify, ca=ca))
+        watch.watch_releases(settings, output, partial(verify, ca=ca))
         future.result()
     assert f"{current} is removed: small-" in capfd.readouterr().out
 
@@ -140,7 +144,7 @@ def test_prevalence_export_skips_unreadable_release(tmp_path, settings_for, desc
         folder.mkdir()
     Prevalence("west", {"a": 9}).write(state.frequencies)
     (release / "release.json").write_text(description, encoding="utf-8")
-    releases._export_class_counts(settings_for("localhost:1"), release)
+    export_class_counts(settings_for("localhost:1"), release)
     assert not Prevalence.path_beside(release).exists()
 
 
@@ -156,7 +160,7 @@ def test_fetch_exports_prevalence_with_small_counts_suppressed_unless_disabled(
     exact.write(prevalence_path)  # as older versions did
 
     def fetch(**changes: object) -> Prevalence | None:
-        releases.fetch_release(settings.model_copy(update=changes), tmp_path / "model", lambda _: None)
+        fetch_release(settings.model_copy(update=changes), tmp_path / "model", lambda _: None)
         return Prevalence.read(prevalence_path) if prevalence_path.exists() else None
 
     assert fetch().patients == {"a": 0, "b": 5, "c": 55}
@@ -170,7 +174,7 @@ def test_fetch_exports_prevalence_with_small_counts_suppressed_unless_disabled(
 def test_watch_unloads_release_from_triton_if_revoked_during_next_download(
     aggregator, upload_vectors, connect, settings_for, authority, tmp_path, monkeypatch, capfd
 ):
-    monkeypatch.setattr(releases, "POLL_SECONDS", 0.1)
+    monkeypatch.setattr(watch, "POLL_SECONDS", 0.1)
     output = tmp_path / "serving"
     fetch = Client.fetch
     downloading = Event()
@@ -207,20 +211,20 @@ def test_watch_unloads_release_from_triton_if_revoked_during_next_download(
     address = f"localhost:{triton.port}"
     with ThreadPoolExecutor(1) as pool:
         future = pool.submit(scenario)
-        releases.watch_releases(settings, output, verify_signed, triton=address)
+        watch.watch_releases(settings, output, verify_signed, triton=address)
         future.result()
     triton.stop()
     assert f"metrics cannot be served on port {triton.port}" in capfd.readouterr().out, (
         "a port conflict does not end the watch"
     )
     with pytest.raises(UsageError, match="models is for a Triton"):
-        releases.watch_releases(settings, output, verify_signed)
+        watch.watch_releases(settings, output, verify_signed)
 
 
 def test_revocation_polling_does_not_restart_slow_download(
     aggregator, upload_vectors, settings_for, authority, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(releases, "POLL_SECONDS", 0.1)
+    monkeypatch.setattr(watch, "POLL_SECONDS", 0.1)
     output = tmp_path / "serving"
     fetch = Client.fetch
     fetched = list[str]()
@@ -244,7 +248,7 @@ def test_revocation_polling_does_not_restart_slow_download(
     aggregator.release()
     with ThreadPoolExecutor(1) as pool:
         future = pool.submit(scenario)
-        releases.watch_releases(settings_for(aggregator.address), output, partial(verify, ca=authority / "ca.crt"))
+        watch.watch_releases(settings_for(aggregator.address), output, partial(verify, ca=authority / "ca.crt"))
         future.result()
     assert len(fetched) == len(set(fetched)) > 1
 
@@ -252,7 +256,7 @@ def test_revocation_polling_does_not_restart_slow_download(
 def test_error_in_revocation_poll_during_download_ends_watch(
     aggregator, upload_vectors, settings_for, tmp_path, monkeypatch
 ):
-    remove_revoked = releases._remove_revoked
+    remove_revoked = watch._remove_revoked
     polls = list[Path]()
 
     def fail_second(agent: Agent, client: Client, current: Path, *args: Any) -> None:
@@ -261,12 +265,12 @@ def test_error_in_revocation_poll_during_download_ends_watch(
             raise PermissionError(current)
         remove_revoked(agent, client, current, *args)
 
-    monkeypatch.setattr(releases, "POLL_SECONDS", 0.1)
-    monkeypatch.setattr(releases, "_remove_revoked", fail_second)
+    monkeypatch.setattr(watch, "POLL_SECONDS", 0.1)
+    monkeypatch.setattr(watch, "_remove_revoked", fail_second)
     upload_vectors("north", "south")
     aggregator.release()
     with pytest.raises(PermissionError):
-        releases.watch_releases(settings_for(aggregator.address), tmp_path / "serving", lambda _: time.sleep(0.5))
+        watch.watch_releases(settings_for(aggregator.address), tmp_path / "serving", lambda _: time.sleep(0.5))
 
 
 def test_fetch_rejects_release_modified_at_aggregator(aggregator, upload_vectors, settings_for, authority, tmp_path):
@@ -275,16 +279,14 @@ def test_fetch_rejects_release_modified_at_aggregator(aggregator, upload_vectors
     (folder / LABELS_FILE).write_text("b\na\n")
     write_checksums(folder)
     with pytest.raises(ReleaseError, match="does not verify"):
-        releases.fetch_release(
-            settings_for(aggregator.address), tmp_path / "model", partial(verify, ca=authority / "ca.crt")
-        )
+        fetch_release(settings_for(aggregator.address), tmp_path / "model", partial(verify, ca=authority / "ca.crt"))
     assert not (tmp_path / "model").exists()
 
 
 def test_refetch_keeps_policy_and_warns_of_revoked_release(
     aggregator, upload_vectors, connect, settings_for, authority, small_base, large_base, tmp_path, capsys
 ):
-    fetch = partial(releases.fetch_release, verify=partial(verify, ca=authority / "ca.crt"))
+    fetch = partial(fetch_release, verify=partial(verify, ca=authority / "ca.crt"))
     upload_vectors("north", "south")
     version = aggregator.release().name
     fetch(settings_for(aggregator.address), tmp_path / "model")
@@ -310,8 +312,8 @@ def poll_watch(aggregator, upload_vectors, settings_for, authority, tmp_path):
     (output / ".datavector-watch").touch()
     with open_agent(settings_for(aggregator.address), patience_seconds=0, reading=True) as agent:
 
-        def poll(ca=authority / "ca.crt"):
-            return releases._poll(agent, output, partial(releases.verify_and_log, ca=ca), None, newest=False)
+        def poll(ca=authority / "ca.crt", verify=verify_download):
+            return watch._poll(agent, output, partial(verify, ca=ca), None, newest=False)
 
         assert poll()
         yield poll
@@ -343,6 +345,30 @@ def test_watch_takes_new_thresholds_without_downloading_the_model(
     assert {path.name for path in current.parent.iterdir()} == {".datavector-watch", "current", after.version}
 
 
+@pytest.mark.parametrize("command", ["fetch", "watch"])
+def test_report_that_is_rewritten_during_a_download_is_taken_quietly(
+    aggregator, poll_watch, evaluate_served, settings_for, authority, tmp_path, monkeypatch, caplog, command
+):
+    fetch = Client.fetch
+
+    def evaluate_and_fetch(*arguments, **options):
+        monkeypatch.setattr(Client, "fetch", fetch)
+        evaluate_served()
+        return fetch(*arguments, **options)
+
+    output = tmp_path / "serving" / "current"
+    shutil.rmtree(output.resolve())
+    output.unlink()
+    monkeypatch.setattr(Client, "fetch", evaluate_and_fetch)
+    if command == "watch":
+        poll_watch()
+    else:
+        fetch_release(settings_for(aggregator.address), output, partial(verify_download, ca=authority / "ca.crt"))
+    assert (output / "model.sig").read_bytes() == (aggregator.store.release("small") / "model.sig").read_bytes()
+    warnings = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+    assert [warning for warning in warnings if "no agent works in" not in warning] == []
+
+
 def test_watch_keeps_its_release_if_the_update_is_not_signed(aggregator, poll_watch, authority, tmp_path):
     release = aggregator.store.release("small")
     with (release / DESCRIPTION_FILE).open("a") as file:
@@ -362,8 +388,7 @@ def test_watch_removes_release_that_is_revoked_during_its_update(
         wait_for(lambda: not (tmp_path / "serving" / "current").is_symlink(), "the revoked release is gone")
 
     evaluate_served()
-    monkeypatch.setattr(releases, "verify_and_log", revoke)
-    poll_watch()
+    poll_watch(verify=revoke)
     assert [path.name for path in (tmp_path / "serving").iterdir()] == [".datavector-watch"]
 
 
@@ -382,7 +407,7 @@ def test_signature_of_a_new_ca_reaches_the_watched_folder(aggregator, poll_watch
 
 def test_watch_survives_aggregator_errors_and_logs_them_once(aggregator, settings_for, tmp_path, monkeypatch, capfd):
     polls = []
-    poll = releases._poll
+    poll = watch._poll
 
     def fail_first(agent: Agent, output: Path, *args: object, newest: bool) -> bool:
         polls.append(output)
@@ -391,19 +416,19 @@ def test_watch_survives_aggregator_errors_and_logs_them_once(aggregator, setting
         os.kill(os.getpid(), signal.SIGTERM)
         return poll(agent, output, *args, newest=newest)
 
-    monkeypatch.setattr(releases, "POLL_SECONDS", 0.01)
-    monkeypatch.setattr(releases, "_poll", fail_first)
-    releases.watch_releases(settings_for(aggregator.address), tmp_path / "serving", verify=lambda _: None)
+    monkeypatch.setattr(watch, "POLL_SECONDS", 0.01)
+    monkeypatch.setattr(watch, "_poll", fail_first)
+    watch.watch_releases(settings_for(aggregator.address), tmp_path / "serving", verify=lambda _: None)
     assert capfd.readouterr().out.count("the aggregator failed on this call") == 1
 
 
 def test_watch_rejects_folder_with_unrelated_files(settings_for, tmp_path):
     (tmp_path / "thesis.txt").touch()
     with pytest.raises(UsageError, match=r"holds other files \(thesis\.txt\)"):
-        releases.watch_releases(settings_for("localhost:1"), tmp_path, verify=lambda _: None)
+        watch.watch_releases(settings_for("localhost:1"), tmp_path, verify=lambda _: None)
 
 
 def test_fetch_gives_up_if_aggregator_is_unreachable(settings_for, tmp_path, monkeypatch):
-    monkeypatch.setattr(releases, "FETCH_RETRY_SECONDS", 0)
+    monkeypatch.setattr("agent.releases.fetch.FETCH_RETRY_SECONDS", 0)
     with pytest.raises(Unreachable, match="localhost:1 is not reachable"):
-        releases.fetch_release(settings_for("localhost:1"), tmp_path / "release", verify=lambda _: None)
+        fetch_release(settings_for("localhost:1"), tmp_path / "release", verify=lambda _: None)

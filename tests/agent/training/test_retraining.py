@@ -14,7 +14,7 @@ from PIL import Image
 from agent.data.training_history import TrainingHistory
 from agent.metrics import Metrics
 from agent.participant.polling import poll_aggregator
-from agent.releases.watch import fetch_release
+from agent.releases.fetch import fetch_release
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from agent.training.finetune import TrainingInputs, deliver, train_vector
@@ -324,7 +324,7 @@ def test_local_head_is_exported_only_on_request_predicts_and_is_revoked(
     prevalence = Prevalence("north", dict.fromkeys(CLASSES, 10), base.digest)
     prevalence.write(north.state.frequencies)
     monkeypatch.setattr(
-        "agent.releases.watch.open_agent", lambda settings, **_: nullcontext(replace(north, settings=settings))
+        "agent.releases.fetch.open_agent", lambda settings, **_: nullcontext(replace(north, settings=settings))
     )
     release = tmp_path / "model"
     images = inputs.images.decode(base.input)

@@ -12,7 +12,8 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from agent.releases.watch import fetch_release, fetched_releases
+from agent.releases.fetch import fetch_release
+from agent.releases.fetched import fetched_releases
 from agent.settings import AgentSettings, Tls
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
@@ -285,7 +286,7 @@ def test_holder_of_revoked_release_is_warned_to_stop_using_it(
 ):
     StateFolder(settings.state).ledger.decide("rejoin")  # creates the ledger, as in a real agent's state folder
     fetch_release(settings, tmp_path / "release", verify=lambda _: None)
-    held = fetched_releases(StateFolder(settings.state))
+    held = {version: folder for folder, version in fetched_releases(StateFolder(settings.state)).items()}
     assert held == {first_version.name: tmp_path / "release"}
     south = hospital("south").client
     assert south.poll(held=[*held, "forgotten"]).revoked == []

@@ -1,0 +1,69 @@
+"""Writes a hospital's own files beside a fetched release: its class counts, and the model with its local head."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from pathlib import Path
+
+from agent.runtime import Agent
+from agent.settings import AgentSettings
+from agent.state_folder import StateFolder
+from datavector.errors import (
+    DataVectorError,
+)
+from datavector.release import (
+    local_model_path,
+)
+from datavector.release.inference.prevalence import Prevalence
+from datavector.release.lineage import read_description
+
+logger = logging.getLogger(__name__)
+
+
+def export_class_counts(settings: AgentSettings, release: Path) -> None:
+    """Write this hospital's class counts beside a release, so that predictions can be adjusted to its prevalence.
+
+    The counts can be computed from any adjusted prediction, so small ones are suppressed. The file is deleted if the
+    export is disabled or there are no counts for the release's base model. A hand-written file is left alone.
+    """
+    target = Prevalence.path_beside(release)
+    with suppress(OSError, KeyError, DataVectorError):  # for example, no agent runs here; the fetch still succeeds
+        previous = Prevalence.read(target) if target.is_file() else None
+        if previous and not previous.base:  # only a hand-written file names no base model
+            return
+        counts = Prevalence.read(StateFolder(settings.state).frequencies) if settings.export_class_counts else None
+        if counts and counts.base != (base := read_description(release)["base"]["digest"]):
+            # While the agent trains a new base model, the old release is still served.
+            counts = previous if previous and previous.base == base else None
+        if counts is None:
+            target.unlink(missing_ok=True)
+            return
+        exported = counts.suppressed(settings.privacy.min_class_size)
+        if exported != previous:
+            exported.write(target, mode=0o644)
+            logger.info(
+                "%s: this hospital's class counts, for prevalence-adjusted probabilities. Whoever sees such a "
+                "probability can compute the counts; export_class_counts=false omits the file",
+                target,
+            )
+
+
+def export_local_head(agent: Agent, release: Path, version: str) -> None:
+    """Write the model with the local head beside a release, or remove it, as the setting `export_local_head` says."""
+    source = agent.state.local_head(version)
+    target = local_model_path(release)
+    if not agent.settings.export_local_head:
+        target.unlink(missing_ok=True)
+    elif not source.is_file():
+        target.unlink(missing_ok=True)
+        message = f"{version} has no local head yet: run the agent with export_local_head, then fetch it again"
+        agent.status.update("local head", message, logging.WARNING)
+    elif not target.is_file():
+        from datavector.release.inference.local_head import LocalHead  # imports onnx
+
+        try:
+            LocalHead.read(source).export(release)
+            logger.info("%s: has the local head, which reveals who was a patient; keep it in this hospital", target)
+        except DataVectorError as error:  # must not keep a newer release away
+            agent.status.update("local head", f"the local head is not exported: {error}", logging.WARNING)

@@ -1,0 +1,75 @@
+"""`datavector release fetch`: downloads the served release once."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from agent.releases.download import Verify, describe_release, download_release
+from agent.releases.exports import export_class_counts, export_local_head
+from agent.releases.fetched import register_release, versions_in
+from agent.releases.revocation import ask_what_has_ended
+from agent.runtime import open_agent
+from agent.settings import AgentSettings
+from datavector.errors import (
+    NotFound,
+    ReleaseError,
+    UsageError,
+)
+from datavector.release import (
+    DESCRIPTION_FILE,
+)
+from datavector.release.checksums import compare_checksums
+from datavector.utils.console import print_line
+
+logger = logging.getLogger(__name__)
+
+FETCH_RETRY_SECONDS = 120  # how long to retry; partial downloads are kept, so giving up loses nothing
+
+
+def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newest: bool = False) -> None:
+    """Download the served release into the folder `output`, replacing an older release.
+
+    The folder must contain nothing else. The download fails if the aggregator is unreachable for FETCH_RETRY_SECONDS.
+
+    Also register `output` in the agent's state folder, so that the agent reports a later revocation, and write this
+    hospital's class counts beside the release (setting `export_class_counts`).
+
+    Args:
+        newest: take the newest Ready release, even if the policy's gate holds it back.
+    """
+    output = output.resolve()
+    _require_replaceable(output)
+    with open_agent(settings, patience_seconds=FETCH_RETRY_SECONDS, reading=True) as agent:
+        installed = [*versions_in([output]).values()]
+        with suppress(NotFound):  # raised by old aggregators, whose polls report no revocations
+            ask_what_has_ended(agent, installed, output)
+        describe = partial(describe_release, agent, installed, newest=newest)
+        download = download_release(agent, describe(), describe, lambda _: output, verify)
+        download.replace_folder()
+    version = download.release.version
+    print_line(f"{output}: {version}")
+    if not register_release(agent.state, output):
+        logger.warning(
+            "no agent works in %s, so a revocation will not be reported: fetch again regularly", settings.state
+        )
+    export_class_counts(settings, output)
+    export_local_head(agent, output, version)
+
+
+def _require_replaceable(output: Path) -> None:
+    """Raise UsageError unless `output` is absent, empty, or a release with no other files in it."""
+    if output.is_mount():
+        raise UsageError(f"{output} is a volume, and cannot be replaced", remedy=f"give a folder in it: {output}/model")
+    if output.is_file():
+        unexpected: Sequence[str] = [output.name]
+    else:
+        unexpected = sorted(path.relative_to(output).as_posix() for path in output.rglob("*") if not path.is_dir())
+        if (output / DESCRIPTION_FILE).is_file():
+            with suppress(ReleaseError):
+                unexpected = compare_checksums(output).extra
+    if unexpected:
+        raise UsageError(f"{output} holds other files ({unexpected[0]})", remedy="give an empty folder")

@@ -1,0 +1,40 @@
+"""The folders into which a hospital has fetched releases. The state folder lists them, for a later revocation."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from agent.state_folder import StateFolder
+from datavector.release import DESCRIPTION_FILE
+from datavector.utils.fs import write_json
+
+
+def register_release(state: StateFolder, release: Path) -> bool:
+    """Tell the agent of a fetched release; False if no agent uses this state folder."""
+    if not state.ledger.path.is_file():
+        return False
+    if str(release) not in (folders := state.release_folders()):
+        write_json(state.releases, sorted([*folders, str(release)]), mode=0o600)
+    return True
+
+
+def fetched_releases(state: StateFolder) -> dict[Path, str]:
+    """Return the version of each fetched release that is still on disk, by folder."""
+    return versions_in(map(Path, state.release_folders()))
+
+
+def versions_in(folders: Iterable[Path]) -> dict[Path, str]:
+    """Return the version in each of those folders that contain a release."""
+    versions = {}
+    for folder in folders:
+        with suppress(OSError, ValueError, KeyError):
+            versions[folder] = json.loads((folder / DESCRIPTION_FILE).read_bytes())["version"]
+    return versions
+
+
+def linked_version(current: Path) -> str:
+    """Return the version that the symlink `current` points to; "" if there is no link."""
+    return current.readlink().name if current.is_symlink() else ""

@@ -1,0 +1,148 @@
+"""Ends a hospital's models when their release is revoked, or when the hospital withdraws.
+
+Whoever hears of that first calls `end_models`: the agent, `withdraw`, `release fetch`, or a server's watcher.
+A new kind of derived model belongs there, and in tests/agent/participant/test_end_of_models.py.
+"""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from collections.abc import Collection
+from contextlib import nullcontext, suppress
+from pathlib import Path
+
+from agent.consent.erasure import erase_local_heads
+from agent.releases.fetched import fetched_releases, linked_version, versions_in
+from agent.releases.personalised_folder import PersonalisedFolder
+from agent.runtime import Agent
+from agent.state_folder import StateFolder, read_stored
+from agent.transport.client import Client
+from agent.transport.offline_client import OfflineClient
+from datavector.errors import DataVectorError, UnreadableData
+from datavector.release import CURRENT_LINK, local_model_path
+from datavector.release.personalised import SIGNER_FILE
+from datavector.wire.v1.exchange_pb2 import VectorInfo
+
+logger = logging.getLogger(__name__)
+
+REVOKED = "is revoked: a hospital has withdrawn its data, or the aggregator no longer has a record of it"
+
+
+def end_models(
+    state: StateFolder, revoked: Collection[str] = (), output: Path | None = None, *, reported: Collection[str] = ()
+) -> set[str]:
+    """Erase what is derived from revoked releases, and what the withdrawals in the ledger end.
+
+    A fetched release is the user's, so it only gets a warning. Files that this process may not erase, as a server may
+    not, are left to the agent.
+
+    Args:
+        output: the calling command's own folder, which the state folder need not list: a fetched release, a watched
+            folder, or a folder `personalised`.
+        reported: what the last call has returned.
+    Returns:
+        The revoked versions that are still in a fetched folder.
+    """
+    # A failure in the caller's own folder is raised: a server must not go on with a revoked model.
+    personalised = PersonalisedFolder(state.personalised)
+    if output and (output / SIGNER_FILE).is_file():
+        PersonalisedFolder(output).erase_revoked(revoked)
+    elif output:
+        _remove_watched_release(output / CURRENT_LINK, revoked)
+    with suppress(OSError) if output else nullcontext():
+        personalised.erase_revoked(revoked)
+
+    fetched = fetched_releases(state) | versions_in([output] if output else [])
+    for version in sorted({*revoked} - {*reported}):
+        folders = [folder for folder in fetched if fetched[folder] == version]
+        _delete(state.local_head(version), *map(local_model_path, folders))
+        with suppress(OSError):
+            _delete(*state.local_heads.glob("*.npy"))  # the features
+        for folder in folders:
+            logger.critical("STOP USING %s: %s %s; fetch a newer release", folder, version, REVOKED)
+
+    with suppress(UnreadableData, OSError):  # the agent's checks report an unreadable ledger
+        _act_on_withdrawals(state, personalised)
+    if not personalised.releases():
+        shutil.rmtree(state.personalised_outputs, ignore_errors=True)
+    return {*fetched.values()} & {*revoked}
+
+
+def _remove_watched_release(current: Path, revoked: Collection[str]) -> None:
+    version = linked_version(current)
+    if version in revoked:
+        _delete(local_model_path(current))
+        current.unlink()
+        shutil.rmtree(current.with_name(version), ignore_errors=True)  # the watcher's next poll deletes any remains
+        logger.warning("%s is removed: %s %s", current, version, REVOKED)
+
+
+def _act_on_withdrawals(state: StateFolder, personalised: PersonalisedFolder) -> None:
+    """Erase what was fitted on this hospital's patients, even if no release contains them."""
+    ledger = state.ledger
+    if not ledger.decisions():
+        return
+    if personalised.erase_withdrawn(ledger):
+        shutil.rmtree(state.personalised_outputs, ignore_errors=True)
+    vector = read_stored(state.announcement, VectorInfo()) or VectorInfo()
+    if ledger.active_withdrawal(vector.base_digest):
+        erase_local_heads(state)
+
+
+def _delete(*files: Path) -> None:
+    for file in files:
+        with suppress(OSError):
+            file.unlink()
+
+
+def act_on_revocations(agent: Agent, revoked: Collection[str], output: Path | None = None) -> None:
+    """Call `end_models` for a process that polls: it warns once, and keeps a metric."""
+    agent.revoked = end_models(agent.state, revoked, output, reported=agent.revoked)
+    agent.metrics.revoked_releases.set(len(agent.revoked))
+
+
+def ask_what_has_ended(
+    agent: Agent, versions: Collection[str], output: Path | None = None, client: Client | None = None
+) -> Collection[str]:
+    """Ask the aggregator which of these versions are revoked, act on that, and return them. No work is asked for.
+
+    Args:
+        client: a connection other than the agent's.
+    """
+    revoked: Collection[str] = ()
+    if versions:
+        revoked = (client or agent.client).poll(agent.settings.policy or "", sorted(versions), trains=False).revoked
+    act_on_revocations(agent, revoked, output)
+    return revoked
+
+
+def check_held_models(agent: Agent) -> None:
+    """Act on what has ended since the last run. This comes first in each run, whose other steps may all fail."""
+    state = agent.state
+    client = agent.client
+    end_models(state)  # a withdrawal needs no aggregator
+    with suppress(DataVectorError, OSError), client.single_attempts():  # the preflight checks explain a failure better
+        if isinstance(client, OfflineClient):
+            act_on_revocations(agent, client.revoked_versions() & held_versions(state))
+            client.ask_if_revoked(versions_for_poll(state, trains=agent.settings.accepts_retraining))
+        else:
+            ask_what_has_ended(agent, held_versions(state))
+
+
+def held_versions(state: StateFolder) -> set[str]:
+    """Return the versions of which this hospital has any model."""
+    return _held_releases(state) | state.local_head_versions()
+
+
+def versions_for_poll(state: StateFolder, *, trains: bool) -> set[str]:
+    """Return the versions to name in a poll that also asks for work.
+
+    In a bundle, and at older aggregators, a poll that names versions without `trains` passes for `release fetch`, which
+    confirms no restore. Local heads alone are not worth that, as nothing serves them.
+    """
+    return held_versions(state) if trains or _held_releases(state) else set()
+
+
+def _held_releases(state: StateFolder) -> set[str]:
+    return {*fetched_releases(state).values(), *PersonalisedFolder(state.personalised).releases()}
