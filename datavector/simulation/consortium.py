@@ -119,7 +119,9 @@ class VirtualConsortium(ABC):
         for agent in online:
             if agent.starts_at and agent.starts_at <= aggregator.now:
                 self._start(agent, agent.starts_at)
-        self._poll_idle(online)  # stands for all polls since the last step
+        # This stands for all polls since the last step. Those would have shown the receiver who is online, so that it
+        # asks the least trained for a top-up. After a jump of the clock, it asks the first that polls.
+        self._poll_idle(sorted(online, key=lambda agent: agent.trainings))
         finished = [agent for agent in online if agent.training and agent.training.ends_at <= aggregator.now]
         for agent in finished:
             self._finish_training(agent)
