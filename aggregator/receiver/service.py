@@ -503,7 +503,7 @@ class Receiver:
         if state:
             reply.notices.extend(notices_for(hospital, state, self.store))
         if request.guest:
-            await self._offer_dp_query(reply, hospital, newest_ready(self._offered_versions(policy_name)))
+            await self._offer_dp_query(reply, hospital, newest_ready(self._offered_versions(policy_name)), state)
         elif state:
             reply.alone = hospital in state.policy.status.alone  # its vector waits for a cohort
             reply.next_update.CopyFrom(next_update(hospital, state, utc_now()))
@@ -545,7 +545,9 @@ class Receiver:
         if projection is not None:
             reply.directions = projection.astype("<f4").tobytes()
 
-    async def _offer_dp_query(self, reply: PollResponse, hospital: str, version: ModelVersion | None) -> None:
+    async def _offer_dp_query(
+        self, reply: PollResponse, hospital: str, version: ModelVersion | None, state: PolicyState | None
+    ) -> None:
         """Add to `reply` a DP query on the version, if one is due for this guest."""
         if version is None:
             return
@@ -553,6 +555,9 @@ class Receiver:
         if policy is None:  # no further version would use the statistics
             return
         final_generation = last_generation(policy, await self._require_base(version.spec.base_model_ref))
+        is_founding = state is not None and state.training_plan.is_founding(utc_now())
+        if is_founding and version.spec.generation < final_generation:  # however old it is, retraining will replace it
+            return
         if self._guest_queries.is_query_due(hospital, version, final_generation) and await self._offer_weights(
             reply, version
         ):

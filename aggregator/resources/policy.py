@@ -111,7 +111,8 @@ class GenerationSettings(FrozenModel):
     wait_seconds: Seconds | None = Field(
         default=None,
         description="How long an update collects first vectors, how long each of its later steps waits for slow "
-        "hospitals, and how long a generation waits for expectedMembers. Defaults to one day.",
+        "hospitals, and how long a generation waits for expectedMembers. Defaults to one day; a policy's first "
+        "update then waits ten days for expectedMembers before hospitals retrain.",
     )
 
     @property

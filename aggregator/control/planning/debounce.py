@@ -50,8 +50,8 @@ def _debounced_time(state: PolicyState, now: datetime) -> datetime | None:
             wait_start = max(wait_start, _nth_time(state.hospital_wait_starts, trigger.min_hospitals - 1, now))
         last_arrival = _nth_time(state.arrival_times, arrival_count - 1, now)
         due_at = min(last_arrival + quiet_period, wait_start + max_wait)
-        wait = state.training_plan.waits(now).get(state.arrivals[0].spec.generation)
-        return max(due_at, wait.until) if wait and len(wait.hospitals) < state.min_cohort_size else due_at
+        held_until = state.training_plan.merge_held_until(state.arrivals[0].spec.generation, now)
+        return max(due_at, held_until or due_at)
 
     # No new vector: look for new feature statistics, of hospitals or of DP-only participants (`guests`).
     used_digests = {

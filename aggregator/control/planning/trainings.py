@@ -13,6 +13,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from aggregator.control.planning.admission import Admission
+from aggregator.control.planning.founding import founders_deadline
 from aggregator.control.planning.slot_table import SlotTable, TableRow
 from aggregator.control.planning.update_start import UpdateStart
 from aggregator.resources.common import MAX_CLOCK_SKEW, UNIX_EPOCH
@@ -127,7 +128,35 @@ class TrainingPlan:
         """Return, by number, the generations that wait for expected members."""
         # A later deadline comes from a wrong clock.
         latest = now + self.policy.spec.generations.max_wait + MAX_CLOCK_SKEW
-        return {number: wait for number, wait in self._deadlines.items() if now < wait.until <= latest}
+        waits = {number: wait for number, wait in self._deadlines.items() if wait.until <= latest}
+        if founders := self.missing_founders(now):  # also once expired, so that a latecomer starts no ordinary wait
+            waits[0] = founders
+        return {number: wait for number, wait in sorted(waits.items()) if now < wait.until}
+
+    def missing_founders(self, now: datetime) -> Wait | None:
+        """Return the first update's wait for expected members that have not uploaded, even if it has expired."""
+        deadline = founders_deadline(self.admission, self.table, now)
+        hospitals = self._awaited_hospitals(self.rows[0]) if deadline and self.rows else set()
+        return Wait(tuple(sorted(hospitals)), deadline) if deadline and hospitals else None
+
+    def is_founding(self, now: datetime) -> bool:
+        """Whether the first update is within its wait for founders, or within one step's wait after that."""
+        spec = self.policy.spec
+        deadline = founders_deadline(self.admission, self.table, now) if spec.expected_members else None
+        return deadline is not None and now < deadline + spec.generations.max_wait
+
+    def merge_held_until(self, generation: int, now: datetime) -> datetime | None:
+        """Return until when a merge waits for the last expected members, who are too few for a cohort of their own."""
+        wait = self.waits(now).get(generation)
+        if wait is None or len(wait.hospitals) >= self.table.min_cohort_size:
+            return None
+        if generation or not self.missing_founders(now):
+            return wait.until
+        # Clients need a model meanwhile, so a merge waits no longer for a founder than for any other member.
+        arrived_at = self._first_arrival_since(self.rows[0], self.table.released_names)
+        if arrived_at is None or arrived_at > now + MAX_CLOCK_SKEW:
+            return None
+        return min(wait.until, arrived_at + self.policy.spec.generations.max_wait)
 
     @property
     def rows(self) -> Sequence[TableRow]:
@@ -174,6 +203,8 @@ class TrainingPlan:
         min_hospitals = spec.generations.min_hospitals or spec.trigger.min_hospitals
         waits = self.waits(now)
         rows = [self.table.generations[0]]
+        if rows[0].waiting and self.is_founding(now):  # the last founder's top-up would outdate every retraining
+            return rows
         for row in self.table.generations[1 : len(self.built) + 1]:
             if len(rows[-1].merged) < min_hospitals or rows[-1].number in waits:
                 break
@@ -201,7 +232,7 @@ class TrainingPlan:
 
     @cached_property
     def _deadlines(self) -> Mapping[int, Wait]:
-        """The waits by generation, including those that have expired."""
+        """The ordinary waits by generation, including those that have expired."""
         waits = {}
         for row in self.rows if self.policy.spec.expected_members else ():
             hospitals = self._awaited_hospitals(row)
@@ -236,7 +267,11 @@ class TrainingPlan:
         if row.number < table.last_generation:
             starts = {vector.spec.start for vector in table.in_generation(table.vectors, row.number + 1)}
             used_names = frozenset(name for start in starts if start for name in table.versions[start].vector_names)
-        vectors = table.in_generation(table.vectors.oldest_first, row.number)
+        return self._first_arrival_since(row, used_names)
+
+    def _first_arrival_since(self, row: TableRow, used_names: frozenset[str]) -> datetime | None:
+        """Return when a generation's first vector arrived after the named ones, apart from spare top-ups."""
+        vectors = self.table.in_generation(self.table.vectors.oldest_first, row.number)
         used_at = max((vector.arrived_at for vector in vectors if vector.name in used_names), default=UNIX_EPOCH)
         arrivals = (
             vector.arrived_at

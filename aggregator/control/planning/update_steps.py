@@ -48,7 +48,8 @@ def current_step(state: PolicyState, now: datetime) -> Step | None:
         return Step(StepName.COLLECTING, admission.awaited(admission.unanswered), until) if now < until else None
     if admission.stage is Stage.MERGING:
         return _merging_step(admission.update, state, now)
-    expects_work = state.agents or state.pending  # from an agent that has ever polled, or from a job
+    # From an agent that has ever polled, from a job, or from a founder.
+    expects_work = state.agents or state.pending or state.training_plan.missing_founders(now)
     if not (state.hospitals and expects_work):
         return None
     if state.existing_version and state.existing_version.status.phase is Phase.FAILED:

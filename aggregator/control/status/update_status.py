@@ -59,7 +59,7 @@ def describe_trainings(state: PolicyState, now: datetime) -> list[str]:
     plan = state.training_plan
     clauses = [
         f"generation {number} waits until {wait.until:{TIME_FORMAT}} "
-        f"for the expected members {format_names(wait.hospitals)}"
+        f"for the expected members {format_names(wait.hospitals)}{'' if number else how_to_go_on(state, now)}"
         for number, wait in plan.waits(now).items()
     ]
     requests = [*plan.requests(now).items()]
@@ -79,6 +79,14 @@ def describe_trainings(state: PolicyState, now: datetime) -> list[str]:
         template = TRAINING_MESSAGES[purpose]
         clauses.append(template.format(generation=generation, names=format_names(names), revealed=revealed))
     return clauses + [f"declined to train {training}: {format_names(names)}" for training, names in declined.items()]
+
+
+def how_to_go_on(state: PolicyState, now: datetime) -> str:
+    """Return the remark that follows a wait for founders; empty if the others could not go on without them."""
+    founders = state.training_plan.missing_founders(now)
+    is_waiting = founders is not None and now < founders.until
+    has_enough = len(state.hospitals) >= state.policy.spec.trigger.min_hospitals
+    return " (to go on now, list only the others in expectedMembers)" if is_waiting and has_enough else ""
 
 
 def describe_declined_evaluations(state: PolicyState) -> Iterator[str]:

@@ -17,9 +17,11 @@ from agent.transport.upload import upload
 from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
+from aggregator.store.private_statistics import GuestStore
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.vector import open_vector
 from datavector.errors import NotReady, ProtocolError, Replaced, UsageError
+from datavector.head.private_statistics import ClippingFrame
 from datavector.wire.v1.exchange_pb2 import Network, VectorInfo
 from tests.peers.serving import DEFAULT_RECIPE, Serving, announce, make_base, policy_for_base, write_random_vector
 
@@ -385,3 +387,20 @@ def test_withdrawal_from_cohort_of_three_blocks_release_until_others_send_new_ve
     assert "is Ready" in federation.poll_and_train("south")
     assert federation.receiver.release().hospitals == ("north", "south")
     assert reconstruction_cosine(federation, [*models, newest_model(federation)], "west") < 0.85
+
+
+def test_neither_retraining_nor_a_guests_query_is_spent_while_founders_are_awaited(start, base, monkeypatch):
+    federation = start()
+    receiver = federation.receiver
+    policy = policy_for_base(base, expectedMembers=["central", "east"], trigger={"quietPeriodSeconds": 0})
+    receiver.registry.set_policies([policy])
+    federation.send("north", "south")
+    backbone = receiver.release().spec.backbone_id
+    GuestStore(receiver.store.root).save_clipping(backbone, ClippingFrame(np.zeros(2), 5.0))
+
+    def requests_on(day: float) -> tuple[bool, bool]:
+        for module in ("service", "guest_queries"):
+            monkeypatch.setattr(f"aggregator.receiver.{module}.utc_now", lambda: utc_now() + timedelta(days=day))
+        return bool(federation.start_model("north")), bool(federation.clients["west"].poll(as_guest=True).version)
+
+    assert [requests_on(day) for day in (9.5, 10.5, 11.5)] == [(False, False), (True, False), (True, True)]

@@ -1,6 +1,7 @@
-"""Restore, withdrawal, approval and retry end alike in SQLite and in Kubernetes."""
+"""Founding, restore, withdrawal, approval and retry end alike in SQLite and in Kubernetes."""
 
 import shutil
+from datetime import timedelta
 
 import pytest
 
@@ -132,3 +133,18 @@ def test_retry_builds_a_failed_version_again(backend, start_aggregator):
     backend.retry(failed)
     aggregator.check_settled()
     assert aggregator.served.name == failed.name
+
+
+def test_wait_for_founders_outlasts_a_restart_and_ends_with_their_uploads(backend, start_aggregator):
+    aggregator = start_aggregator(backend, "north", "south", expectedMembers=[*HOSPITALS, "east"])
+    aggregator.settle()
+    aggregator.restart_operator()
+    aggregator.settle()
+    (policy,) = aggregator.registry.policies()
+    update = policy.status.update
+    assert aggregator.served.hospitals == ("north", "south")
+    assert (update.awaited_hospitals, update.waits_until) == (("east", "west"), update.started_at + timedelta(days=10))
+
+    send(aggregator, "east", "west")
+    (policy,) = aggregator.registry.policies()
+    assert "asked to retrain for generation 1: east, north, south, west" in policy.status.waiting_for

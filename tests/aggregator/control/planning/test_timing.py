@@ -96,8 +96,8 @@ def test_expected_members_train_exactly_twice_whatever_their_speed(seed):
     assert_promises(consortium)
 
 
-def test_retraining_waits_one_day_for_an_expected_member_that_never_comes():
-    consortium = Consortium(UNEQUAL, expectedMembers=[*UNEQUAL])
+def test_retraining_waits_the_stated_time_for_an_expected_member_that_never_comes():
+    consortium = Consortium(UNEQUAL, expectedMembers=[*UNEQUAL], generations={"waitSeconds": 86400})
     consortium.send_new_data("a", "b")
     consortium.run(timedelta(days=1, minutes=9))
     assert consortium.served.hospitals == ("a", "b")

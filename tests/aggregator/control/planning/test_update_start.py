@@ -292,7 +292,7 @@ def test_status_names_what_is_awaited_and_then_the_timeout():
     consortium.run(2 * DAY)
     status = update_status(aggregator.state, aggregator.now)
     assert (status.reason, status.step, status.awaited_hospitals) == ("FirstModel", "Retraining", ("b",))
-    assert status.message.endswith("for b to retrain from the merged model, until 2030-02-05 00:31:01Z")
+    assert "for b to retrain from the merged model, until 2030-02-05 00:31:01Z;" in status.message
     consortium.run(MAX_STALL)
     status = update_status(aggregator.state, aggregator.now)
     assert (status.step, status.outcome, status.waits_until) == ("Ended", "TimedOut", None)
