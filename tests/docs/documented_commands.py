@@ -120,6 +120,8 @@ def missing_extras(markdown: str) -> dict[str, set[str]]:
         required = set(_required_extras(positionals, {word.partition("=")[0] for word in words}))
         if any(word.startswith("timm/") for word in words):
             required.add("timm")
+        if positionals[:1] == ["serve"] and "--config" in words:  # it runs `release fetch`
+            required.update(_required_extras(["release", "fetch"], set()))
         if required - installed:
             missing[command.arguments] = required - installed
     return missing
