@@ -141,10 +141,12 @@ class Data(Section):
             self.labels,
             self.root,
             classes,
-            {**self.select, **self.filter, **self.consent},
+            self.filter,
             self.uncertain,
             self.blank,
             self.assessed_findings,
+            select=self.select,
+            consent=self.consent,
         )
 
 

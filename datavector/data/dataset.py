@@ -58,6 +58,7 @@ class ImageDataset:
         notes: messages from `read` about skipped files and about unknown or ignored multi-label findings.
         case_notes: notes on the files that `from_case_files` skipped.
         inspection: what `from_case_files` found in the headers.
+        consent: a line on how `read` has read consent, with the manifest's unused columns.
     """
 
     records: Sequence[ImageRecord]
@@ -66,6 +67,7 @@ class ImageDataset:
     notes: Sequence[str] = ()
     case_notes: Sequence[Note] = ()
     inspection: StudyInspection = field(default_factory=StudyInspection)
+    consent: str = ""
 
     @classmethod
     def read(cls, source: Path, options: ManifestOptions) -> ImageDataset:
@@ -75,8 +77,10 @@ class ImageDataset:
             DataError: there are no images, or the manifest is ambiguous.
         """
         notes = list[str]()
+        consent = list[str]()
         read = read_strict_manifest if options.strict else read_records
-        return cls(read(source, options, notes.append), options.classes, source, notes)
+        records = read(source, options, notes.append, consent.append)
+        return cls(records, options.classes, source, notes, consent=consent[0])
 
     @classmethod
     def from_case_files(cls, paths: Iterable[Path], classes: Classes, series: str = "") -> ImageDataset:

@@ -10,7 +10,9 @@ from typing import NamedTuple
 
 from datavector.errors import DataErrorCode, UnreadableData
 from datavector.utils.console import format_list
-from datavector.utils.names import display_name
+from datavector.utils.names import are_file_paths_shown, display_name
+
+MAX_ROWS_IN_MESSAGE = 5
 
 
 @dataclass(frozen=True)
@@ -26,6 +28,10 @@ class WarningNote(str):
     """A note from indexing the data that `datavector check` shows as a warning."""
 
 
+class OverrideWarning(WarningNote):
+    """A row that fails `data.filter` has excluded an image that another row lists."""
+
+
 # A remedy: ask for a model that takes "measured" pixel values, such as Hounsfield units, instead of 8-bit images.
 REQUEST_MEASURED_MODEL = (
     "ask the aggregator's operator for a base model of raw intensities; "
@@ -35,7 +41,15 @@ LABEL_ONE_SIDE = (
     "use one row per image: `datavector check FOLDER --write-manifest images.csv` lists each file with its side; "
     "label or delete each row, and for a case-level model give each side its own value in a column study"
 )
-EMPTY_FILE_CELL = Problem("no file is named", "name it, or remove the row")
+EMPTY_FILE_CELL = Problem(
+    "no file is named",
+    "name it, or remove the row; but keep a row that holds a patient's consent: it needs data.consent, no label, and "
+    "a column patient (see data.columns)",
+)
+UNKNOWN_OBJECTOR = Problem(
+    "consent is refused, but the patient cannot be found, and may have other images",
+    "name the patient in a column patient (see data.columns), or remove all of that patient's rows",
+)
 EMPTY_ID_CELL = Problem("no patient or study is named", "name it, or remove the row")
 FILE_NOT_FOUND = Problem(
     "the file does not exist",
@@ -104,6 +118,18 @@ def leading_zeros_problem(file: str) -> Problem:
     )
 
 
+def some_files_missing_problem(missing_count: int, row_count: int) -> Problem:
+    return Problem(
+        f"the file does not exist ({missing_count:,} of {row_count:,} files)",
+        "check that its drive is mounted, export the missing files, or remove their rows",
+    )
+
+
+def format_rows(rows: Sequence[str]) -> str:
+    """List the first few rows, or all of them for a user who has asked for file names."""
+    return format_list(rows, len(rows) if are_file_paths_shown() else MAX_ROWS_IN_MESSAGE)
+
+
 def raise_row_problems(location: str, problems: Mapping[Problem, Sequence[int]]) -> None:
     """Raise one UnreadableData for all problems of a manifest, if there are any.
 
@@ -117,10 +143,11 @@ def raise_row_problems(location: str, problems: Mapping[Problem, Sequence[int]])
     for problem, row_numbers in problems.items():
         numbers = [str(number) for number in dict.fromkeys(row_numbers)]
         noun = "rows" if len(numbers) > 1 else "row"
-        descriptions.append(f"{noun} {format_list(numbers)}: {problem.description}")
-    raise UnreadableData(
-        f"{location}, {'; '.join(descriptions)}", remedy="; ".join(problem.remedy for problem in problems)
-    )
+        descriptions.append(f"{noun} {format_rows(numbers)}: {problem.description}")
+    remedies = [problem.remedy for problem in problems]
+    if not are_file_paths_shown() and any(len({*numbers}) > MAX_ROWS_IN_MESSAGE for numbers in problems.values()):
+        remedies.append("`datavector check --show-filenames` lists all these rows")
+    raise UnreadableData(f"{location}, {'; '.join(descriptions)}", remedy="; ".join(remedies))
 
 
 def check_frame_number(frame_count: int, frame: int) -> Problem | None:

@@ -18,7 +18,7 @@ from datavector.utils.console import format_count, format_list
 from datavector.utils.names import may_show_label, resembles
 
 MANIFEST_EXTENSIONS: Final = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls", ".ods")
-SERIES_FILTER_KEY: Final = "SeriesDescription"  # in `ManifestOptions.filters`: selects the DICOM series of each case
+SERIES_FILTER_KEY: Final = "SeriesDescription"  # in `ManifestOptions.select`: selects the DICOM series of each case
 AMBIGUOUS_PATIENT_SUFFIX: Final = (
     "?"  # in the output of `check --write-manifest`: this patient ID may stand for several people
 )
@@ -137,8 +137,10 @@ class ManifestOptions:
             images. If the classes are known, the key "*" matches every label that is neither a class nor mapped.
         root: the folder that the manifest's paths are relative to; by default the manifest's folder.
         classes: the base model's classes, if known.
-        filters: keeps only the rows with these values, such as {"Frontal/Lateral": "Frontal"}; "AP|PA" accepts either.
+        select: keeps only the rows with these values, such as {"Frontal/Lateral": "Frontal"}; "AP|PA" accepts either.
             For case-level labels, SERIES_FILTER_KEY selects the series.
+        consent: the values that mean yes, in the same form. Any other answer excludes the patient.
+        filters: the predecessor of both; see `datavector.data.index.row_rules`.
         uncertain: multi-label only: the meaning of -1.
         blank: multi-label only: the meaning of an empty cell.
         annotated_findings: multi-label only: the findings that were annotated on every image, for manifests that list
@@ -158,6 +160,8 @@ class ManifestOptions:
     annotated_findings: Sequence[str] = ()
     subgroup_columns: Sequence[str] = ()
     strict: bool = False
+    select: Mapping[str, str] = field(default_factory=dict)
+    consent: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def findings(self) -> Sequence[str]:

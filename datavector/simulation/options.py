@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
@@ -10,7 +11,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from agent.settings import PLACEHOLDER_CONNECTION, AgentSettings
+from agent.settings import PLACEHOLDER_CONNECTION, PREFIX, AgentSettings
 from aggregator.resources.policy import MergePolicy
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.training_recipe import MAX_LEARNING_RATE
@@ -79,10 +80,10 @@ def parse_rows(rows: str | Iterable[str] | None) -> frozenset[RowKind]:
 
 
 def load_agent_settings(config: Path | None, overrides: Mapping[str, Any]) -> AgentSettings:
-    """Load the settings that all simulated agents share."""
-    settings = load_settings(
-        AgentSettings, config, {**PLACEHOLDER_CONNECTION, **overrides, "data.path": "."}, prefix="", environment={}
-    )
+    """Load the settings that all simulated agents share. Of an agent's variables, only those for consent apply."""
+    variables = {name: value for name, value in os.environ.items() if name.startswith(f"{PREFIX}DATA__CONSENT")}
+    flags = {**PLACEHOLDER_CONNECTION, **overrides, "data.path": "."}
+    settings = load_settings(AgentSettings, config, flags, prefix=PREFIX if variables else "", environment=variables)
     if settings.privacy.as_guest or not settings.training.enabled:
         raise UsageError(
             "with these settings no hospital would train",

@@ -82,6 +82,10 @@ def show_file_paths() -> None:
     _paths_are_shown = True
 
 
+def are_file_paths_shown() -> bool:
+    return _paths_are_shown
+
+
 def redact_labels() -> None:
     """Make `may_show_label` hide possible patient names from now on, because messages go to a log."""
     global _labels_are_redacted

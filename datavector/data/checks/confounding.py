@@ -31,7 +31,7 @@ def require_no_series_confounding(records: Sequence[ImageRecord], classes: Class
         raise DataError(
             f"cases of different classes show different kinds of images: {counts}. A model would learn that instead of "
             "the finding",
-            remedy=f"name the series to use under [data.filter], such as {SERIES_FILTER_KEY} = 'T1'; several that "
+            remedy=f"name the series to use under [data.select], such as {SERIES_FILTER_KEY} = 'T1'; several that "
             "belong together are joined by |",
         )
 

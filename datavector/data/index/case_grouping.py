@@ -2,7 +2,7 @@
 
 A case holds the images of one study, as identified by DICOM headers, a manifest or folders (`ImageRecord.study`). If
 the study has several series of slices, one is selected (`datavector.data.index.series_selection`), unless
-`ManifestOptions.filters` lists SeriesDescriptions to use. A NIfTI volume is a series named after its file. Projection
+`ManifestOptions.select` lists SeriesDescriptions to use. A NIfTI volume is a series named after its file. Projection
 views, such as X-rays, stay together across series. Of a series with several stacks, one stack is selected
 (`datavector.data.index.slice_stacks`).
 """
@@ -130,7 +130,8 @@ def require_series(cases: Sequence[ImageRecord], series: str) -> None:
     """Raise DataError if there are no cases because no study has the requested series."""
     if not cases:
         raise DataError(
-            f"no study has a series called {series!r}", remedy=f"correct {SERIES_FILTER_KEY} under data.filter"
+            f"no study has a series called {series!r}",
+            remedy=f"correct {SERIES_FILTER_KEY} under data.select or data.filter",
         )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from unicodedata import normalize
@@ -20,23 +20,21 @@ from datavector.data.index.dicom_headers import (
 from datavector.data.index.group_columns import separate_studies
 from datavector.data.index.image_folder import read_folder
 from datavector.data.index.label_spelling import Spellings
-from datavector.data.index.manifest import read_manifest
+from datavector.data.index.manifest import find_manifest_sheet, read_sheet
 from datavector.data.index.multilabel import AddNote, label_folders
 from datavector.data.index.patient_ids import assign_patients
-from datavector.data.index.row_filter import column_filters
+from datavector.data.index.row_rules import column_rules, describe_consent, requested_series
 from datavector.data.io.dicom import DicomInfo
 from datavector.data.records import (
     MANIFEST_EXTENSIONS,
     MANIFEST_FILE,
     OTHER_LABELS_KEY,
-    SERIES_FILTER_KEY,
     ImageRecord,
     ManifestOptions,
 )
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import Classes
 from datavector.utils.console import format_list
-from datavector.utils.names import normalize_name
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +42,10 @@ DEFAULT_OPTIONS = ManifestOptions()  # standard column names, no label mapping
 
 
 def read_records(
-    source: Path, options: ManifestOptions = DEFAULT_OPTIONS, add_note: AddNote = logger.info
+    source: Path,
+    options: ManifestOptions = DEFAULT_OPTIONS,
+    add_note: AddNote = logger.info,
+    tell_consent: AddNote = logger.debug,
 ) -> list[ImageRecord]:
     """Index an image folder or a manifest, and return the sorted records: one per image, or one per case.
 
@@ -54,19 +55,23 @@ def read_records(
 
     Args:
         add_note: receives messages about skipped files and about unknown or ignored findings.
+        tell_consent: receives the line that says how consent was read.
     Raises:
         UnreadableData: `source` is missing, unreadable, or neither an image folder nor a manifest.
-        DataError: `source` has no images, or lacks a column of `options.filters`.
+        DataError: `source` has no images, or lacks a column that a setting names.
     """
     in_folders = is_image_folder(source)
-    columns = set[str]()
+    header: Sequence[str] = ()
+    unused_columns: Sequence[str] = ()
     if in_folders:
-        _reject_column_filters(source, options)
+        _reject_column_rules(source, options)
         records = read_folder(source, options.classes, add_note)
     elif source.is_dir() or (source.suffix.lower() in MANIFEST_EXTENSIONS and source.is_file()):
-        rows = read_manifest(source / MANIFEST_FILE if source.is_dir() else source, options, add_note)
-        records = [record for record, _ in rows]
-        columns = {normalize_name(name) for _, row in rows[:1] for name in row}
+        path = manifest_path(source)
+        sheet = find_manifest_sheet(path, options, add_note)
+        records = [record for record, _ in read_sheet(path, sheet, options, add_note)]
+        header = sheet.header
+        unused_columns = sheet.unused_columns(options)
     else:
         remedy = "give a folder with one folder per class, or a manifest with the columns file and label"
         if not source.exists():
@@ -83,8 +88,9 @@ def read_records(
         raise DataError(f"no image of {source} has a known finding", remedy="mark findings as present or absent")
     if not records:
         raise DataError(f"data.labels leaves out every image of {source}", remedy="map one label or more to a class")
+    tell_consent(describe_consent(column_rules(options, header), records, unused_columns))
     if options.classes.is_case_level:
-        series = _series_filter(options, columns)
+        series = requested_series(options, header)
         if not in_folders:
             records = separate_studies(records, add_note)
         records = group_into_cases(records, options.classes.max_images, add_note, series=series)
@@ -97,25 +103,20 @@ def is_image_folder(source: Path) -> bool:
     return source.is_dir() and not (source / MANIFEST_FILE).is_file()
 
 
-def _reject_column_filters(folder: Path, options: ManifestOptions) -> None:
-    """Raise DataError for a filter that needs a manifest. It may stand for consent, so it is never ignored."""
-    if columns := [repr(name) for name in column_filters(options)]:
+def manifest_path(source: Path) -> Path:
+    """Return the manifest that is read for a file or a folder, if it exists."""
+    return source / MANIFEST_FILE if source.is_dir() else source
+
+
+def _reject_column_rules(folder: Path, options: ManifestOptions) -> None:
+    """Raise DataError for a setting that needs a manifest. It may stand for consent, so it is never ignored."""
+    if rules := [str(rule) for rule in column_rules(options)]:
         raise DataError(
-            f"data.filter on {format_list(columns)} cannot be applied, because {folder} has no {MANIFEST_FILE}",
+            f"{format_list(rules)} cannot be applied, because {folder} has no {MANIFEST_FILE}",
             remedy="check that the drive is mounted and the export has ended; if the manifest has another name, give "
-            "its path in place of the folder's; to check or evaluate a folder that the filter is not meant for, use a "
-            "settings file without the filter",
+            "its path in place of the folder's; to check or evaluate a folder that the filter is not meant for, use "
+            "a settings file without the filter",
         )
-
-
-def _series_filter(options: ManifestOptions, columns: Set[str]) -> str:
-    """Return the series requested in `options`; "" if there is none, or if the filter applies to a manifest column."""
-    if normalize_name(SERIES_FILTER_KEY) in columns:
-        return ""
-    return next(
-        (value for name, value in options.filters.items() if normalize_name(name) == normalize_name(SERIES_FILTER_KEY)),
-        "",
-    )
 
 
 def _map_labels(records: Sequence[ImageRecord], options: ManifestOptions) -> list[ImageRecord]:

@@ -32,6 +32,7 @@ from datavector.data.input_errors import (
     UNSUPPORTED_VOLUME,
     Problem,
     leading_zeros_problem,
+    some_files_missing_problem,
 )
 from datavector.data.io.dicom import DicomInfo, hash_identifier
 from datavector.data.io.formats import VOLUME_EXTENSIONS, extension, is_image, lacks_extension, stem
@@ -55,11 +56,13 @@ class RowTarget(NamedTuple):
         image_refs: the images. A named file has frame 0, even if the row selects a frame.
         is_group: whether the row names a folder, patient or study rather than one file.
         folder: the folder that a refusal names, if it names one.
+        paths: the existing files and folders that a refusal may mean, even if no accepted row lists them.
     """
 
     image_refs: Sequence[ImageRef]
     is_group: bool = False
     folder: Path | None = None
+    paths: Sequence[Path] = ()
 
 
 class ResolvedRows(NamedTuple):
@@ -163,6 +166,8 @@ def resolve_paths(
     if missing:
         is_at_end = 0 < missing[0] == len(names) - len(missing)
         problem = _diagnose_missing_files([names[index] for index in missing], root, is_at_end=is_at_end)
+        if problem is FILE_NOT_FOUND and any(located):  # so data.root is right
+            problem = some_files_missing_problem(len(missing), len(names))
         for index in missing:
             targets[index] = problem
     return ResolvedRows(targets, locator.locate_refusals(refused_names, target_files(targets)), headers)
@@ -315,7 +320,7 @@ class FileLocator:
             real_paths = {*map(self._real_path, paths or files_by_name.get(fold_case(name), []))}
             image_refs = [ref for path in real_paths for ref in refs_by_file.get(path) or refs_by_folder.get(path, [])]
             is_group = any(path in refs_by_folder for path in real_paths)
-            return RowTarget(image_refs, is_group, paths[0] if is_group and len(real_paths) == 1 else None)
+            return RowTarget(image_refs, is_group, paths[0] if is_group and len(real_paths) == 1 else None, paths)
 
         return [resolve(name) for name in names]
 

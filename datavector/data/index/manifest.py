@@ -12,8 +12,8 @@ Without `file`, a row labels all images of a patient or study, identified as in 
     patient,date,label
     4711,2026-01-31,melanoma
 
-In this package, `row_filter` applies `data.filter`, `locate_files` resolves the names, `multilabel` parses findings,
-and `subgroups` reads sex, age and device.
+In this package, `row_rules` applies `data.consent` and `data.select`, `locate_files` resolves the names, `multilabel`
+parses findings, and `subgroups` reads sex, age and device.
 """
 
 from __future__ import annotations
@@ -52,22 +52,23 @@ from datavector.data.index.multilabel import (
     detect_label_format,
     is_finding_column,
 )
-from datavector.data.index.patient_ids import find_patient_ids
-from datavector.data.index.row_filter import (
-    FRAME_NUMBER,
-    READER_COLUMNS,
-    collect_refusals,
-    column_filters,
-    filter_rows,
-    warn_of_unfiltered_consent,
-)
+from datavector.data.index.patient_ids import PATIENT_FOLDER, find_patient_ids
+from datavector.data.index.refusing_patients import RefusingPatients, RefusingRow, find_objectors_rows
+from datavector.data.index.row_filter import FRAME_NUMBER, collect_refusals
+from datavector.data.index.row_rules import READER_COLUMNS, JudgedRows, column_rules, judge_rows, warn_of_unread_consent
 from datavector.data.index.spreadsheet import SNIFF_ROWS, Sheet, cell_text, read_sheets
 from datavector.data.index.study_dates import narrow_to_dates
 from datavector.data.index.study_lookup import SCIENTIFIC_NOTATION
-from datavector.data.index.subgroups import Subgroups, label_column_candidates, make_subgroup_reader
+from datavector.data.index.subgroups import (
+    Subgroups,
+    find_subgroup_columns,
+    label_column_candidates,
+    make_subgroup_reader,
+)
 from datavector.data.input_errors import (
     CONFLICTING_IMAGE_ROWS,
     CONFLICTING_STUDY_ROWS,
+    EMPTY_FILE_CELL,
     FRAME_WITHOUT_FILE,
     HIDDEN_ROW,
     INVALID_FRAME,
@@ -139,7 +140,6 @@ LAYOUTS_TO_CONVERT = (  # public datasets without one row per image: a telltale 
 )
 MAX_NOT_EXPORTED_FRACTION = 0.2  # if more of the listed patients have no files, a drive may be unmounted
 LONG_NUMBER = re.compile(r"\d{16,}")  # spreadsheets keep 15 digits of such a number, and zero the rest
-PATIENT_FOLDER = re.compile(r"(?<![^/\\])patient(?!s[\W\d_]) ?[\w-]+(?=[/\\])", re.IGNORECASE)  # as in CheXpert's paths
 MIN_NAMED_PATIENT_FOLDERS = 10  # fewer folders without a number may be `patient_photos` and `patient_scans`
 
 RecordsWithRows = Sequence[tuple[ImageRecord, Row]]
@@ -181,13 +181,18 @@ def read_manifest(path: Path, options: ManifestOptions, add_note: AddNote = logg
     Args:
         add_note: receives messages about skipped rows and unknown findings.
     """
-    sheet = _find_manifest_sheet(path, options, add_note)
-    location, header, numbered_rows, refused_rows, hidden_rows, columns, label_format = sheet
+    return read_sheet(path, find_manifest_sheet(path, options, add_note), options, add_note)
+
+
+def read_sheet(path: Path, sheet: ManifestSheet, options: ManifestOptions, add_note: AddNote) -> RecordsWithRows:
+    """Do the work of `read_manifest` for the sheet that `find_manifest_sheet` has returned."""
+    location, header, judged, hidden_rows, columns, label_format = sheet
+    numbered_rows = judged.accepted
     root = options.root or path.parent
     read_subgroups = make_subgroup_reader(location, header, options.subgroup_columns)
     collector = LabelCollector(label_format)
     names: Sequence[str] = [row[columns["file"] or columns["study"]] for _, row in numbered_rows]
-    refused_names = [row[columns["file"] or columns["study"]] for _, row in refused_rows]
+    refused_names = [row[columns["file"] or columns["study"]] for _, row in judged.refused]
     try:
         if columns["file"]:
             resolved = resolve_paths(
@@ -204,7 +209,7 @@ def read_manifest(path: Path, options: ManifestOptions, add_note: AddNote = logg
     headers = resolved.folder_headers
     if options.classes.is_case_level or not columns["file"]:
         headers = read_headers(target_files(targets))
-    refusals = collect_refusals(numbered_rows, refused_rows, resolved, columns, headers)
+    refusals = collect_refusals(judged, resolved, columns, headers)
     if options.classes.is_case_level and columns["file"]:
         targets = narrow_to_studies(targets, [cell_text(row, columns["case"]) for _, row in numbered_rows], headers)
     if not columns["file"]:
@@ -213,9 +218,19 @@ def read_manifest(path: Path, options: ManifestOptions, add_note: AddNote = logg
         )
         numbered_rows, names, targets = _drop_not_exported(numbered_rows, names, targets, add_note)
     patients = _patient_ids([row for _, row in numbered_rows], names, targets, columns)
+    objectors_rows = set[int]()
+    if judged.refused:
+        stated = dict(zip(dict(judged.all), _stated_patients([row for _, row in judged.all], columns), strict=True))
+        accepted_files = [
+            (file, stated[number] or patient)
+            for (number, _), target, patient in zip(numbered_rows, targets, patients, strict=True)
+            for file in target_files([target])
+        ]
+        refusals.add_patients(_find_refusing_patients(sheet, stated, accepted_files, resolved.refused))
+        objectors_rows = find_objectors_rows(stated, judged.objections)
     studies = [cell_text(row, columns["case"]) for _, row in numbered_rows]
     rounded_ids = _find_rounded_ids(patients if columns["file"] else [*patients, *names]) | _find_rounded_ids(studies)
-    problems: defaultdict[Problem, list[int]] = defaultdict(list)
+    problems = _check_patient_rows(sheet)
     two_sided_rows = []
     for (row_number, row), name, target, patient, study in zip(
         numbered_rows, names, targets, patients, studies, strict=True
@@ -244,7 +259,8 @@ def read_manifest(path: Path, options: ManifestOptions, add_note: AddNote = logg
             records_or_problem = (
                 CONFLICTING_STUDY_ROWS if isinstance(target, RowTarget) and target.is_group else CONFLICTING_IMAGE_ROWS
             )
-        problems[records_or_problem].append(row_number)
+        if row_number not in objectors_rows:
+            problems[records_or_problem].append(row_number)
     labelled_rows = collector.labelled_rows(location, options, problems, add_note)
     looks_multilabel = bool(columns["reader"] or set(map(normalize_name, header)) & {*NO_FINDING_ALIASES})
     needs_multilabel_hint = looks_multilabel and not options.classes.is_multilabel
@@ -259,6 +275,38 @@ def read_manifest(path: Path, options: ManifestOptions, add_note: AddNote = logg
     _add_patient_notes([] if options.classes.is_case_level else targets, patients, add_note)
     warn_of_both_sides(two_sided_rows, add_note, is_case_level=options.classes.is_case_level)
     return labelled_rows
+
+
+def _find_refusing_patients(
+    sheet: ManifestSheet, stated: Mapping[int, str], accepted: Sequence[tuple[Path, str]], targets: Sequence[RowTarget]
+) -> RefusingPatients:
+    """Raise UnreadableData for an objection whose patient cannot be told.
+
+    Args:
+        stated: each row's patient by the manifest's columns.
+        accepted: as for `RefusingPatients`.
+        targets: of the refusals.
+    """
+    columns = sheet.columns
+    name_column = columns["file"] or columns["study"]
+    rows = [
+        RefusingRow(number, stated[number], cell_text(row, name_column), cell_text(row, columns["case"]), target)
+        for (number, row), target in zip(sheet.rows.refused, targets, strict=True)
+    ]
+    patients = RefusingPatients(accepted, rows)
+    patients.require_known(sheet.location, sheet.rows.objections)
+    return patients
+
+
+def _check_patient_rows(sheet: ManifestSheet) -> defaultdict[Problem, list[int]]:
+    """Find the rows that must not pass their yes on: hidden ones, and those that mark a class in its own column."""
+    problems = defaultdict[Problem, list[int]](list)
+    for number, row in sheet.rows.patient_rows:
+        if number in sheet.hidden_rows:
+            problems[HIDDEN_ROW].append(number)
+        elif any(cell_text(row, column) for column in sheet.label_format.columns):
+            problems[EMPTY_FILE_CELL].append(number)
+    return problems
 
 
 def _drop_not_exported(
@@ -297,15 +345,7 @@ def _patient_ids(
     Neither path nor name is used if the DICOM headers identify the patients of all such rows:
     `datavector.data.index.loader` then fills them in.
     """
-    patients = [cell_text(row, columns["group"]) for row in rows]
-    if columns["lesion"]:
-        lesions = [cell_text(row, columns["lesion"]) for row in rows]
-        patient_by_lesion = {
-            lesion: patient for lesion, patient in zip(lesions, patients, strict=True) if lesion and patient
-        }
-        patients = [
-            patient or patient_by_lesion.get(lesion, lesion) for lesion, patient in zip(lesions, patients, strict=True)
-        ]
+    patients = _stated_patients(rows, columns)
     folders = _patient_folders(names)
     targets_without_patient = {
         index: target
@@ -319,6 +359,13 @@ def _patient_ids(
             for index, patient in enumerate(patients)
         ]
     return patients
+
+
+def _stated_patients(rows: Sequence[Row], columns: Mapping[str, str]) -> list[str]:
+    """Return each row's patient from its column, else that of its lesion, else the lesion, else ""."""
+    pairs = [(cell_text(row, columns["lesion"]), cell_text(row, columns["group"])) for row in rows]
+    patient_by_lesion = {lesion: patient for lesion, patient in pairs if lesion and patient}
+    return [patient or patient_by_lesion.get(lesion, lesion) for lesion, patient in pairs]
 
 
 def _patient_folders(names: Sequence[str]) -> list[str]:
@@ -390,25 +437,33 @@ class ManifestSheet(NamedTuple):
 
     Attributes:
         location: the file and sheet name, for messages.
-        rows, refused_rows: the rows that pass `data.filter`, and the refusals.
         hidden_rows: the numbers of the rows that are hidden in the spreadsheet.
         columns: maps each standard column to its name in the header.
     """
 
     location: str
     header: Sequence[str]
-    rows: NumberedRows
-    refused_rows: NumberedRows
+    rows: JudgedRows
     hidden_rows: Set[int]
     columns: Mapping[str, str]
     label_format: LabelFormat
+
+    def unused_columns(self, options: ManifestOptions) -> list[str]:
+        """Return the columns that are neither standard ones, labels or subgroups, nor in a rule."""
+        used = {
+            *self.columns.values(),
+            *self.label_format.columns,
+            *find_subgroup_columns(self.location, self.header, options.subgroup_columns).values(),
+            *(rule.column for rule in column_rules(options, self.header)),
+        }
+        return [name for name in self.header if name and name not in used]
 
 
 class _NotAManifest(UnreadableData):
     """A sheet lacks a required column or has no rows, so the next sheet should be tried."""
 
 
-def _find_manifest_sheet(path: Path, options: ManifestOptions, add_note: AddNote) -> ManifestSheet:
+def find_manifest_sheet(path: Path, options: ManifestOptions, add_note: AddNote) -> ManifestSheet:
     """Parse the first visible sheet that has the required columns. Other sheets may hold explanations."""
     errors = []
     sheets = read_sheets(path)
@@ -441,7 +496,7 @@ def _find_manifest_sheet(path: Path, options: ManifestOptions, add_note: AddNote
 def _check_guessed_encoding(path: Path, manifest: ManifestSheet, options: ManifestOptions, add_note: AddNote) -> None:
     """Refuse garbled labels that would become classes, and warn of other unknown labels that depend on the encoding."""
     column = manifest.columns["label"]
-    labels = {row[column] for _, row in manifest.rows} if column else {*manifest.label_format.columns}
+    labels = {row[column] for _, row in manifest.rows.accepted} if column else {*manifest.label_format.columns}
     known = {*map(normalize_label, (*options.classes, *options.labels))}
     doubtful = [label for label in labels if not label.isascii() and normalize_label(label) not in known]
     if not options.classes:
@@ -454,17 +509,17 @@ def _parse_sheet(location: str, sheet: Sheet, options: ManifestOptions, add_note
     header, numbered_rows, conflicting_names = _split_header(sheet, options)
     columns = _match_columns(location, header, numbered_rows, options)
     columns |= _patient_columns(header, numbered_rows, columns["group"], options, add_note)
-    filtered = {name for name in header if normalize_name(name) in map(normalize_name, options.filters)}
-    if conflicts := sorted(conflicting_names & {*columns.values(), *filtered}):
+    rules = column_rules(options, header)
+    if conflicts := sorted(conflicting_names & {*columns.values(), *(rule.column for rule in rules)}):
         raise DataError(
             f"{location} has several columns called {conflicts[0]!r}, with different values",
             remedy="give the correct one a unique name",
         )
-    filters = column_filters(options, header)
-    if missing := [column for column in filters if normalize_name(column) not in map(normalize_name, header)]:
+    if missing := [rule.column for rule in rules if not rule.column or rule.column not in header]:
         raise _missing_column_error(location, missing[0], header, options)
-    warn_of_unfiltered_consent(header, filters, add_note)
-    numbered_rows, refused_rows = filter_rows(location, numbered_rows, filters, columns["reader"], add_note)
+    warn_of_unread_consent(header, rules, add_note)
+    judged = judge_rows(location, numbered_rows, rules, columns, add_note)
+    numbered_rows = judged.accepted
     if not numbered_rows:
         raise _NotAManifest(f"{location} lists no image", remedy="add a row file,label for each image")
     label_format: LabelFormat | None
@@ -475,7 +530,7 @@ def _parse_sheet(location: str, sheet: Sheet, options: ManifestOptions, add_note
         label_format = SingleLabelFormat(columns["label"], classes, options)
     if label_format is None:
         raise _missing_column_error(location, "label", header, options)
-    return ManifestSheet(location, header, numbered_rows, refused_rows, sheet.hidden_rows, columns, label_format)
+    return ManifestSheet(location, header, judged, sheet.hidden_rows, columns, label_format)
 
 
 def _split_header(sheet: Sheet, options: ManifestOptions) -> tuple[list[str], NumberedRows, Set[str]]:
@@ -658,9 +713,10 @@ def _missing_column_error(location: str, column: str, header: Sequence[str], opt
     for telltale, problem, remedy in LAYOUTS_TO_CONVERT:
         if column == "file" and telltale in map(normalize_name, header):
             return _NotAManifest(f"{location}, row 1: column 'file' is missing: {problem}", remedy=remedy)
+    settings = {rule.column: rule.setting for rule in column_rules(options, header)}
     remedy = (
-        "add that column, or correct its name in data.filter"
-        if column in options.filters
+        f"add that column, or correct its name in {settings[column]}"
+        if column in settings
         else "begin the manifest with a header row, such as file,label, or map the columns in data.columns, "
         "as in label = 'COLUMN'"
     )

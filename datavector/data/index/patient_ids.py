@@ -8,6 +8,7 @@ A placeholder is an ID that an anonymiser wrote into the files of many people.
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -18,6 +19,7 @@ from datavector.data.io.dicom import DicomInfo
 from datavector.data.io.formats import RASTER_EXTENSIONS, extension
 from datavector.data.records import ImageRecord
 
+PATIENT_FOLDER = re.compile(r"(?<![^/\\])patient(?!s[\W\d_]) ?[\w-]+(?=[/\\])", re.IGNORECASE)  # as in CheXpert's paths
 MIN_PEOPLE_FOR_SHARED_ID = 3  # an ID or folder with this many birth dates is not one patient; two may be a correction
 MIN_PLACEHOLDER_STUDIES = 20  # an ID on most files is a placeholder if it has this many studies
 MAX_NON_PATIENT_FOLDERS = 5  # so few folders, each with several PatientIDs and labels, do not stand for patients

@@ -1,7 +1,4 @@
-"""Apply `data.filter` to a manifest's rows.
-
-A filter may stand for consent. So a row that fails it is a *refusal*: its images are excluded, even if an accepted row
-selects them too. Only a filter on the reader column chooses among the rows of an image.
+"""Exclude the images of a manifest's refusals (see `row_rules`), even if accepted rows list them too.
 
 A refusal is never validated, and has no say in how accepted rows resolve. If it is ambiguous, it covers every image
 that it may mean.
@@ -11,81 +8,48 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from datavector.data.index.locate_files import ResolvedRows, RowTarget, narrow_refusals_to_studies
-from datavector.data.index.multilabel import AddNote, NumberedRows
+from datavector.data.index.multilabel import AddNote
+from datavector.data.index.refusing_patients import RefusingPatients
+from datavector.data.index.row_rules import FILTER, JudgedRows
 from datavector.data.index.spreadsheet import cell_text
 from datavector.data.index.study_dates import Headers, narrow_refusal_to_date, plausible_date_orders
-from datavector.data.input_errors import WarningNote
-from datavector.data.records import SERIES_FILTER_KEY, ImageRecord, ImageRef, ManifestOptions
+from datavector.data.input_errors import OverrideWarning, WarningNote, format_rows
+from datavector.data.records import ImageRecord, ImageRef
 from datavector.errors import DataError
-from datavector.labels import LABEL_SEPARATOR
 from datavector.utils.console import format_count, format_list
-from datavector.utils.names import normalize_label, normalize_name
 
-READER_COLUMNS = ("reader", "rad_id")
+MAX_OBJECTION_FRACTION = 0.2  # of the images; an ID with more is probably a placeholder, such as `unknown`
+MOVE_FILTER = (
+    "If the column records consent, move it from data.filter to data.consent; if it only chooses rows, to data.select."
+)
 FRAME_NUMBER = re.compile(r"0*[1-9][0-9]{0,8}")
-
-
-def column_filters(options: ManifestOptions, header: Sequence[str] = ()) -> dict[str, str]:
-    """Return the filters that need a column. A case's series is found in DICOM headers, unless a column has it."""
-    dicom_keys = {normalize_name(SERIES_FILTER_KEY)} if options.classes.is_case_level else set()
-    dicom_keys -= set(map(normalize_name, header))
-    return {column: value for column, value in options.filters.items() if normalize_name(column) not in dicom_keys}
-
-
-def warn_of_unfiltered_consent(header: Iterable[str], filters: Iterable[str], add_note: AddNote) -> None:
-    """Warn of each column without a filter whose name suggests consent, but not the date of one."""
-    filtered = {*map(normalize_name, filters)}
-    for column in header:
-        name = normalize_name(column)
-        if "consent" in name and "date" not in name and name not in filtered:
-            advice = "If it records refusals, name it in data.filter, with the value of the rows that may be used."
-            add_note(WarningNote(f"The column {column!r} excludes nobody, because it has no filter. {advice}"))
-
-
-def filter_rows(
-    location: str, rows: NumberedRows, filters: Mapping[str, str], reader_column: str, add_note: AddNote
-) -> tuple[NumberedRows, NumberedRows]:
-    """Return the accepted rows and the refusals. A row that fails only the filter on `reader_column` is neither."""
-    if not rows:
-        return [], []
-    header_names = {normalize_name(name): name for name in reversed([*rows[0][1]])}
-    accepted = rows
-    refused_numbers = set[int]()
-    for column, value in filters.items():
-        name = header_names[normalize_name(column)]
-        allowed = {normalize_label(part) for part in value.split(LABEL_SEPARATOR)}
-        failing_numbers = {number for number, row in rows if normalize_label(row[name]) not in allowed}
-        if name != reader_column:
-            refused_numbers |= failing_numbers
-        matching = [(number, row) for number, row in accepted if number not in failing_numbers]
-        if not matching:
-            raise DataError(
-                f"{location} has no row whose {column!r} is {value!r}",
-                remedy="write a value of that column in data.filter, or several with | between them",
-            )
-        if left_out_count := len(accepted) - len(matching):
-            add_note(f"{format_count(left_out_count, 'row')} left out, whose {column!r} is not {value!r}.")
-        accepted = matching
-    return accepted, [(number, row) for number, row in rows if number in refused_numbers]
 
 
 class Refusals:
     """The images that refusals cover, and the accepted rows that have lost images to them."""
 
-    def __init__(self) -> None:
+    def __init__(self, rows: JudgedRows) -> None:
+        self._judged = rows
         self._rows = defaultdict[Path, dict[int, list[int]]](dict)  # by file and frame; frame 0 is the whole file
-        self._excluded = set[ImageRef]()
-        self._conflicts = set[tuple[int, int]]()
+        self._listed = set[ImageRef]()
+        self._excluded = defaultdict[int, dict[ImageRef, list[int]]](dict)  # by refusal: images, with their rows
+        self._filtered_patients: Mapping[int, set[Path]] = {}
 
     def add(self, row_number: int, target: RowTarget, frame_cell: str) -> None:
         """Add a refusal. It covers whole files, unless it names one file and a valid frame."""
         frame = int(frame_cell) if FRAME_NUMBER.fullmatch(frame_cell) and not target.is_group else 0
         for path in {path for path, _ in target.image_refs}:
             self._rows[path].setdefault(frame, []).append(row_number)
+
+    def add_patients(self, patients: RefusingPatients) -> None:
+        """Extend each objection to its patient's files. Those of a patient who fails `data.filter` get a warning."""
+        for number, files in patients.files_by_row(self._judged.objections).items():
+            self.add(number, RowTarget([(file, 0) for file in files], is_group=True), "")
+        self._filtered_patients = patients.files_by_row(filter(self._fails_filter, self._judged.broken_rules))
 
     def rows_against(self, record: ImageRecord) -> list[int]:
         """Return the row numbers of the refusals that cover a record's image, or a part of it."""
@@ -97,28 +61,74 @@ class Refusals:
         """Return the records of an accepted row that no refusal covers, and remember the others for `report`."""
         kept = []
         for record in records:
+            image = record.path, record.frame
+            self._listed.add(image)
             if refusing_rows := self.rows_against(record):
-                self._excluded.add((record.path, record.frame))
-                self._conflicts.add((min(refusing_rows), row_number))
+                objections = [number for number in refusing_rows if number in self._judged.objections]
+                self._excluded[min(objections or refusing_rows)].setdefault(image, []).append(row_number)
             else:
                 kept.append(record)
         return kept
 
     def report(self, location: str, add_note: AddNote, *, has_images_left: bool) -> None:
-        """Warn of the images that `apply` has excluded, or raise DataError if there are no others."""
-        if not self._conflicts:
-            return
-        pairs = format_list([f"row {refusal} overrides row {row}" for refusal, row in sorted(self._conflicts)])
-        reason = f"because a row that fails data.filter wins over one that passes: {pairs}"
-        remedy = "remove the failing row if it is outdated, or let each row name only its own files"
-        if not has_images_left:
-            raise DataError(f"{location} has no image left, {reason}", remedy=remedy)
-        image_count = format_count(len(self._excluded), "image")
-        add_note(WarningNote(f"{image_count} excluded, {reason}. If that is not intended, {remedy}."))
+        """Tell what `apply` has excluded. Raise DataError if that is everything, or too much for one patient."""
+        objections = self._excluded.keys() & self._judged.objections
+        filtered = {*filter(self._fails_filter, self._excluded)}
+        unanswered = self._excluded.keys() - objections - filtered
+        self._require_plausible(location, objections)
+        notes = []
+        if objections:
+            notes.append(self._describe(objections, "the patient refuses consent in another row"))
+        if unanswered:
+            text = self._describe(unanswered, f"another row has no answer in {self._columns(unanswered)}")
+            notes.append(WarningNote(f"{text} Fill in the answer, or remove that row."))
+        if filtered:
+            reason = f"a row that fails data.filter on {self._columns(filtered)} wins over one that passes"
+            notes.append(OverrideWarning(f"{self._describe(filtered, reason)} {MOVE_FILTER}"))
+        if notes and not has_images_left:
+            raise DataError(
+                f"{location} has no image left: {' '.join(notes).removesuffix('.')}",
+                remedy="remove a failing row if it is outdated, or let each row name only its own files",
+            )
+        for note in notes:
+            add_note(note)
+        self._warn_of_both_answers(add_note)
+
+    def _require_plausible(self, location: str, objections: Iterable[int]) -> None:
+        total = len(self._listed) + len(self._judged.objections)  # each objection stands for an image of its own
+        for number in sorted(objections):
+            count = len(self._excluded[number])
+            if count > MAX_OBJECTION_FRACTION * total:
+                raise DataError(
+                    f"{location}, row {number}: this refusal would exclude {format_count(count, 'image')} of other "
+                    "rows, over a fifth of all, so its patient ID may stand for many people",
+                    remedy="give each patient an ID of their own; if it is one patient, refuse in all of their rows",
+                )
+
+    def _warn_of_both_answers(self, add_note: AddNote) -> None:
+        kept_files = {path for path, _ in self._listed.difference(*self._excluded.values())}
+        with_kept_files = {number for number, files in self._filtered_patients.items() if files & kept_files}
+        if numbers := sorted(with_kept_files - self._excluded.keys()):  # the others have their warning
+            subject = format_count(len(numbers), "patient fails", "patients fail")
+            rows = format_rows([f"row {number}" for number in numbers])
+            text = f"{subject} data.filter on {self._columns(numbers)} ({rows}), but their other images are used."
+            add_note(WarningNote(f"{text} {MOVE_FILTER}"))
+
+    def _fails_filter(self, number: int) -> bool:
+        return self._judged.broken_rules[number].setting == FILTER
+
+    def _columns(self, numbers: Iterable[int]) -> str:
+        return format_list(sorted({repr(self._judged.broken_rules[number].column) for number in numbers}))
+
+    def _describe(self, numbers: set[int], reason: str) -> str:
+        count = format_count(sum(len(self._excluded[number]) for number in numbers), "image")
+        pairs = {(number, row) for number in numbers for rows in self._excluded[number].values() for row in rows}
+        overrides = format_rows([f"row {number} overrides row {row}" for number, row in sorted(pairs)])
+        return f"{count} excluded, because {reason}: {overrides}."
 
 
 def collect_refusals(
-    accepted: NumberedRows, refused: NumberedRows, resolved: ResolvedRows, columns: Mapping[str, str], headers: Headers
+    rows: JudgedRows, resolved: ResolvedRows, columns: Mapping[str, str], headers: Headers
 ) -> Refusals:
     """Limit each refusal to its study, day or frame. One that names only a patient covers that patient's rows.
 
@@ -126,7 +136,9 @@ def collect_refusals(
         resolved: the rows' images, before studies or dates have narrowed them.
         columns: maps each standard column to its name in the header.
     """
-    refusals = Refusals()
+    refusals = Refusals(rows)
+    accepted = rows.accepted
+    refused = rows.refused
     if not refused:
         return refusals
     name_column = columns["file"] or columns["study"]

@@ -13,10 +13,9 @@ import csv
 import io
 import os
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import chain
 from pathlib import Path
-from typing import Any
 
 from datavector.data.index.case_grouping import group_into_cases, require_series
 from datavector.data.index.dicom_headers import list_usable_images, read_headers
@@ -24,12 +23,23 @@ from datavector.data.index.group_columns import separate_studies
 from datavector.data.index.image_folder import list_candidate_files
 from datavector.data.index.label_spelling import Spellings
 from datavector.data.index.locate_files import FileLocator, RowTarget
-from datavector.data.index.row_filter import READER_COLUMNS, Refusals, warn_of_unfiltered_consent
+from datavector.data.index.multilabel import AddNote, NumberedRows
+from datavector.data.index.refusing_patients import RefusingPatients, RefusingRow, find_objectors_rows, patient_key
+from datavector.data.index.row_filter import Refusals
+from datavector.data.index.row_rules import (
+    READER_COLUMNS,
+    JudgedRows,
+    column_rules,
+    describe_consent,
+    judge_rows,
+    requested_series,
+    warn_of_unread_consent,
+)
 from datavector.data.index.spreadsheet import require_manifest_size
+from datavector.data.input_errors import UNKNOWN_OBJECTOR, format_rows, raise_row_problems
 from datavector.data.records import (
     AMBIGUOUS_PATIENT_SUFFIX,
     OTHER_LABELS_KEY,
-    SERIES_FILTER_KEY,
     SPLIT_ALIASES,
     ImageRecord,
     ManifestOptions,
@@ -41,70 +51,62 @@ from datavector.utils.names import MISSING_VALUES, normalize_name, without_zero_
 
 REQUIRED_COLUMNS = ("file", "label", "patient")
 OPTIONAL_COLUMNS = ("split", "frame", "study")
-MAX_ROWS_IN_MESSAGE = 5
-
-RawRow = Mapping[Any, Any]
-"""A row's cells, by the manifest's column names."""
 
 
-def read_strict_manifest(path: Path, options: ManifestOptions, add_note: Callable[[str], None]) -> list[ImageRecord]:
+def read_strict_manifest(
+    path: Path, options: ManifestOptions, add_note: AddNote, tell_consent: AddNote = lambda _: None
+) -> list[ImageRecord]:
     """Read the sorted records of a manifest whose rows must not depend on each other.
 
     Args:
         options: must have the classes. The options for uncertain, blank and annotated findings are ignored, because
             each row lists exactly what is known.
         add_note: receives a message about skipped rows.
+        tell_consent: receives the line that says how consent was read.
     Raises:
         UnreadableData, DataError: the manifest or one of its rows is ambiguous. The message has the row numbers.
     """
     header, names, rows = _read_csv(path, options)
     root = options.root or path.parent
-    filters = _column_filters(options)
-    warn_of_unfiltered_consent(header, filters, add_note)
-    reader_columns = {normalize_name(options.columns.get("reader", name)) for name in READER_COLUMNS}
+    rules = column_rules(options, header)
+    warn_of_unread_consent(header, rules, add_note)
+    reader_names = {normalize_name(options.columns.get("reader", name)) for name in READER_COLUMNS}
+    reader = next((rule.column for rule in rules if normalize_name(rule.column) in reader_names), "")
+    judged = judge_rows(str(path), rows, rules, {**names, "group": names["patient"], "reader": reader}, lambda _: None)
+    cells = {number: _standard_cells(row, names) for number, row in rows}
+    objectors_rows = find_objectors_rows({number: row["patient"] for number, row in cells.items()}, judged.objections)
     records_by_row = dict[int, list[ImageRecord]]()
-    refused_rows = dict[int, Mapping[str, str]]()
     problems = dict[str, list[str]]()
-    skipped_count = 0
-    for number, row in enumerate(rows, 2):
-        cells = {standard_name: row.get(header_name, "").strip() for standard_name, header_name in names.items()}
-        cells = {
-            standard_name: "" if value.lower() in MISSING_VALUES else value for standard_name, value in cells.items()
-        }
-        if failed_columns := {
-            normalize_name(column)
-            for column, accepted in filters.items()
-            if row[column].strip() not in accepted.split(LABEL_SEPARATOR)
-        }:
-            skipped_count += 1
-            if failed_columns - reader_columns:
-                refused_rows[number] = cells
-            continue
+    skipped_count = len(rows) - len(judged.accepted) - len(judged.patient_rows)
+    for number, _ in judged.accepted:
         try:
-            row_records = _row_records(cells, root / cells["file"], options)
+            row_records = _row_records(cells[number], root / cells[number]["file"], options)
         except ValueError as error:
-            problems.setdefault(str(error), []).append(str(number))
+            if number not in objectors_rows:
+                problems.setdefault(str(error), []).append(str(number))
             continue
         records_by_row[number] = row_records
         if not row_records:
             skipped_count += 1
     for problem, row_numbers in problems.items():
         raise DataError(
-            f"{path}, row {format_list(row_numbers, MAX_ROWS_IN_MESSAGE)}: {problem}",
+            f"{path}, row {format_rows(row_numbers)}: {problem}",
             remedy="correct the manifest; the header is row 1",
         )
-    refusals = _collect_refusals(path, records_by_row, refused_rows, FileLocator(root, options.classes))
+    refusals = _collect_refusals(path, records_by_row, judged, cells, FileLocator(root, options.classes))
     records = [record for number, images in records_by_row.items() for record in refusals.apply(number, images)]
     refusals.report(str(path), add_note, has_images_left=bool(records))
     if not records:
         raise DataError(f"{path} has no usable row", remedy="give a manifest with images outside the test split")
     if skipped_count:
         add_note(f"{format_count(skipped_count, 'row')} left out.")
+    used_columns = {"", *names.values(), *(rule.column for rule in rules)}
+    tell_consent(describe_consent(rules, records, [name for name in header if name not in used_columns]))
     if options.classes.is_case_level:
         patients = defaultdict[str, list[ImageRecord]](list)
         for record in records:
             patients[record.group].append(record)
-        series = options.filters.get(SERIES_FILTER_KEY, "")
+        series = requested_series(options)
         max_images = options.classes.max_images
         separated = [separate_studies(images, lambda _: None) for images in patients.values()]
         records = [
@@ -114,24 +116,34 @@ def read_strict_manifest(path: Path, options: ManifestOptions, add_note: Callabl
     return sorted(records)
 
 
+def _standard_cells(row: Mapping[str, str], names: Mapping[str, str]) -> dict[str, str]:
+    cells = {standard_name: row.get(header_name, "") for standard_name, header_name in names.items()}
+    return {standard_name: "" if value.lower() in MISSING_VALUES else value for standard_name, value in cells.items()}
+
+
 def _collect_refusals(
     path: Path,
     records_by_row: Mapping[int, Sequence[ImageRecord]],
-    refused_rows: Mapping[int, Mapping[str, str]],
+    judged: JudgedRows,
+    cells_by_row: Mapping[int, Mapping[str, str]],
     locator: FileLocator,
 ) -> Refusals:
-    """Find the images that each refusal covers. One without a file covers all of its patient's.
+    """Find the images that each refusal covers. An objection, or one without a file, covers all its patient's.
 
     Raises:
         DataError: a refusal covers another patient's image. Excluding it would let one patient influence another.
+        UnreadableData: an objection names no patient.
     """
+    if anonymous := sorted(number for number in judged.objections if not cells_by_row[number]["patient"]):
+        raise_row_problems(str(path), {UNKNOWN_OBJECTOR: anonymous})
+    refused_rows = {number: cells_by_row[number] for number, _ in judged.refused}
     files_by_patient = defaultdict[str, set[Path]](set)
     for record in chain.from_iterable(records_by_row.values()):
         files_by_patient[record.group].add(record.path)
     patients = {number: without_zero_decimals(cells["patient"]) for number, cells in refused_rows.items()}
     names = [cells["file"] for cells in refused_rows.values()]
     targets = locator.locate_refusals(names, set().union(*files_by_patient.values()))
-    refusals = Refusals()
+    refusals = Refusals(judged)
     for (number, cells), target in zip(refused_rows.items(), targets, strict=True):
         patient_files = files_by_patient[patients[number]]
         covered = target
@@ -140,18 +152,30 @@ def _collect_refusals(
         elif patients[number] and not locator.find(cells["file"]):  # a missing file is not another patient's namesake
             covered = target._replace(image_refs=[ref for ref in target.image_refs if ref[0] in patient_files])
         refusals.add(number, covered, cells["frame"])
+    refusing_patients = RefusingPatients(
+        [(file, patient) for patient, files in files_by_patient.items() for file in files],
+        [RefusingRow(number, patient, "", "", RowTarget(())) for number, patient in patients.items() if patient],
+    )
+    refusing_patients.require_known(str(path), judged.objections)
+    refusals.add_patients(refusing_patients)
+
+    def is_own(refusal: int, record: ImageRecord) -> bool:
+        if refusal in judged.objections:
+            return patient_key(patients[refusal]) == patient_key(record.group)
+        return patients[refusal] == record.group
+
     for number, records in records_by_row.items():
         for record in records:
-            if other_rows := [row for row in refusals.rows_against(record) if patients[row] != record.group]:
+            if other_rows := [row for row in refusals.rows_against(record) if not is_own(row, record)]:
                 raise DataError(
-                    f"{path}, row {other_rows[0]} fails data.filter, and row {number} lists the same image for "
-                    "another patient",
+                    f"{path}, row {other_rows[0]} fails {judged.broken_rules[other_rows[0]]}, and row {number} lists "
+                    "the same image for another patient",
                     remedy="give both rows the same patient, or correct their files; the header is row 1",
                 )
     return refusals
 
 
-def _read_csv(path: Path, options: ManifestOptions) -> tuple[Sequence[str], Mapping[str, str], Sequence[RawRow]]:
+def _read_csv(path: Path, options: ManifestOptions) -> tuple[Sequence[str], Mapping[str, str], NumberedRows]:
     """Return the header, each standard column's name in it, and the rows. Only the header determines the delimiter."""
     remedy = "let `datavector check IMAGES --write-manifest images.csv` write the manifest, and check its columns"
     if path.suffix.lower() != ".csv" or not path.is_file():
@@ -165,25 +189,17 @@ def _read_csv(path: Path, options: ManifestOptions) -> tuple[Sequence[str], Mapp
     try:
         reader = csv.DictReader(io.StringIO(text, newline=""), delimiter=max(",;\t", key=header_line.count), restval="")
         header = reader.fieldnames or ()
-        rows = [*reader]
+        rows = [(number, {name: row[name].strip() for name in header}) for number, row in enumerate(reader, 2)]
     except csv.Error as error:
         raise UnreadableData(f"{path} is not valid CSV ({error})", remedy=remedy) from error
     names = {name: options.columns.get(name, name) for name in (*REQUIRED_COLUMNS, *OPTIONAL_COLUMNS)}
-    required = [*(names[name] for name in REQUIRED_COLUMNS), *options.columns.values(), *_column_filters(options)]
+    required = [*(names[name] for name in REQUIRED_COLUMNS), *options.columns.values()]
+    required += [rule.column for rule in column_rules(options, header)]
     if missing := [name for name in dict.fromkeys(required) if header.count(name) != 1]:
         raise DataError(
             f"{path} needs one column {format_list(missing)}", remedy=f"{remedy}; data.columns has other names"
         )
     return header, names, rows
-
-
-def _column_filters(options: ManifestOptions) -> Mapping[str, str]:
-    """Return the filters that apply to columns. For case-level labels, the series filter applies to DICOM headers."""
-    return {
-        column: accepted
-        for column, accepted in options.filters.items()
-        if not (options.classes.is_case_level and column == SERIES_FILTER_KEY)
-    }
 
 
 def _row_records(cells: Mapping[str, str], path: Path, options: ManifestOptions) -> list[ImageRecord]:

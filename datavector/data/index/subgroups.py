@@ -30,10 +30,8 @@ Subgroups = Mapping[str, str]
 """A patient's subgroup attributes, such as {"sex": "female"}; "" for unknown ones."""
 
 
-def make_subgroup_reader(
-    location: str, header: Sequence[str], names: Sequence[str]
-) -> Callable[[Mapping[str, str]], Subgroups]:
-    """Find a manifest's subgroup columns, and return a function that reads them from a row.
+def find_subgroup_columns(location: str, header: Sequence[str], names: Sequence[str]) -> dict[str, str]:
+    """Map each subgroup attribute to its column.
 
     Args:
         location: the manifest's name for messages.
@@ -63,6 +61,14 @@ def make_subgroup_reader(
                 f"{location} has no column {name!r}",
                 remedy=f"give one of its columns: {', '.join(filter(None, header))}",
             )
+    return columns
+
+
+def make_subgroup_reader(
+    location: str, header: Sequence[str], names: Sequence[str]
+) -> Callable[[Mapping[str, str]], Subgroups]:
+    """Return a function that reads the columns of `find_subgroup_columns` from a row."""
+    columns = find_subgroup_columns(location, header, names)
 
     @cache
     def parse_values(values: tuple[str, ...]) -> Subgroups:
@@ -82,6 +88,7 @@ def label_column_candidates(header: Sequence[str], columns: Mapping[str, str], o
     attributes = (*options.subgroup_columns, *SUBGROUP_COLUMN_ALIASES["sex"], *SUBGROUP_COLUMN_ALIASES["age"])
     excluded = {*map(normalize_name, attributes), *filter(ORIGIN_COLUMN.fullmatch, map(normalize_name, header))}
     excluded -= {*map(normalize_name, (*options.classes, *options.labels))}
+    excluded |= {*map(normalize_name, options.consent)}
     return [name for name in header if name and name not in columns.values() and normalize_name(name) not in excluded]
 
 

@@ -16,8 +16,14 @@ from datavector.artifacts.reference_images import MIN_REFERENCE_IMAGES
 from datavector.data import ImageDataset, ImageRecord, ManifestOptions
 from datavector.data.index.label_spelling import Spellings
 from datavector.data.index.loader import is_image_folder
-from datavector.data.index.row_filter import column_filters
-from datavector.data.records import MIN_TEST_PATIENTS_PER_CLASS, OTHER_LABELS_KEY, count_classes, patient_keys
+from datavector.data.index.row_rules import column_rules, requested_series
+from datavector.data.records import (
+    MIN_TEST_PATIENTS_PER_CLASS,
+    OTHER_LABELS_KEY,
+    SERIES_FILTER_KEY,
+    count_classes,
+    patient_keys,
+)
 from datavector.errors import DataError, UsageError
 from datavector.labels import Classes
 from datavector.simulation.inputs.deal import deal_patients, patient_id
@@ -153,6 +159,8 @@ def prefix_data_errors(owner: str) -> Iterator[None]:
 
 def _read(source: Path, options: ManifestOptions) -> ImageDataset:
     images = ImageDataset.read(source, options)
+    if options.consent:
+        print_line(f"{source}: {images.consent}")
     for note in images.notes:
         print_line(f"{source}: {note}")
     return images
@@ -160,11 +168,11 @@ def _read(source: Path, options: ManifestOptions) -> ImageDataset:
 
 def _read_shared(source: Path, hospital_column: str | None, options: ManifestOptions) -> list[ImageRecord]:
     """Read the test set or the aggregator's images, with their hospital column if they have one."""
-    # The filters are meant for the hospitals' manifests. A shared folder is often a public data set.
-    if is_image_folder(source) and (dropped := column_filters(options)):
-        print_line(f"{source}: data.filter on {format_list([*map(repr, dropped)])} is not applied without a manifest.")
-        filters = {name: value for name, value in options.filters.items() if name not in dropped}
-        options = replace(options, filters=filters)
+    # The rules for rows are meant for the hospitals' manifests. A shared folder is often a public data set.
+    if is_image_folder(source) and (dropped := column_rules(options)):
+        print_line(f"{source}: {format_list([*map(str, dropped)])} is not applied without a manifest.")
+        series = requested_series(options)
+        options = replace(options, consent={}, filters={}, select={SERIES_FILTER_KEY: series} if series else {})
     try:
         return [*_read(source, replace(options, subgroup_columns=(hospital_column or HOSPITAL_COLUMN,)))]
     except UsageError:  # it need not name hospitals; any other error comes again

@@ -234,7 +234,7 @@ def test_multilabel_findings_are_counted_and_manifest_reads_back(tmp_path, capsy
     training = TrainSettings(device="cpu", batch_size=4)
     assert run_check(Data(path=path), training, is_multilabel=True).verdict == "failed"
     assert "20 images with uncertain findings (-1), and their meaning is not configured" in capsys.readouterr().out
-    data = Data(path=path, uncertain="unknown", filter={"Frontal/Lateral": "Frontal"})
+    data = Data(path=path, uncertain="unknown", select={"Frontal/Lateral": "Frontal"})
     result = run_check(data, training, is_multilabel=True, page=page, table=exported)
     assert result.verdict == "passed with warnings"
     output = capsys.readouterr().out

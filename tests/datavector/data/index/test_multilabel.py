@@ -44,7 +44,7 @@ def test_chexpert_layout_gives_findings_from_columns_and_patients_from_paths(tmp
     options = replace(
         OPTIONS,
         labels={"Pleural Effusion": "effusion"},
-        filters={"Frontal/Lateral": "frontal"},
+        select={"Frontal/Lateral": "frontal"},
         uncertain="unknown",
         blank="unknown",
     )

@@ -1,0 +1,143 @@
+"""Find the patient of each refusal, and that patient's accepted files. `refusals` then excludes them, or warns.
+
+An accepted file has the one ID that the split gives it. A refusal has every ID that it may mean, in any spelling.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence, Set
+from functools import cache
+from itertools import chain
+from pathlib import Path
+from typing import NamedTuple
+from unicodedata import normalize
+
+from datavector.data.index.dicom_headers import read_headers
+from datavector.data.index.image_folder import list_candidate_files
+from datavector.data.index.locate_files import RowTarget
+from datavector.data.index.patient_ids import PATIENT_FOLDER, find_owners
+from datavector.data.index.study_lookup import SCIENTIFIC_NOTATION
+from datavector.data.input_errors import ROUNDED_ID, UNKNOWN_OBJECTOR, Problem, raise_row_problems
+from datavector.data.io.dicom import hash_identifier
+from datavector.data.io.formats import RASTER_EXTENSIONS, VIDEO_EXTENSIONS, VOLUME_EXTENSIONS, extension
+from datavector.utils.names import normalize_patient_id
+
+HEADERLESS_EXTENSIONS = (*RASTER_EXTENSIONS, *VIDEO_EXTENSIONS, *VOLUME_EXTENSIONS)
+
+
+class RefusingRow(NamedTuple):
+    """What a refusal says of its patient. `name` is its cell for the file or study; any cell may be empty."""
+
+    number: int
+    patient: str
+    name: str
+    study: str
+    target: RowTarget
+
+
+def patient_key(patient: str) -> str:
+    """Return what all spellings of an ID have in common, as `DicomInfo.normalized_patient` does; "" for no ID."""
+    return patient and hash_identifier(normalize_patient_id(normalize("NFKC", patient)) or "0")
+
+
+def find_objectors_rows(patients: Mapping[int, str], objections: Set[int]) -> set[int]:
+    """Return all rows of the patients who object. They need not be valid: their files may be deleted already."""
+    objectors = {patient_key(patients[number]) for number in objections} - {""}
+    return {number for number, patient in patients.items() if objectors and patient_key(patient) in objectors}
+
+
+class RefusingPatients:
+    """Links refusals to accepted files. It opens no file if the manifest names all patients.
+
+    Args:
+        accepted: each accepted file, with its patient by the manifest; "" if that is left to the DICOM header.
+    """
+
+    def __init__(self, accepted: Sequence[tuple[Path, str]], rows: Sequence[RefusingRow]) -> None:
+        self._rows = rows
+        needs_headers = not (all(patient for _, patient in accepted) and all(row.patient for row in rows))
+        list_files = cache(_list_files)  # many rows may name one folder
+        self._row_files = {
+            row.number: {path for path, _ in row.target.image_refs}.union(*map(list_files, row.target.paths))
+            for row in rows
+            if needs_headers
+        }
+        files = chain((path for path, _ in accepted), *self._row_files.values())
+        self._headers = read_headers(files) if needs_headers else {}
+        self._owners = find_owners(self._headers)
+        self._has_ids_from_headers = any(path in self._owners and not patient for path, patient in accepted)
+
+        # The split gives a file without a patient that of the listed files with the same ID in their headers.
+        self._listed_keys = defaultdict[Path | str, set[str]](set)  # by file, and by the keys of its header
+        for path, patient in accepted:
+            for link in (path, *self._header_keys(path)) if patient and needs_headers else ():
+                self._listed_keys[link].add(patient_key(patient))
+        self._files_by_key = defaultdict[str, set[Path]](set)
+        for path, patient in accepted:
+            for key in [patient_key(patient)] if patient else self._inferred_keys(path):
+                self._files_by_key[key].add(path)
+
+    def files_by_row(self, numbers: Iterable[int]) -> Mapping[int, set[Path]]:
+        """Return the accepted files of these refusals' patients, each under the patient's first such row."""
+        wanted = set(numbers)
+        first_rows = dict[str, int]()
+        for row in self._rows:
+            for key in self._keys(row) if row.number in wanted else ():
+                first_rows.setdefault(key, row.number)
+        files = defaultdict[int, set[Path]](set)
+        for key in first_rows.keys() & self._files_by_key.keys():
+            files[first_rows[key]] |= self._files_by_key[key]
+        return files
+
+    def require_known(self, location: str, objections: Set[int]) -> None:
+        """Raise UnreadableData if the patient of an objection cannot be told."""
+        problems = defaultdict[Problem, list[int]](list)
+        for row in self._rows:
+            if row.number not in objections:
+                continue
+            if SCIENTIFIC_NOTATION.fullmatch(row.patient):
+                problems[ROUNDED_ID].append(row.number)
+            elif not (row.patient or self._is_traceable(row)):
+                problems[UNKNOWN_OBJECTOR].append(row.number)
+        raise_row_problems(location, problems)
+
+    def _is_traceable(self, row: RefusingRow) -> bool:
+        """Whether a row names a file, which can be read if the patients' IDs come from the files."""
+        files = self._row_files[row.number]
+        is_legible = any(path in self._headers or extension(path.name) in HEADERLESS_EXTENSIONS for path in files)
+        return bool(row.name) and (is_legible or not self._has_ids_from_headers)
+
+    def _keys(self, row: RefusingRow) -> set[str]:
+        keys = {*map(patient_key, (row.patient, *PATIENT_FOLDER.findall(row.name)))} - {""}
+        for path in self._files_of_study(row):
+            if not row.patient:
+                keys |= self._inferred_keys(path)
+            elif self._has_ids_from_headers:
+                keys |= self._header_keys(path)
+        return keys
+
+    def _files_of_study(self, row: RefusingRow) -> set[Path]:
+        """A folder may hold the studies of many patients, of which the row names one."""
+        files = self._row_files.get(row.number, set())
+        names = {row.study, hash_identifier(row.study)} - {""}
+        headers = {path: self._headers[path] for path in files if path in self._headers}
+        return {path for path, header in headers.items() if names & {header.study, header.accession}} or files
+
+    def _inferred_keys(self, path: Path) -> set[str]:
+        keys = self._header_keys(path)
+        return keys.union(*(self._listed_keys.get(link, ()) for link in (path, *keys)))
+
+    def _header_keys(self, path: Path) -> set[str]:
+        """The hashed ID, as `check --write-manifest` writes it, and the PatientID itself."""
+        owner = self._owners.get(path)
+        if owner is None:
+            return set()
+        return {patient_key(owner.name), self._headers[path].normalized_patient if owner.is_patient else ""} - {""}
+
+
+def _list_files(path: Path) -> Sequence[Path]:
+    try:
+        return list_candidate_files(path) if path.is_dir() else [path]
+    except OSError:  # `require_known` reports it
+        return ()
