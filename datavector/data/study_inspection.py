@@ -106,12 +106,14 @@ def find_scouts_and_screens(headers: Headers) -> dict[Path, str]:
     }
     for file, header in headers.items():
         is_cross_sectional = header.modality in CROSS_SECTIONAL
+        # Only for CT must ImageType tell a slice from a localizer. A description, as "Skeletal Survey", is free text.
+        is_ct_slice = header.modality == "CT" and "AXIAL" in map(str.strip, header.image_type.split("\\"))
         if header.kind in (SCOUT_KIND, SCREEN_KIND):
             kinds[file] = header.kind
         elif header.kind == CAPTURE_KIND:
             if "SCREEN" in header.image_type or (is_cross_sectional and not header.normal):
                 kinds[file] = SCREEN_KIND
-        elif is_cross_sectional and LOCALIZER.search(header.description):
+        elif is_cross_sectional and not is_ct_slice and LOCALIZER.search(header.description):
             kinds[file] = SCOUT_KIND
     return kinds
 

@@ -443,10 +443,10 @@ def _read_frame(path: Path, frame: int, reserve: Callable[[int], None], header: 
     from pydicom.pixels.utils import pixel_array
 
     # Of a multi-frame file with a preamble, only the wanted frame is read. Any other file is parsed completely, because
-    # pydicom then tolerates more encoding errors.
-    path_or_dataset = (
-        path if frames > 1 and header.preamble else _ensure_transfer_syntax(path, _pydicom().dcmread(path, force=True))
-    )
+    # pydicom then tolerates more encoding errors. So is a deflated one, which is compressed as a whole.
+    is_deflated = header.file_meta.get("TransferSyntaxUID") == _pydicom().uid.DeflatedExplicitVRLittleEndian
+    can_seek_frame = frames > 1 and header.preamble and not is_deflated
+    path_or_dataset = path if can_seek_frame else _ensure_transfer_syntax(path, _pydicom().dcmread(path, force=True))
     try:
         with path.open("rb") as file:  # `path` may be an upload held in memory, which pydicom cannot open itself
             return header, pixel_array(file if path_or_dataset is path else path_or_dataset, index=index)

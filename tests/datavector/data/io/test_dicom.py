@@ -17,6 +17,7 @@ from pydicom.dataset import Dataset
 from pydicom.sequence import Sequence
 
 from datavector.artifacts.base_model import Input
+from datavector.data import inspect_files
 from datavector.data.decode import decode
 from datavector.data.io.dicom import is_dicom, read_dicom_info, read_values
 from datavector.errors import UnreadableData
@@ -384,3 +385,20 @@ def test_negative_rescale_slope_inverts_greyscale(tmp_path: Path) -> None:
     plain = decode(write_dicom(tmp_path / "plain", ramp), GREY)
     inverted = decode(write_dicom(tmp_path / "inverted", ramp, RescaleSlope=-1, RescaleIntercept=255), GREY)
     np.testing.assert_array_equal(inverted, 255 - plain)
+
+
+def test_frames_of_a_deflated_file_decode(tmp_path):
+    dataset = pydicom.dcmread(write_dicom(tmp_path / "plain.dcm", np.stack([RAMP, RAMP.T])))
+    dataset.file_meta.TransferSyntaxUID = pydicom.uid.DeflatedExplicitVRLittleEndian
+    dataset.save_as(tmp_path / "deflated.dcm", enforce_file_format=True)
+    assert np.array_equal(read_values(tmp_path / "deflated.dcm", 2, lambda _: None), RAMP.T)
+
+
+@pytest.mark.parametrize(
+    ("modality", "image_type", "is_scout"),
+    [("CT", "AXIAL", False), ("CT", "LOCALIZER", True), ("CT", "", True), ("MR", "AXIAL", True)],
+)
+def test_axial_ct_is_no_scout_whatever_its_description(tmp_path, modality, image_type, is_scout):
+    elements = {"ImageType": ["ORIGINAL", "PRIMARY", image_type], "SeriesDescription": "Skeletal Survey 2.0"}
+    path = write_dicom(tmp_path / "1.dcm", RAMP, Modality=modality, **elements)
+    assert bool(inspect_files([path]).warnings([path])) == is_scout
