@@ -159,8 +159,8 @@ class _Listener:
         if not primary and not lacks_series:
             logger.info("skipped files without primary images, such as localizers, screen captures or reports")
             return
-        if not inventory.path.exists() and await asyncio.to_thread(self._studies.results.count, study) > 1:
-            inventory.content.start_revision()  # it was removed by hand, and these images' result may be a replaced one
+        if not inventory.path.exists() and await asyncio.to_thread(self._studies.results.count, study):
+            inventory.content.start_revision()  # it was removed by hand, to get a new result
         await asyncio.to_thread(inventory.content.update, images)
         # Compare with all files, because an image that was primary earlier may count as a localizer now.
         has_all_earlier_images = earlier_instances <= {file.stem for file in files}

@@ -109,6 +109,20 @@ async def test_corrected_image_alone_voids_the_result_despite_a_busy_pacs(
     assert (len(pacs.scored_images()), len(pacs.results())) == (2, 6)
 
 
+async def test_study_with_one_result_gets_another_once_its_inventory_is_removed(
+    pacs, listener_settings, release, write_study
+):
+    paths = write_study()
+    async with running_listener(listener_settings, release):
+        await deliver(pacs, listener_settings, paths)
+        (inventory,) = (listener_settings.spool_dir / "received").iterdir()
+        inventory.unlink()
+        moved = edited(paths, PatientID="another")
+        for _ in range(2):
+            await deliver(pacs, listener_settings, moved)
+    assert [report.PatientID == "another" for report in reports(pacs)] == [False, True]
+
+
 async def test_study_of_an_older_release_gets_no_duplicate(pacs, listener_settings, release, write_study):
     paths = write_study()
     async with running_listener(listener_settings, release):
