@@ -6,18 +6,33 @@ miss its objections. Linux shows the source's present name in /proc/self/mountin
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 from pathlib import Path
+from typing import NamedTuple
 
 from agent.consent.errors import StaleMount
 from agent.settings import Data
 
+logger = logging.getLogger(__name__)
+
 MOUNTINFO = Path("/proc/self/mountinfo")
 CONTAINER_VARIABLE = "DATAVECTOR_IN_CONTAINER"  # set by Dockerfile.agent
-DELETED_SUFFIX = b"//deleted"
+DELETED = re.compile(rb"(//deleted|/\.nfs[0-9a-f]{24})$")  # NFS renames a deleted file that is still in use
+NFS_TYPES = (b"nfs", b"nfs4")
+NETWORK_TYPES = (*NFS_TYPES, b"cifs", b"smb3", b"ceph", b"lustre", b"fuse.glusterfs", b"fuse.sshfs")
 
 _first_sources: dict[tuple[bytes, bytes, Path], bytes] = {}  # by mount ID, device and mount point
+
+
+class Mount(NamedTuple):
+    """A line of mountinfo. `source` is the present name of the mounted folder or file."""
+
+    number: bytes
+    device: bytes
+    file_system: bytes
+    source: bytes
 
 
 def restart_renews_mounts() -> bool:
@@ -31,17 +46,39 @@ def remember_mounts() -> None:
 
 def find_replaced_mounts() -> dict[Path, bool]:
     """Return for each mount point whether its source is deleted, or was renamed since this process first asked."""
+    is_replaced = {}
+    for point, mount in _read_mounts().items():
+        first_source = _first_sources.setdefault((mount.number, mount.device, point), mount.source)
+        is_replaced[point] = mount.source != first_source or bool(DELETED.search(mount.source))
+    return is_replaced
+
+
+def _read_mounts() -> dict[Path, Mount]:
     try:
         lines = MOUNTINFO.read_bytes().splitlines()
     except OSError:  # not Linux
         return {}
-    is_replaced = {}
+    mounts = {}
     for line in lines:  # a later mount hides an earlier one at the same point
-        number, _, device, source, escaped_point, *_ = line.split(b" ")
+        number, _, device, root, escaped_point, *_ = line.split(b" ")
+        file_system, remote_path, *_ = line.partition(b" - ")[2].split(b" ")
         point = Path(os.fsdecode(re.sub(rb"\\([0-7]{3})", lambda match: bytes([int(match[1], 8)]), escaped_point)))
-        first_source = _first_sources.setdefault((number, device, point), source)
-        is_replaced[point] = source != first_source or source.endswith(DELETED_SUFFIX)
-    return is_replaced
+        source = remote_path if file_system in NFS_TYPES else root  # on NFS, the root is always "/"
+        mounts[point] = Mount(number, device, file_system, source)
+    return mounts
+
+
+def warn_of_network_mount(data: Data) -> None:
+    """Warn if the export itself is mounted from a file server. No client can tell that it is replaced there."""
+    path = Path(os.path.realpath(data.path))
+    exports = (path, path.parent) if os.path.isfile(path) else (path,)  # noqa: PTH113  never raises
+    for point, mount in _read_mounts().items():
+        if point in exports and mount.file_system in NETWORK_TYPES:
+            logger.warning(
+                "%s is itself a network mount: if an export replaces it on the file server, the agent goes on reading "
+                "the old one, and misses objections; mount the folder above, and name the export in data.path",
+                point,
+            )
 
 
 def require_current_mounts(data: Data) -> None:

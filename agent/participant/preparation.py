@@ -9,6 +9,7 @@ from functools import partial
 from google.protobuf.json_format import MessageToDict
 
 from agent.consent.guard import ConsentGuard, log_warnings
+from agent.consent.mounts import warn_of_network_mount
 from agent.consent.roster import TRAINING_SPLITS
 from agent.consent.roster_state import Training
 from agent.data.training_history import has_foreign_vector
@@ -38,6 +39,8 @@ def check_this_machine(settings: AgentSettings, report: preflight.CheckReporter)
     """Run the checks that need no aggregator. The device comes last: its check imports torch, which takes seconds."""
     if zone := unknown_zone():
         logger.warning("this machine knows no time zone %s (TZ), so training.hours are in UTC", zone)
+    if settings.data:
+        warn_of_network_mount(settings.data)
     checks = preflight.Preflight(report)
     checks.check("certificate", partial(preflight.check_certificate, settings))
     checks.check("state", partial(preflight.check_state, settings))
