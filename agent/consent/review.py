@@ -4,18 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from agent.consent.errors import ConsentUnknown
 from agent.consent.legacy_roster import upgrade_samples
 from agent.consent.mounts import require_current_mounts
 from agent.consent.roster import TRAINING_SPLITS, Roster
 from agent.consent.roster_state import Abandoned, Outdated, Untrained, after_check
-from agent.consent.samples import NO_PATIENT, Listing, Matching, Sample, follow, list_records
+from agent.consent.samples import NO_PATIENT, Listing, Matching, Sample, follow, list_records, match_samples
 from agent.consent.unreadable_files import (
-    drop_doubtful_stand_ins,
     find_read_error,
     find_stray_files,
     require_certain_exclusions,
+    without_doubtful_stand_ins,
 )
 from agent.data.patient_recognition import Role
 from agent.data.training_history import TrainingHistory
@@ -31,6 +32,35 @@ from datavector.utils.console import format_count, format_list
 MIN_REMAINING_FRACTION = 0.8  # of the last vector's training images; with fewer, a drive may be unmounted
 
 
+class Pair(NamedTuple):
+    """A sample that stays on the roster.
+
+    Attributes:
+        before, after: the sample before this check, and after it.
+        listing: what the data have for it now.
+        record: what tasks read.
+    """
+
+    before: Sample
+    listing: Listing
+    after: Sample
+    record: ImageRecord
+
+    @property
+    def is_relabelled(self) -> bool:
+        return self.before.labels != self.listing.sample.labels
+
+    @property
+    def is_edited(self) -> bool:
+        has_other_split = self.before.listed_split != self.listing.record.split
+        return self.after.is_edited or self.is_relabelled or has_other_split
+
+    @property
+    def has_recovered_images(self) -> bool:
+        """Whether files can be read now that the roster goes without."""
+        return len(self.record.pixels) < len(self.listing.record.pixels)
+
+
 @dataclass(frozen=True)
 class Review:
     """What has become of the roster's images.
@@ -39,15 +69,10 @@ class Review:
         roster: without the excluded samples.
         history: with the IDs that its patients have now.
         files: what is known of the current files, and of earlier ones.
-        current: all images that the data list now, and that pass `data.filter`.
-        remaining: those of them that are on the roster, in its order and splits, with their current names and labels.
+        current: all images that the data list now, and that the settings admit.
+        pairs: the samples that stay, in the roster's order.
         excluded: the samples that have left the data since the roster was written.
-        overlapping: the samples that leave the test split, as their patients turn out to be trained on.
-        has_new_edits: whether an image decodes differently since the roster was written.
-        added: the number of current images that wait for the next roster.
-        relabelled: the number of the first training's images that have another label now.
-        corrected_labels: a digest of the new labels, in any split; "" if there are none.
-        is_edited: whether any image decodes differently, or has another label or split in the data, than at first.
+        unpaired_count: the number of current images that are not on the roster.
         read_error: if more of the roster's images have become unreadable than `data.max_corrupt` allows.
     """
 
@@ -55,15 +80,42 @@ class Review:
     history: TrainingHistory
     files: KnownFiles
     current: ImageDataset
-    remaining: ImageDataset
+    pairs: Sequence[Pair]
     excluded: Sequence[Sample]
-    overlapping: Sequence[Sample]
-    has_new_edits: bool
-    added: int
-    relabelled: int
-    corrected_labels: str
-    is_edited: bool
+    unpaired_count: int
     read_error: ConsentUnknown | None
+
+    @property
+    def remaining(self) -> ImageDataset:
+        """The current images that are on the roster, in its order and splits, with their current names and labels."""
+        return replace(self.current, records=[pair.record for pair in self.pairs if pair.record.split])
+
+    @property
+    def overlapping(self) -> list[Sample]:
+        """The samples that leave the test split, as their patients turn out to be trained on."""
+        return [pair.before for pair in self.pairs if pair.before.split != pair.after.split]
+
+    @property
+    def added(self) -> int:
+        """The number of current images that wait for the next roster."""
+        return self.unpaired_count + sum(pair.has_recovered_images for pair in self.pairs)
+
+    @property
+    def relabelled(self) -> int:
+        """The number of the first training's images that have another label now."""
+        return sum(pair.is_relabelled for pair in self.pairs if pair.before.split in TRAINING_SPLITS)
+
+    @property
+    def corrected_labels(self) -> str:
+        """A digest of the new labels, in any split; "" if there are none."""
+        pairs = [pair for pair in self.pairs if pair.is_relabelled]
+        digests = [digest for pair in pairs for digest in (*pair.before.pixels, pair.listing.sample.labels)]
+        return short_digest(*digests) if pairs else ""
+
+    @property
+    def is_edited(self) -> bool:
+        """Whether any image decodes differently, or has another label or split in the data, than at first."""
+        return any(pair.is_edited for pair in self.pairs)
 
     @property
     def removals(self) -> list[Sample]:
@@ -71,7 +123,8 @@ class Review:
 
     @property
     def outdates_work(self) -> bool:
-        return bool(self.removals) or self.has_new_edits
+        has_new_edits = any(pair.before.images != pair.after.images for pair in self.pairs)
+        return bool(self.removals) or has_new_edits
 
     def loss(self, images: ImageDataset) -> ConsentUnknown | None:
         """Return an error if `images` have so much less than the first training that a drive may be unmounted."""
@@ -130,60 +183,38 @@ def _compare(
     roster: Roster, history: TrainingHistory, current: ImageDataset, files: KnownFiles, data: Data, update: int
 ) -> Review:
     # 1. Pair the samples with the records.
-    listings = list_records([record for record in current if _exists(record, files)]) if roster.base else []
-    samples = upgrade_samples(roster.legacy_samples, listings) if roster.legacy_samples else roster.samples
-    matching = Matching(samples, listings)
+    listings = _list_existing(current, files) if roster.base else []
+    matching = _match(roster, listings)
     read_error = find_read_error(matching, files, data.max_corrupt)
     if not read_error:  # otherwise nothing is sent anyway
-        drop_doubtful_stand_ins(matching, files, roster)
+        matching = without_doubtful_stand_ins(matching, files, roster)
     stray_files = find_stray_files(matching, files)
     require_certain_exclusions(matching, stray_files, roster)
-    excluded = matching.missing
-    kept = [(sample, listing) for sample, listing in zip(samples, matching.listings, strict=True) if listing]
 
-    # 2. Keep trained patients out of the test split.
+    # 2. Follow each sample, and keep trained patients out of the test split.
     history, recognition = history.follow(current.records, data.folder)
-    overlapping = _find_overlap(
-        samples, kept, {short_digest(record.group) for record in recognition.records(Role.TRAINED)}
-    )
-    followed = [
-        follow(sample._replace(split="") if position in overlapping else sample, listing, roster.unread)
-        for position, (sample, listing) in enumerate(kept)
-    ]
-    new_samples = tuple(sample for sample, _ in followed)
-    records = [record for _, record in followed]
+    trained_patients = {short_digest(record.group) for record in recognition.records(Role.TRAINED)}
+    pairs = _follow_samples(matching, trained_patients, roster.unread)
+    if files.unknown:
+        current = _with_stand_ins(current, [pair.record for pair in pairs])
 
-    # 3. Sum up.
-    relabelled = [(sample, listing) for sample, listing in kept if sample.labels != listing.sample.labels]
-    new_labels = [digest for sample, listing in relabelled for digest in (*sample.pixels, listing.sample.labels)]
-    has_other_splits = any(sample.listed_split != listing.record.split for sample, listing in kept)
-    recovered = sum(
-        len(record.pixels) < len(listing.record.pixels) for record, (_, listing) in zip(records, kept, strict=True)
-    )
+    # 3. Shorten the roster.
+    excluded = matching.missing
     has_lost_training_image = any(sample.split in TRAINING_SPLITS for sample in excluded)
-    state = after_check(roster.state, update, has_lost_training_image=has_lost_training_image)
     changes = {
-        "state": state,
-        "samples": new_samples,
+        "state": after_check(roster.state, update, has_lost_training_image=has_lost_training_image),
+        "samples": tuple(pair.after for pair in pairs),
         "legacy_samples": (),
         "unknown_files": frozenset(files.unknown.values()),
         "stray_file_count": len(stray_files),
     }
-    return Review(
-        roster.model_copy(update=changes),
-        history,
-        files,
-        _with_stand_ins(current, records) if files.unknown else current,
-        remaining=replace(current, records=[record for record in records if record.split]),
-        excluded=excluded,
-        overlapping=[kept[position][0] for position in sorted(overlapping)],
-        has_new_edits=[sample.images for sample, _ in kept] != [sample.images for sample in new_samples],
-        added=len(listings) - len(kept) + recovered,
-        relabelled=sum(sample.split in TRAINING_SPLITS for sample, _ in relabelled),
-        corrected_labels=short_digest(*new_labels) if relabelled else "",
-        is_edited=bool(relabelled) or has_other_splits or any(sample.is_edited for sample in new_samples),
-        read_error=read_error,
-    )
+    roster = roster.model_copy(update=changes)
+    return Review(roster, history, files, current, pairs, excluded, len(listings) - len(pairs), read_error)
+
+
+def _match(roster: Roster, listings: Sequence[Listing]) -> Matching:
+    samples = upgrade_samples(roster.legacy_samples, listings) if roster.legacy_samples else roster.samples
+    return match_samples(samples, listings)
 
 
 def _with_stand_ins(current: ImageDataset, on_roster: Sequence[ImageRecord]) -> ImageDataset:
@@ -198,28 +229,33 @@ def _with_stand_ins(current: ImageDataset, on_roster: Sequence[ImageRecord]) -> 
     return replace(current, records=records)
 
 
+def _list_existing(images: ImageDataset, files: KnownFiles) -> list[Listing]:
+    return list_records([record for record in images if _exists(record, files)])
+
+
 def _exists(record: ImageRecord, files: KnownFiles) -> bool:
     """Whether none of a record's files is gone, as the target of a link can be."""
     images = zip(record.image_refs, record.ids, strict=True)
     return all(image.pixels or path in files.unreadable for (path, _), image in images)
 
 
-def _find_overlap(samples: Sequence[Sample], kept: Sequence[tuple[Sample, Listing]], trained: Set[str]) -> set[int]:
-    """Return the positions in `kept` of the test samples whose patients train now, or are among the `trained`.
+def _follow_samples(matching: Matching, trained: Set[str], unread: Set[str]) -> list[Pair]:
+    """Follow the kept samples. A test sample loses its split if its patient trains now, or is among the `trained`.
 
     Patients whom the data have put into both splits from the start stay, with warnings in the check and the reports.
     """
-    earlier = {sample.patient for sample in samples if sample.split in TRAINING_SPLITS}
-    if not earlier:  # a hospital that only evaluates
-        return set()
-    training = {listing.sample.patient for sample, listing in kept if sample.split in TRAINING_SPLITS}
-    patients = (training | trained) - {NO_PATIENT}
-    in_both = earlier - {NO_PATIENT}
-    return {
-        position
-        for position, (sample, listing) in enumerate(kept)
-        if sample.split == "test" and listing.sample.patient in patients and sample.patient not in in_both
-    }
+    kept = matching.kept
+    training_before = {sample.patient for sample in matching.samples if sample.split in TRAINING_SPLITS}
+    training_now = {listing.sample.patient for sample, listing in kept if sample.split in TRAINING_SPLITS}
+    only_evaluates = not training_before
+    untestable = set() if only_evaluates else (training_now | trained) - {NO_PATIENT}
+    pairs = []
+    for sample, listing in kept:
+        was_in_both = sample.patient != NO_PATIENT and sample.patient in training_before
+        overlaps = sample.split == "test" and listing.sample.patient in untestable and not was_in_both
+        after, record = follow(sample._replace(split="") if overlaps else sample, listing, unread)
+        pairs.append(Pair(sample, listing, after, record))
+    return pairs
 
 
 def find_loss(before: int, now: int, lost_classes: Sequence[str], unit: str) -> ConsentUnknown | None:
@@ -250,5 +286,5 @@ def _read_index(state: StateFolder, data: Data, classes: Classes, *, is_guest: b
     raise ConsentUnknown(
         f"{data.path} has no {MANIFEST_FILE}, but this agent has used a manifest, which may have left patients out",
         remedy="check that the drive is mounted and the export has ended; to use every image of the folder from now "
-        f"on, remove any data.filter, and delete {state.manifest_marker}",
+        f"on, remove the settings that name its columns, and delete {state.manifest_marker}",
     )

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence, Set
-from dataclasses import replace
-from operator import attrgetter
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from agent.data.patient_recognition import are_new_pseudonyms
+from agent.data.pseudonyms import Pseudonyms
 from datavector.data import ImageId, ImageRecord
 from datavector.data.image_identity import path_digest, short_digest
 
@@ -74,37 +73,24 @@ def _describe(record: ImageRecord, copies: int) -> Sample:
     )
 
 
+@dataclass(frozen=True)
 class Matching:
-    """Pairs samples with listings, one to one. A sample that stays ambiguous gets none.
-
-    Pixels count before names and patients: an export that numbers these gives an objector's to the next patient.
+    """The result of `match_samples`.
 
     Attributes:
         listings: of each sample, or None.
-        has_moved_files: whether an image was found under another name.
-        has_new_pseudonyms: whether the patients' IDs were given out anew.
+        unmatched: the listings that no rule has given to a sample.
+        is_new_export: whether an image was found under another name, or the patients' IDs were given out anew.
     """
 
-    def __init__(self, samples: Sequence[Sample], listings: Sequence[Listing]) -> None:
-        self.samples = samples
-        self.listings: list[Listing | None] = [None] * len(samples)
-        self._free = dict(enumerate(listings))
-        self._current_ids = dict[str, str]()
-        self.has_new_pseudonyms = False
+    samples: Sequence[Sample]
+    listings: Sequence[Listing | None]
+    unmatched: Sequence[Listing]
+    is_new_export: bool = False
 
-        # 1. Images without a twin, which also show what has become of their patients' IDs.
-        self._pair(("content",), lambda sample, listing: sample.copies == listing.sample.copies == 1)
-        pairs = [(sample, listing.sample) for sample, listing in zip(samples, self.listings, strict=True) if listing]
-        self.has_moved_files = any({*old.files} != {*new.files} for old, new in pairs)
-        self._current_ids = {old.patient: new.patient for old, new in pairs if old.patient != NO_PATIENT}
-        self.has_new_pseudonyms = are_new_pseudonyms(self._current_ids)
-        # 2. Equal images. If one has gone, another must not take its place.
-        self._pair(("content", "patient", "names"), self._is_same_patient)
-        self._pair(("content", "patient"), lambda sample, _: sample.patient != NO_PATIENT)
-        self._pair(("content", "labels"), _has_all_copies)
-        self._pair(("content",), _has_all_copies)
-        # 3. Files that cannot be read now, or could not before.
-        self._pair(("names",), self._can_stand_in)
+    @property
+    def kept(self) -> list[tuple[Sample, Listing]]:
+        return [(sample, listing) for sample, listing in zip(self.samples, self.listings, strict=True) if listing]
 
     @property
     def missing(self) -> list[Sample]:
@@ -114,52 +100,91 @@ class Matching:
 
     def count_missing_files(self) -> int:
         """Return the fewest further files with which no sample would be missing. One twin leaves all in doubt."""
-        copies = {listing.sample.content: listing.sample.copies for listing in self._free.values()}
+        copies = {listing.sample.content: listing.sample.copies for listing in self.unmatched}
         missing = self.missing
         twins = {
             sample.content: sample.copies - copies[sample.content] for sample in missing if sample.content in copies
         }
         return sum(twins.values()) + len({sample.files for sample in missing if sample.content not in twins})
 
-    def _pair(self, fields: Sequence[str], accepts: Callable[[Sample, Listing], bool]) -> None:
-        """Pair the remaining samples and listings that agree in these fields."""
-        remaining = [position for position, listing in enumerate(self.listings) if listing is None]
-        if not remaining:
-            return
-        key = attrgetter(*fields)
+    def without(self, positions: Set[int]) -> Matching:
+        """Return a matching in which the samples at these positions are missing."""
+        listings = [None if position in positions else listing for position, listing in enumerate(self.listings)]
+        return replace(self, listings=listings)
+
+
+class _Rule(NamedTuple):
+    """Pairs a sample with the first unmatched listing that has the same `key`, if it `accepts` the two."""
+
+    key: Callable[[Sample], object]
+    accepts: Callable[[Sample, Sample], bool]
+    needs_pixels: bool = True
+
+    def apply(self, matching: Matching, pseudonyms: Pseudonyms) -> Matching:
+        if all(matching.listings):
+            return matching
+        unmatched = dict(enumerate(matching.unmatched))
         candidates = defaultdict[object, deque[int]](deque)
-        for number, listing in self._free.items():
-            if listing.sample.pixels or "content" not in fields:
-                candidates[key(listing.sample)].append(number)
-        for position in remaining:
-            sample = self._with_current_id(self.samples[position])
-            numbers = candidates.get(key(sample))
-            if numbers and accepts(sample, self._free[numbers[0]]):
-                self.listings[position] = self._free.pop(numbers.popleft())
+        for number, listing in unmatched.items():
+            if listing.sample.pixels or not self.needs_pixels:
+                candidates[self.key(listing.sample)].append(number)
 
-    def _with_current_id(self, sample: Sample) -> Sample:
-        patient = self._current_ids.get(sample.patient, "" if self.has_new_pseudonyms else sample.patient)
-        return sample if patient == sample.patient else sample._replace(patient=patient)
+        def take_listing(stored: Sample) -> Listing | None:
+            sample = stored._replace(patient=pseudonyms.current(stored.patient))
+            numbers = candidates.get(self.key(sample))
+            if numbers and self.accepts(sample, unmatched[numbers[0]].sample):
+                return unmatched.pop(numbers.popleft())
+            return None
 
-    def _is_same_patient(self, sample: Sample, listing: Listing) -> bool:
+        pairs = zip(matching.samples, matching.listings, strict=True)
+        listings = [listing or take_listing(sample) for sample, listing in pairs]
+        return replace(matching, listings=listings, unmatched=[*unmatched.values()])
+
+
+def match_samples(samples: Sequence[Sample], listings: Sequence[Listing]) -> Matching:
+    """Pair samples with listings, one to one. A sample that stays ambiguous gets none.
+
+    Pixels count before names and patients: an export that numbers these gives an objector's to the next patient.
+    """
+    # 1. Images without a twin show what has become of the files' names and the patients' IDs.
+    by_unique_pixels = _Rule(lambda sample: sample.content, lambda old, new: old.copies == new.copies == 1)
+    matching = by_unique_pixels.apply(Matching(samples, [None] * len(samples), listings), Pseudonyms.of(()))
+    unique = [(sample, listing.sample) for sample, listing in matching.kept]
+    has_moved_files = any({*old.files} != {*new.files} for old, new in unique)
+    pseudonyms = Pseudonyms.of((old.patient, new.patient) for old, new in unique if old.patient != NO_PATIENT)
+
+    def is_same_patient(old: Sample, new: Sample) -> bool:
         """Whether the files with the sample's names are still its patient's."""
-        if listing.sample.patient == NO_PATIENT:
-            return not self.has_moved_files
-        return listing.sample.patient == sample.patient
+        return not has_moved_files if new.patient == NO_PATIENT else new.patient == old.patient
 
-    def _can_stand_in(self, sample: Sample, listing: Listing) -> bool:
-        """Whether no file that was read both then and now has other pixels."""
-        then, now = (
-            {(file, pixels) for file, (pixels, _) in zip(version.files, version.images, strict=True)}
-            for version in (sample, listing.sample)
-        )
-        unread_files = {file for file, pixels in then | now if not pixels}
-        changed_files = {file for file, _ in then ^ now}
-        return bool(unread_files) and changed_files <= unread_files and self._is_same_patient(sample, listing)
+    def can_stand_in(old: Sample, new: Sample) -> bool:
+        return _differs_only_in_unread_files(old, new) and is_same_patient(old, new)
+
+    # 2. Equal images, from the surest evidence to the weakest. If one has gone, another must not take its place.
+    by_name = _Rule(lambda sample: (sample.content, sample.patient, sample.names), is_same_patient)
+    by_patient = _Rule(lambda sample: (sample.content, sample.patient), lambda old, _: old.patient != NO_PATIENT)
+    by_labels = _Rule(lambda sample: (sample.content, sample.labels), _has_all_copies)
+    by_pixels = _Rule(lambda sample: sample.content, _has_all_copies)
+    # 3. Files that cannot be read now, or could not before.
+    by_name_alone = _Rule(lambda sample: sample.names, can_stand_in, needs_pixels=False)
+    for rule in (by_name, by_patient, by_labels, by_pixels, by_name_alone):
+        matching = rule.apply(matching, pseudonyms)
+    return replace(matching, is_new_export=has_moved_files or pseudonyms.are_new)
 
 
-def _has_all_copies(sample: Sample, listing: Listing) -> bool:
-    return listing.sample.copies >= sample.copies
+def _differs_only_in_unread_files(old: Sample, new: Sample) -> bool:
+    """Whether a file was not read, then or now, and all others have the same pixels."""
+    then, now = (
+        {(file, pixels) for file, (pixels, _) in zip(version.files, version.images, strict=True)}
+        for version in (old, new)
+    )
+    unread_files = {file for file, pixels in then | now if not pixels}
+    changed_files = {file for file, _ in then ^ now}
+    return bool(unread_files) and changed_files <= unread_files
+
+
+def _has_all_copies(old: Sample, new: Sample) -> bool:
+    return new.copies >= old.copies
 
 
 def follow(sample: Sample, listing: Listing, unread: Set[str]) -> tuple[Sample, ImageRecord]:

@@ -28,13 +28,13 @@ def find_read_error(matching: Matching, files: KnownFiles, max_corrupt: float) -
     return _error(problem, paths[0])
 
 
-def drop_doubtful_stand_ins(matching: Matching, files: KnownFiles, roster: Roster) -> None:
+def without_doubtful_stand_ins(matching: Matching, files: KnownFiles, roster: Roster) -> Matching:
     """If an image is missing, a newly unknown file may hold it, under the name of the real objector. Exclude both."""
     newly_unknown = {path for path, version in files.unknown.items() if version not in roster.unknown_files}
     stand_ins = {position for position, _ in _once_read(matching, newly_unknown)}
     if stand_ins and not files.are_untouched({file for sample in matching.missing for file in sample.files}):
-        for position in stand_ins:
-            matching.listings[position] = None
+        return matching.without(stand_ins)
+    return matching
 
 
 def find_stray_files(matching: Matching, files: KnownFiles) -> set[Path]:
@@ -44,7 +44,7 @@ def find_stray_files(matching: Matching, files: KnownFiles) -> set[Path]:
 
 def require_certain_exclusions(matching: Matching, stray_files: Set[Path], roster: Roster) -> None:
     """Raise ConsentUnknown if a new export has brought as many stray files as images are missing."""
-    is_new_export = matching.has_moved_files or matching.has_new_pseudonyms or not any(matching.listings)
+    is_new_export = matching.is_new_export or not any(matching.listings)
     if not (stray_files and matching.missing and (is_new_export or roster.legacy_samples)):
         return
     if matching.count_missing_files() <= len(stray_files) - roster.stray_file_count:

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence, Set
 from enum import Enum, auto
 from typing import NamedTuple
 
+from agent.data.pseudonyms import Pseudonyms
 from datavector.data import ImageRecord
 from datavector.data.image_identity import short_digest
 
@@ -31,15 +32,6 @@ class Role(Enum):
 
 def uses_of(records: Iterable[ImageRecord]) -> set[Use]:
     return {Use(pixels, _patient_digest(record)) for record in records for pixels in record.pixels}
-
-
-def are_new_pseudonyms(current_ids: Mapping[str, str]) -> bool:
-    """Whether an export has given out IDs anew, so that an old ID which cannot be followed may be another patient's.
-
-    Then most IDs have changed, or one has passed from one patient to the next, as running numbers do.
-    """
-    changed = {old: new for old, new in current_ids.items() if old != new}
-    return 2 * len(changed) > len(current_ids) or not changed.keys().isdisjoint(changed.values())
 
 
 def group_by_patient(records: Iterable[ImageRecord]) -> Iterable[Sequence[ImageRecord]]:
@@ -70,11 +62,11 @@ class Recognition:
         self._shared = {pixels for pixels, owners in self._owners.items() if len(owners) > MAX_OWNERS}
         self._shared |= self._trained_pixels & self._held_out_pixels
 
-        trained_owners = self._find_owners(trained)
-        held_out_owners = self._find_owners(held_out)
-        has_new_pseudonyms = are_new_pseudonyms(_current_ids(trained_owners | held_out_owners))
-        self.trained = _with_current_ids(trained, trained_owners, has_new_pseudonyms=has_new_pseudonyms)
-        self.held_out = _with_current_ids(held_out, held_out_owners, has_new_pseudonyms=has_new_pseudonyms)
+        # If a patient's images disagree about the present ID, the trained ones decide.
+        owners = self._find_owners(held_out) | self._find_owners(trained)
+        pseudonyms = Pseudonyms.of((use.patient, owner) for use, owner in owners.items() if use.patient)
+        self.trained = _with_current_ids(trained, owners, pseudonyms)
+        self.held_out = _with_current_ids(held_out, owners, pseudonyms)
         self._trained_ids = {use.patient for use in self.trained} - {""}
         self._held_out_ids = {use.patient for use in self.held_out} - {""}
         self.patients: dict[Role, list[Sequence[ImageRecord]]] = {role: [] for role in Role}
@@ -114,18 +106,9 @@ class Recognition:
         return len(vanished) / max(1, len(self._trained_pixels))
 
 
-def _current_ids(owners: Mapping[Use, str]) -> dict[str, str]:
-    return {use.patient: owner for use, owner in owners.items() if use.patient}
-
-
-def _with_current_ids(uses: Set[Use], owners: Mapping[Use, str], *, has_new_pseudonyms: bool) -> set[Use]:
+def _with_current_ids(uses: Set[Use], owners: Mapping[Use, str], pseudonyms: Pseudonyms) -> set[Use]:
     """Give each use its present owner. Images that are gone, or shared, follow their patient's others."""
-    ids = _current_ids(owners)
-    others = uses - owners.keys()
-    return {
-        *(Use(use.pixels, owner) for use, owner in owners.items()),
-        *(Use(use.pixels, ids.get(use.patient, "" if has_new_pseudonyms else use.patient)) for use in others),
-    }
+    return {Use(use.pixels, owners.get(use, pseudonyms.current(use.patient))) for use in uses}
 
 
 def _patient_digest(record: ImageRecord) -> str:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.consent.samples import Matching, follow, list_records
+from agent.consent.samples import follow, list_records, match_samples
 from datavector.data import ImageId, ImageRecord
 
 
@@ -41,13 +41,13 @@ CHANGES = {  # the records before and after, and the first file of each earlier 
 @pytest.mark.parametrize("change", CHANGES)
 def test_samples_are_matched_one_to_one(change):
     before, after, expected = CHANGES[change]
-    matching = Matching([listing.sample for listing in listings(before)], listings(after))
+    matching = match_samples([listing.sample for listing in listings(before)], listings(after))
     assert "".join(listing.record.path.name if listing else "-" for listing in matching.listings) == expected
 
 
 def test_twin_that_is_not_on_the_roster_does_not_stand_in_for_an_objector():
     objector, _ = listings("1:a:A 2:a:B")
-    assert Matching([objector.sample], listings("3:a:B")).missing == [objector.sample]
+    assert match_samples([objector.sample], listings("3:a:B")).missing == [objector.sample]
 
 
 def test_renamed_case_keeps_the_order_of_its_images():
