@@ -48,7 +48,7 @@ class Recognition:
     Attributes:
         trained, held_out: the uses, with the IDs that their patients have now.
         patients: by role, each patient's records.
-        vanished_fraction: of the trained images.
+        vanished_fraction: of the trained images, those that are gone without a trace of their patient.
     """
 
     def __init__(self, trained: Set[Use], held_out: Set[Use], records: Iterable[ImageRecord]) -> None:
@@ -97,12 +97,13 @@ class Recognition:
         return owners
 
     def _find_vanished_fraction(self) -> float:
-        """An image does not count if another trained image shows who its patient is now."""
-        followed = {
-            use.patient for use in self.trained if use.pixels in self._owners and use.pixels not in self._shared
-        }
-        followed.discard("")
-        vanished = {use.pixels for use in self.trained if use.patient not in followed} - self._owners.keys()
+        """An image does not count while its patient's ID holds, as in an export of the last twelve months.
+
+        New pseudonyms have erased the IDs that cannot be followed. If no patient is recognised, all may be new.
+        """
+        distinctive = self._owners.keys() - self._shared
+        do_ids_hold = any(use.patient and use.pixels in distinctive for use in self.trained)
+        vanished = {use.pixels for use in self.trained if not (do_ids_hold and use.patient)} - self._owners.keys()
         return len(vanished) / max(1, len(self._trained_pixels))
 
 

@@ -129,12 +129,26 @@ def test_history_keeps_a_new_pseudonym_after_the_image_is_gone() -> None:
         ("A:abc", True),
         ("A:123 B:4 C:5", True),
         ("A:a B:d C:e N:n", True),
-        ("A:abc N:n", False),
+        ("A:abc N:n", True),
+        ("X:abc N:n", False),
+        (":abc :n", False),
+        ("A:123 N:4 M:5", False),
     ],
 )
 def test_history_is_incomplete_if_over_a_fifth_vanish_and_unknown_patients_appear(current: str, is_whole: bool) -> None:
     history, _ = history_of("A:abc B:d C:e").follow(patients(current), Path())
     assert history.whole == is_whole
+
+
+def test_rolling_export_keeps_the_history_complete_but_mends_no_incomplete_one() -> None:
+    months = [f"{pixels.upper()}:{pixels}" for pixels in "abcdefghij"]
+    history = EMPTY
+    for first in range(7):
+        export = " ".join(months[first : first + 4])
+        history = history_of(export, history=history.follow(patients(export), Path())[0])
+    assert history.whole
+    assert history.find_splits(patients("A:z J:j N:n"), Path())[0] == {(Path("Az.png"), 0), (Path("Jj.png"), 0)}
+    assert not history.model_copy(update={"whole": False}).follow(patients(export), Path())[0].whole
 
 
 def test_removed_images_are_reported_until_withdrawal() -> None:
