@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from agent.data.patient_recognition import group_by_patient
+from agent.data.shared_images import join_patients, restore_patients
 from agent.data.training_history import EMPTY, TrainingHistory
 from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
@@ -32,10 +33,8 @@ def is_test_split_independent(records: Sequence[ImageRecord]) -> bool:
 
 
 def identify_for_history(images: ImageDataset, input: Input, state: StateFolder | None) -> ImageDataset:
-    """Identify the images if there is a training history to compare them with, and leave the state folder as it is."""
-    if state is None or not state.training_history.is_file():
-        return images
-    return images.identified(input, KnownFiles.load(state.known_files, read_only=True))
+    """Identify the images, as the split needs their pixels, and leave the state folder as it is."""
+    return images.identified(input, KnownFiles.load(state.known_files, read_only=True) if state else None)
 
 
 def assign_splits(images: ImageDataset, settings: AgentSettings, recipe: Recipe | None) -> ImageDataset:
@@ -55,8 +54,9 @@ def split_for_training(
     One who was held out stays in it, unless the data define the test split or `data.test` is 0.
 
     Args:
+        images: identified ones.
         recipe: that of the base model; None stands for the recipe of a new one.
-        state: the agent's, with images that `identify_for_history` has returned; None if it has never trained.
+        state: the agent's; None if it has never trained.
     """
     history = TrainingHistory.read(state) if state else EMPTY
     trained, held_out = history.find_splits(images.records, data.folder)
@@ -69,13 +69,15 @@ def split_for_training(
     moved = {record.group or record for record in images.subset("test") if was_trained_on(record)}
     moved -= {record.group for record in images.subset("train", "val")}
     usable = replace(images, records=[record for record in images if (record.group or record) not in moved])
-    assigned = usable.with_splits(
+    joined = join_patients(usable) if history.joins_patients else usable  # an older split stays as it is
+    assigned = joined.with_splits(
         validation=data.validation,
         seed=seed,
-        test=choose_test_fraction(usable, data, recipe, state),
+        test=choose_test_fraction(joined, data, recipe, state),
         was_trained_on=was_trained_on,
         train_on_validation=recipe is None or recipe.trains_on_validation,
     )
+    assigned = restore_patients(assigned, usable)
     if not data.test or len(images.subset("test")):
         return assigned
     records = [replace(record, split="test") if record.image_refs[0] in held_out else record for record in assigned]

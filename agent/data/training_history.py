@@ -44,6 +44,7 @@ class TrainingHistory(BaseModel):
         replaced: that of the one before, which is still announced if the agent was killed after writing the history.
         delivered: SHA-256 of the newest vector that the aggregator accepted.
         seed: offset to `training.seed`, which changes whenever the images or settings do.
+        joins_patients: whether the first split has kept patients with a shared image together, as since 0.21.
     """
 
     model_config = ConfigDict(frozen=True)
@@ -60,6 +61,7 @@ class TrainingHistory(BaseModel):
     replaced: str = ""
     delivered: str = ""
     seed: int = 0
+    joins_patients: bool = False
 
     @classmethod
     def read(cls, state: StateFolder) -> TrainingHistory:
@@ -174,7 +176,7 @@ class TrainingHistory(BaseModel):
         return by_role[Role.TRAINED], by_role[Role.HELD_OUT]
 
 
-EMPTY = TrainingHistory(format="datavector-taught/1")
+EMPTY = TrainingHistory(format="datavector-taught/1", joins_patients=True)
 
 
 def delivered_vectors(state: StateFolder) -> set[str]:

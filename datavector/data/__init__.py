@@ -18,8 +18,10 @@ from datavector.data.index.case_grouping import group_paths_by_case as group_pat
 from datavector.data.index.dicom_headers import find_non_diagnostic_files as find_non_diagnostic_files
 from datavector.data.index.image_folder import is_hidden_or_system_path as is_hidden_or_system_path
 from datavector.data.index.loader import is_image_folder as is_image_folder
+from datavector.data.index.loader import manifest_path as manifest_path
 from datavector.data.index.multilabel import is_no_finding_label as is_no_finding_label
 from datavector.data.index.spreadsheet import require_manifest_size as require_manifest_size
+from datavector.data.input_errors import OverrideWarning as OverrideWarning
 from datavector.data.input_errors import WarningNote as WarningNote
 from datavector.data.input_errors import file_error as file_error
 from datavector.data.input_warning import PARTIAL_STUDY_CODES as PARTIAL_STUDY_CODES
@@ -43,6 +45,7 @@ from datavector.data.records import ImageId as ImageId
 from datavector.data.records import ImageRecord as ImageRecord
 from datavector.data.records import ImageRef as ImageRef
 from datavector.data.records import ManifestOptions as ManifestOptions
+from datavector.data.records import patient_keys as patient_keys
 from datavector.data.records import sufficient_test_fraction as sufficient_test_fraction
 from datavector.data.study_inspection import StudyInspection as StudyInspection
 from datavector.data.study_inspection import find_scouts_and_screens as find_scouts_and_screens

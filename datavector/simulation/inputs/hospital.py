@@ -50,7 +50,8 @@ class Hospital:
         """
         data = settings.require_data()
         with prefix_data_errors(name):
-            images = split_for_training(ImageDataset(records, base.classes), data, settings.training.seed, base.recipe)
+            listed = ImageDataset(records, base.classes).identified(base.input)
+            images = split_for_training(listed, data, settings.training.seed, base.recipe)
             images.require_known_labels()
             summary = images.summary()
             if images.can_train(settings.privacy.min_class_size):

@@ -11,7 +11,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from agent.data.shared_images import join_patients
 from agent.settings import AgentSettings
+from datavector.artifacts.base_model import Input
 from datavector.artifacts.reference_images import MIN_REFERENCE_IMAGES
 from datavector.data import ImageDataset, ImageRecord, ManifestOptions
 from datavector.data.index.label_spelling import Spellings
@@ -33,6 +35,7 @@ from datavector.utils.log import printable
 
 DEFAULT_SKEW = 0.5
 TEST_SHARE = 0.2  # of the patients of each class, if there are no test images and `data.test` is 0
+ANY_INPUT = Input(32, (0.5,) * 3, (0.5,) * 3)  # there is no base model yet, and stored pixels depend on none
 MAX_NAME_LENGTH = 60
 RESERVED_NAMES = ("aggregator", "ca", "pooled", "releases")
 
@@ -229,7 +232,9 @@ def _hold_out_patients(
         for name, records in by_hospital.items()
         for record, key in zip(records, patient_keys(records, min_path_parts=2), strict=True)
     ]
-    divided = ImageDataset(pooled, classes).with_splits(validation=0, seed=0, test=share)
+    divided = join_patients(ImageDataset(pooled, classes).identified(ANY_INPUT)).with_splits(
+        validation=0, seed=0, test=share
+    )
     held_out = {record.image_refs for record in divided.subset("test")}
     if not classes.have_contrast(count_classes(divided.subset("test"))):
         patients = Counter(

@@ -232,7 +232,8 @@ def test_splits_that_share_patients_stay_the_same_after_training(tmp_path: Path)
     assert record_training(settings, records) == split_records(records, settings)
 
 
-def test_patient_with_only_a_copy_of_a_training_image_is_in_no_first_test_split(tmp_path: Path) -> None:
+def test_patient_with_only_a_copy_of_a_training_image_is_in_no_older_test_split(tmp_path: Path) -> None:
+    TrainingHistory(format="datavector-taught/1").write(StateFolder(tmp_path))
     settings = make_agent_settings(tmp_path, tmp_path / "data")
     records = [replace(record, ids=(ImageId(record.group, "tags"),)) for record in make_records(tmp_path / "data", 30)]
     before = split_records(records, settings)
