@@ -25,7 +25,7 @@ from datavector.artifacts.base_model import BaseModel, Input, InputOptions
 from datavector.backbones.dinov2 import DEFAULT_INPUT_PIXELS
 from datavector.backbones.factory import IMAGENET_MEAN, IMAGENET_STD, create_base
 from datavector.backbones.pretrained import RANDOM_WEIGHTS
-from datavector.data import CheckResult, DataSummary, ImageDataset, ImageRecord, check_dataset
+from datavector.data import CheckResult, DataSummary, ImageDataset, ImageRecord, check_dataset, is_image_folder
 from datavector.data.checks.csv_report import require_writable_report_path, write_csv_report
 from datavector.data.checks.html_report import write_html_report
 from datavector.data.checks.shareable_summary import build_shareable_summary, require_summary_options
@@ -75,8 +75,6 @@ def run_check(
         min_patients: the setting `privacy.min_class_size`.
         preprocessing: pixel value type, window and percentiles.
     """
-    if table:
-        require_writable_report_path(table)
     base_model = BaseModel.load(base) if base else None
     class_names = read_classes(classes) if classes else ()
     listed_classes = (
@@ -85,6 +83,8 @@ def run_check(
         else Classes(class_names, max_images=max_images)
     )
     effective_classes = base_model.classes if base_model else listed_classes
+    if table:
+        require_writable_report_path(table, data.path, effective_classes)
     if summary_file:
         require_summary_options(summary_file, effective_classes)
     input_spec = (
@@ -117,9 +117,8 @@ def run_check(
     if page:
         write_html_report(page, result, input_spec)
         print(f"{page}: shows images of patients, and is for this hospital alone")
-    if table and (result.records or data.path.is_dir()):
-        write_csv_report(table, result, data.path, effective_classes)
-        print(f"{table}: names files, and is for this hospital alone")
+    if table:
+        _write_table(table, result, data.path, effective_classes)
     if summary_file and result.decode_report:
         summary = build_shareable_summary(result.decode_report, effective_classes, input_spec, min_patients)
         if result.verdict == "failed":
@@ -132,12 +131,23 @@ def run_check(
     return result
 
 
+def _write_table(table: Path, result: CheckResult, source: Path, classes: Classes) -> None:
+    has_manifest = not is_image_folder(source)
+    if has_manifest and not result.records:  # a list of the folder would have the files of patients who refused
+        print(f"{table} is not written, because the manifest cannot be read")
+        return
+    write_csv_report(table, result, source, classes)
+    caution = "; it lacks your own columns, such as one for consent" if has_manifest else ""
+    print(f"{table}: names files, and is for this hospital alone{caution}")
+
+
 def print_results(result: CheckResult) -> None:
     """Print the dataset summary and the problems, the most severe first. A "fault" prevents training."""
     if result.summary:
         print(result.summary)
         if result.summary.classes.is_multilabel:
             print_finding_counts(result.summary)
+        print(result.consent)
     for severity in ("fault", "warning", "note"):
         for remark in result.remarks:
             if remark.severity == severity:

@@ -19,6 +19,7 @@ from datavector.data.decode import count_images
 from datavector.data.index.case_grouping import group_into_cases
 from datavector.data.index.dicom_headers import find_non_diagnostic_files, list_usable_images, read_headers
 from datavector.data.index.image_folder import list_candidate_files
+from datavector.data.index.loader import manifest_path
 from datavector.data.index.patient_ids import find_owners
 from datavector.data.io.dicom import DicomInfo
 from datavector.data.io.formats import RASTER_EXTENSIONS, extension
@@ -33,21 +34,31 @@ REPORT_COLUMNS = (
 )  # fmt: skip
 
 
-def require_writable_report_path(path: Path) -> None:
-    """Raise UsageError if `path` has a spreadsheet extension, or is an existing file that the check did not write."""
+def require_writable_report_path(path: Path, source: Path, classes: Classes) -> None:
+    """Raise UsageError unless `path` is a new CSV file, or an earlier report that is not read and loses no column."""
     if path.suffix.lower() in MANIFEST_EXTENSIONS and path.suffix.lower() not in (".csv", ".txt"):
         raise UsageError(
             f"--write-manifest writes a CSV file, and {path.name} has another extension",
             remedy=f"call it {path.with_suffix('.csv').name}: Excel opens that, too",
         )
-    if path.is_file():
-        with path.open("rb") as file:
-            first_line = file.readline(200).removeprefix(b"\xef\xbb\xbf")  # the UTF-8 byte order mark
-        if first_line.strip() and not first_line.startswith(",".join(REPORT_COLUMNS[:3]).encode()):
-            raise UsageError(
-                f"--write-manifest writes a manifest, and {path} already exists with other content",
-                remedy="give the file another name; to read a manifest, name it without --write-manifest",
-            )
+    if not path.is_file():
+        return
+    remedy = "give the file another name; to read a manifest, name it without --write-manifest"
+    manifest = manifest_path(source)
+    if manifest.is_file() and path.samefile(manifest):
+        raise UsageError(f"--write-manifest would replace {path}, the manifest that is being checked", remedy=remedy)
+    with path.open(encoding="utf-8-sig", errors="replace") as file:
+        header = next((line for line in file if line.strip()), "")
+    columns = {*header.strip().split(",")}
+    is_earlier_report = "found" in columns and columns <= {*_report_columns(classes)}
+    if header and not is_earlier_report:
+        raise UsageError(
+            f"--write-manifest writes a manifest, and {path} already exists with other content", remedy=remedy
+        )
+
+
+def _report_columns(classes: Classes) -> tuple[str, ...]:
+    return (*REPORT_COLUMNS[:3], "study", *REPORT_COLUMNS[3:]) if classes.is_case_level else REPORT_COLUMNS
 
 
 def write_csv_report(path: Path, result: CheckResult, source: Path, classes: Classes = UNNAMED_CLASSES) -> None:
@@ -60,9 +71,8 @@ def write_csv_report(path: Path, result: CheckResult, source: Path, classes: Cla
             its DICOM files with a hash of their patient, or of their study if the header has no patient.
         classes: the base model's classes.
     """
-    columns = [*REPORT_COLUMNS]
+    columns = _report_columns(classes)
     if classes.is_case_level:
-        columns.insert(3, "study")
         rows = _case_rows(result, source, classes)
     else:
         rows = _labelled_rows(result) if result.records else _unlabelled_rows(source)

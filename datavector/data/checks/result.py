@@ -20,6 +20,7 @@ from datavector.data.checks.pixels import (
     report_decode_failures,
 )
 from datavector.data.checks.remark_type import Remark, Verdict, compute_verdict
+from datavector.data.checks.unlisted_images import check_unlisted_images
 from datavector.data.dataset import DecodedImages, ImageDataset
 from datavector.data.input_errors import DecodeFailure, WarningNote
 from datavector.data.records import ImageRecord, ManifestOptions
@@ -55,6 +56,7 @@ class CheckResult:
         decode_report: the outcome of decoding; None if the dataset could not be indexed.
         records: all samples, with the splits given in the data, before any are assigned automatically.
         costs: the time, memory and disk that training needs on this machine; "" if not measured.
+        consent: as `ImageDataset.consent`.
     """
 
     remarks: tuple[Remark, ...]
@@ -62,6 +64,7 @@ class CheckResult:
     decode_report: DecodeReport | None = None
     records: Sequence[ImageRecord] = ()
     costs: str = ""
+    consent: str = ""
 
     @property
     def verdict(self) -> Verdict:
@@ -113,6 +116,7 @@ def check_dataset(
         note_kind = "table"
     remarks = (
         *(Remark("warning" if isinstance(note, WarningNote) else "note", note_kind, note) for note in dataset.notes),
+        *check_unlisted_images(source, options, dataset.records),
         *summary.remarks,
         *check_dicom_headers(split_dataset.records),
         *report_decode_failures(single_images.records, decode_report.corrupt, max_unusable, classes),
@@ -127,7 +131,7 @@ def check_dataset(
                 "add --task multilabel if each is present or absent."
             )
             remarks = (*remarks, Remark("warning", "several labels", text))
-    return CheckResult(remarks, summary, decode_report, dataset.records)
+    return CheckResult(remarks, summary, decode_report, dataset.records, consent=dataset.consent)
 
 
 def _decode_in_batches(single_images: ImageDataset, input: Input, advance: ProgressCallback) -> DecodeReport:

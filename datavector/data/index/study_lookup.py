@@ -80,6 +80,10 @@ def find_studies(
         )
     if anonymous_count:
         add_note(f"{format_count(anonymous_count, 'image')} left out whose header names no patient.")
+    if id_kind == FOLDER:
+        named_paths = matched_paths | {path for name in refused_names for path, _ in look_up(FOLDER, name)}
+        if count := sum(path not in named_paths and path not in headers for path, _ in refs_by_id[FOLDER]["."]):
+            add_note(f"{format_count(count, 'image')} left out, in folders that the manifest does not name.")
     refs_by_spelling = defaultdict[str, list[ImageRef]](list)
     for name in set(names) if refused_names else ():
         refs_by_spelling[normalize_patient_id(name)] += look_up(id_kind, name)

@@ -309,3 +309,56 @@ def test_summary_overwrites_no_other_file(folder, tmp_path):
     for existing in (classes, folder):
         with pytest.raises(UsageError, match="is not a summary"):
             run_check(Data(path=folder), TrainSettings(), classes=classes, summary_file=existing)
+
+
+def list_images(folder: Path, count: int = 24, missing: int = 0) -> Path:
+    """Write a manifest whose first patient refuses."""
+    files = [*sorted(folder.rglob("*.png"))[:count], *(folder / f"{number}.png" for number in range(missing))]
+    rows = [
+        f'"{file.relative_to(folder)}",{file.parts[-3]},P{number},{"yes" if number else "no"}'
+        for number, file in enumerate(files)
+    ]
+    (folder / "manifest.csv").write_text("\n".join(["file,label,patient,consent", *rows]))
+    return folder / "manifest.csv"
+
+
+def test_images_without_a_row_are_counted_but_not_those_of_a_refusal(folder):
+    list_images(folder, 19)
+    remarks = check_images(folder, consent={"consent": "yes"}).remarks
+    assert [remark.text.split()[0] for remark in remarks if remark.kind == "unlisted"] == ["5"]
+
+
+@pytest.mark.parametrize("column", ["file", "patient"])
+def test_images_outside_the_listed_folders_are_counted(folder, column):
+    (folder / "manifest.csv").write_text("\n".join([f"{column},label", *(f"{name},{name}" for name in CLASSES[:2])]))
+    assert any(re.match("8 image.* left out", remark.text) for remark in check_images(folder).remarks)
+
+
+def test_every_row_with_a_problem_can_be_listed(folder, monkeypatch):
+    list_images(folder, missing=7)
+    (fault,) = check_images(folder).remarks
+    assert re.search("30 and 2 more.*7 of 31 files.*remove their rows.*--show-filenames", fault.text)
+    monkeypatch.setattr("datavector.utils.names._paths_are_shown", True)
+    assert "rows 26, 27, 28, 29, 30, 31, 32:" in check_images(folder).remarks[0].text
+
+
+@pytest.mark.parametrize(
+    ("name", "header"),
+    [
+        ("images/manifest.csv", "file,label,patient,found"),
+        ("other.csv", "file,label,patient"),
+        ("other.csv", "\nfile,label,patient,found,Einwilligung"),
+        ("other.csv", "file,label,patient,study,found"),
+    ],
+)
+def test_written_manifest_replaces_neither_the_source_nor_other_columns(folder, tmp_path, name, header):
+    (tmp_path / name).write_text(header)
+    with pytest.raises(UsageError, match="another name"):
+        run_check(Data(path=folder), TrainSettings(), table=folder / ".." / name)
+    assert (tmp_path / name).read_text() == header
+
+
+def test_failed_manifest_gives_no_list_with_the_refused_files(folder, tmp_path):
+    list_images(folder, missing=1)
+    run_check(Data(path=folder, consent={"consent": "yes"}), TrainSettings(), table=tmp_path / "all.csv")
+    assert not (tmp_path / "all.csv").exists()
