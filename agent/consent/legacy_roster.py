@@ -9,17 +9,19 @@ import hashlib
 import json
 import os
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from agent.consent.roster_state import Abandoned, Outdated, RosterState, Trained, Training, Untrained
 from agent.consent.samples import NO_PATIENT, Listing, Sample
+from agent.settings import Data
 from datavector.artifacts.base_model import Input
 from datavector.data import RASTER_EXTENSIONS, VIDEO_EXTENSIONS, VOLUME_EXTENSIONS, ImageRecord, extension
 from datavector.data.image_identity import short_digest
 from datavector.utils.fs import canonical_json
+from datavector.utils.names import normalize_name
 
 EXCERPT_BYTES = 1 << 14  # read at the start, the middle and the end of a file
 
@@ -75,6 +77,24 @@ def upgrade_samples(samples: Sequence[LegacySample], listings: Sequence[Listing]
         free = {number: old for number, old in free.items() if old.content}
         pair(lambda sample: sample.patient != NO_PATIENT and (sample.name, sample.patient))  # with another header
     return [_upgrade(sample, matches.get(position)) for position, sample in enumerate(samples)]
+
+
+def count_known_damage(samples: Sequence[LegacySample], listings: Sequence[Listing], unreadable: Set[Path]) -> int:
+    """Count the unreadable files that 0.19 has listed just as they are, so that no other image can hide in them."""
+    known = {(sample.name, sample.content) for sample in samples}
+    files = set[Path]()
+    for listing in listings:
+        paths = {path for path, _ in listing.record.image_refs if path in unreadable}
+        if paths and (_describe(listing).name, _hash_content(listing.record)) in known:
+            files |= paths
+    return len(files)
+
+
+def with_legacy_filter(data: Data) -> Data:
+    """Return settings in which `data.filter` only chooses rows, as in 0.19, unless `data.consent` has the column."""
+    consent_columns = {*map(normalize_name, data.consent)}
+    stated = {column: values for column, values in data.filter.items() if normalize_name(column) in consent_columns}
+    return data.model_copy(update={"filter": stated, "select": {**data.select, **data.filter}})
 
 
 def _upgrade(old: LegacySample, listing: Listing | None) -> Sample:

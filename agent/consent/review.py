@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from agent.consent.errors import ConsentUnknown
-from agent.consent.legacy_roster import upgrade_samples
+from agent.consent.legacy_roster import upgrade_samples, with_legacy_filter
 from agent.consent.mounts import require_current_mounts
 from agent.consent.roster import TRAINING_SPLITS, Roster
 from agent.consent.roster_state import Abandoned, Outdated, Untrained, after_check
@@ -23,7 +23,7 @@ from agent.data.training_history import TrainingHistory
 from agent.settings import Data
 from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import BaseModel
-from datavector.data import MANIFEST_FILE, ImageDataset, ImageRecord, is_image_folder
+from datavector.data import MANIFEST_FILE, ImageDataset, ImageRecord, OverrideWarning, is_image_folder
 from datavector.data.image_identity import KnownFiles, short_digest
 from datavector.errors import DataError
 from datavector.labels import Classes
@@ -165,18 +165,37 @@ def review_images(
         read_only: do not save the digests of new files.
         on_batch: as for `ImageDataset.identified`.
     Raises:
-        ConsentUnknown: the data cannot be indexed, their manifest is gone, their mount is stale, or the missing images
-            may be in unreadable files.
+        ConsentUnknown: the data cannot be indexed, their manifest is gone, their mount is stale, the missing images
+            may be in unreadable files, or an upgrade has changed what a filter means.
     """
     history = TrainingHistory.read(state)
     files = KnownFiles.load(state.known_files, read_only=read_only)
     require_current_mounts(data)
     with files.serving_headers():
-        current = _read_index(state, data, base.classes, is_guest=roster.is_guest)
-    is_first_preview = read_only and not (roster.base or history.images)  # with nothing to compare the pixels with
-    if not is_first_preview:
-        current = current.identified(base.input, files, on_batch)
-    return _compare(roster, history, current, files, data, update)
+        current = read_index(state, data, base.classes, is_guest=roster.is_guest)
+    current = current.identified(base.input, files, on_batch)
+    review = _compare(roster, history, current, files, data, update)
+    if roster.legacy_samples and review.excluded:
+        _require_no_override(state, roster, data, base, review)
+    return review
+
+
+def _require_no_override(state: StateFolder, roster: Roster, data: Data, base: BaseModel, review: Review) -> None:
+    """Raise ConsentUnknown if a roster of 0.19 loses a sample only because one row now overrides another.
+
+    That row may be an objection, or another examination. Only the hospital knows, and an erasure cannot be undone.
+    """
+    warning = next((note for note in review.current.notes if isinstance(note, OverrideWarning)), None)
+    if warning is None:
+        return
+    files = KnownFiles.load(state.known_files, read_only=True)
+    images = read_index(state, with_legacy_filter(data), base.classes, is_guest=roster.is_guest)
+    as_before = _match(roster, _list_existing(images.identified(base.input, files), files))
+    if len(as_before.missing) < len(review.excluded):
+        raise ConsentUnknown(
+            f"data.filter would exclude images that version 0.19.0 has used ({warning})",
+            remedy="nothing is erased or sent until you have moved the column, or corrected these rows",
+        )
 
 
 def _compare(
@@ -270,7 +289,8 @@ def find_loss(before: int, now: int, lost_classes: Sequence[str], unit: str) -> 
     )
 
 
-def _read_index(state: StateFolder, data: Data, classes: Classes, *, is_guest: bool) -> ImageDataset:
+def read_index(state: StateFolder, data: Data, classes: Classes, *, is_guest: bool) -> ImageDataset:
+    """Index the images that these settings admit, or raise ConsentUnknown."""
     options = replace(data.manifest_options(classes), strict=is_guest)
     try:
         if not (state.manifest_marker.exists() and data.path.is_dir()):

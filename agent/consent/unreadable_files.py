@@ -10,6 +10,7 @@ from collections.abc import Iterator, Set
 from pathlib import Path
 
 from agent.consent.errors import ConsentUnknown
+from agent.consent.legacy_roster import count_known_damage
 from agent.consent.roster import Roster
 from agent.consent.samples import Matching
 from datavector.data.image_identity import KnownFiles
@@ -47,7 +48,11 @@ def require_certain_exclusions(matching: Matching, stray_files: Set[Path], roste
     is_new_export = matching.is_new_export or not any(matching.listings)
     if not (stray_files and matching.missing and (is_new_export or roster.legacy_samples)):
         return
-    if matching.count_missing_files() <= len(stray_files) - roster.stray_file_count:
+    known_count = roster.stray_file_count
+    if roster.legacy_samples:
+        listings = [*filter(None, matching.listings), *matching.unmatched]
+        known_count = count_known_damage(roster.legacy_samples, listings, stray_files)
+    if matching.count_missing_files() <= len(stray_files) - known_count:
         count = format_count(len(stray_files), "file")
         raise _error(f"some images are missing, but may be in {count} that cannot be read", min(stray_files))
 

@@ -8,6 +8,7 @@ from functools import partial
 
 from google.protobuf.json_format import MessageToDict
 
+from agent.consent.changed_settings import describe_changed_settings
 from agent.consent.guard import ConsentGuard, log_warnings
 from agent.consent.mounts import warn_of_network_mount
 from agent.consent.roster import TRAINING_SPLITS
@@ -83,9 +84,12 @@ def prepare(
     if policy is not None and base is not None:
         if has_foreign_vector(agent.state, policy):
             logger.warning(FOREIGN_VECTOR)
+        if change := describe_changed_settings(settings, base.classes):
+            checks.check("settings", lambda: change)
         inputs = checks.check_and_get("data", partial(check_data, agent, base, policy))
     checks.raise_first_error()
     assert inputs is not None  # noqa: S101  otherwise a check has failed
+    checks.check("patients", lambda: inputs.images.consent)
     log_warnings(inputs.images)
     base = inputs.base
     counts = Prevalence.count(inputs.images.records, base.classes, agent.client.hospital, base.digest)

@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+import sys
 from functools import cache, reduce
 from operator import attrgetter
 
@@ -11,8 +12,18 @@ from kubernetes.utils import parse_quantity
 
 from agent.settings import AgentSettings
 from tests.charts.check_values import value_name
-from tests.charts.rendering import AGENT, AGGREGATOR, CHARTS, HelmFailed, agent_settings, find, pod_of, render
-from tests.released.conftest import PROMISED
+from tests.charts.rendering import (
+    AGENT,
+    AGGREGATOR,
+    CHARTS,
+    HelmFailed,
+    agent_settings,
+    environment,
+    find,
+    pod_of,
+    render,
+)
+from tests.released.conftest import PROMISED, check_out
 
 REQUIRED = {"agent": AGENT, "aggregator": AGGREGATOR | {"serving": {"enabled": True}}}
 # By renamed setting: its default, and other values.
@@ -159,3 +170,19 @@ def test_old_name_does_not_loosen_a_privacy_limit_that_is_set_to_its_default(hel
 def test_every_renamed_value_is_tried():
     without_chart_value = {"export_class_counts", "offline_dir"}
     assert RENAMED.keys() == OLD_NAMES.keys() - without_chart_value
+
+
+@pytest.mark.parametrize("commit", ["9c8c35c", "d4256ac"], ids=["0.19.0", "0.20.0"])
+def test_older_agent_starts_with_the_defaults_and_refuses_the_new_settings(helm, commit, tmp_path):
+    def start(settings):
+        pod = pod_of(find(render(helm, "agent", with_settings(AGENT, settings)), "Deployment"))
+        local = {"DATAVECTOR_AGENT_STATE": str(tmp_path / "state"), "DATAVECTOR_AGENT_AGGREGATOR": "localhost:1"}
+        local |= {f"DATAVECTOR_AGENT_TLS__{name}": str(tmp_path / "absent") for name in ("CERTIFICATE", "KEY", "CA")}
+        command = [sys.executable, "-m", "datavector", "agent", "--preflight"]
+        return subprocess.run(command, cwd=tmp_path, env=environment(pod) | local, capture_output=True, text=True)
+
+    check_out(commit, tmp_path)
+    assert "ok    state" in start({}).stdout
+    for name in ("consent", "select"):
+        refusal = start({f"data.{name}": {"consent": "yes"}})
+        assert (refusal.returncode, f"unknown setting {name!r}" in refusal.stderr) == (2, True)

@@ -1,6 +1,8 @@
 """An agent's roster and training history, across an upgrade and a rollback."""
 
 import json
+import re
+import shutil
 
 import pytest
 
@@ -60,3 +62,46 @@ def test_evaluator_without_a_roster_loses_its_report_only_to_an_objection(
         (images / "nevus/nevus00a.png").unlink()
     recorded.run_hospital(ROOT, EVALUATOR, address, "agent", "--once").succeed()
     assert (not state.page.is_file(), Answers(state)._read().closed_entries > 0) == 2 * (change == "objection",)
+
+
+@pytest.mark.parametrize("recording_name", [BEFORE_PIXEL_DIGESTS])
+def test_upgrade_erases_nobody_by_mistake(recorded: Deployment, tmp_path_factory):
+    """The first image has a row of another examination too, and one file has always been damaged."""
+    folder = recorded.folder / "data/north"
+    files = sorted(folder.glob("*/*.png"))
+    damaged = folder / "nevus/damaged.png"
+    damaged.write_bytes(files[0].read_bytes()[:200])
+    rows = [f"{file},{file.parent.name},{file.stem},XC,yes" for file in (*files, damaged)]
+    rows.append(rows[0].replace(",XC,", ",US,"))
+    address = recorded.start_aggregator(ROOT, suspend=True).address
+    state = StateFolder(recorded.folder / "north/state")
+
+    def run(code, *settings, command=("agent", "--once")):
+        (folder / "manifest.csv").write_text("\n".join(["file,label,patient,modality,consent", *rows]))
+        flags = [f"--set=data.{setting}" for setting in ("filter.consent=yes", *settings)]
+        return recorded.run_hospital(code, "north", address, *command, *flags)
+
+    def stored_work():
+        return {path: path.read_bytes() for path in (state.roster, state.vector, *state.images.iterdir())}
+
+    run(check_out(BEFORE_PIXEL_DIGESTS, tmp_path_factory.mktemp("code")), "filter.modality=XC").succeed()
+    before = stored_work(), state.ledger.vectors()
+    rows[1] = rows[1].replace(",yes", ",no")
+    for unmoved in ((), ("select.modality=XC",)):
+        stopped = run(ROOT, "filter.modality=XC", *unmoved)
+        assert stopped.wait() == 1
+        assert re.search(r"FAIL.*'modality'.*data\.consent.*data\.select", stopped.log.read_text())
+    assert (stored_work(), state.ledger.vectors()) == before
+
+    preflight = ("agent", "--preflight")
+    run(ROOT, "filter.modality=XC", "consent.modality=XC", command=preflight).succeed()
+    assert "excludes 0 images, and admits 1" in run(ROOT, "select.modality=XC", command=preflight).succeed()
+    shutil.copytree(state.root, recorded.folder / "stopped")
+    output = run(ROOT, "select.modality=XC").succeed()
+    assert "erased from the state folder: 1 image" in output
+    assert "data.filter is read for each image" in output
+
+    shutil.rmtree(state.root)
+    (recorded.folder / "stopped").rename(state.root)
+    run(ROOT, "filter.modality=XC", command=("withdraw", "--yes")).succeed()
+    assert not state.ledger.active_vectors()

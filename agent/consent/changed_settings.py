@@ -1,0 +1,38 @@
+"""Tells what changed settings for rows do to the images. The preflight shows that before the agent acts on it."""
+
+from __future__ import annotations
+
+from agent.consent.errors import ConsentUnknown
+from agent.consent.review import read_index
+from agent.consent.roster import Roster
+from agent.settings import AgentSettings, Data
+from agent.state_folder import StateFolder
+from datavector.data import ImageRef
+from datavector.data.image_identity import KnownFiles
+from datavector.labels import Classes
+from datavector.utils.console import format_count, format_list
+
+ROW_SETTINGS = ("consent", "select", "filter", "columns", "labels")
+
+
+def describe_changed_settings(settings: AgentSettings, classes: Classes) -> str:
+    """Read today's data with the settings of the last check too, and count the difference; "" if none has changed."""
+    data = settings.require_data()
+    state = StateFolder(settings.state)
+    stored = Roster.read(state).data
+    earlier = {name: stored.get(name, {}) for name in ROW_SETTINGS}
+    changed = [f"data.{name}" for name in ROW_SETTINGS if earlier[name] != getattr(data, name)]
+    if not (stored and changed):
+        return ""
+
+    def list_images(source: Data) -> set[ImageRef]:
+        return {*read_index(state, source, classes, is_guest=settings.privacy.as_guest).image_refs}
+
+    subject = f"the change of {format_list(changed)}"
+    try:
+        with KnownFiles.load(state.known_files, read_only=True).serving_headers():
+            before = list_images(data.model_copy(update=earlier))
+            now = list_images(data)
+    except ConsentUnknown as error:
+        return f"the effect of {subject} cannot be counted: {error.message}"
+    return f"{subject} excludes {format_count(len(before - now), 'image')}, and admits {len(now - before):,}"

@@ -1,0 +1,161 @@
+"""The manifests that hospitals bring, against each setting. `check`, the agent and `simulate` use the same images.
+
+Patients A to E have a photograph (XC, image 1) and an ultrasound (US, image 2), but that of E was not exported.
+"""
+
+import shutil
+
+import numpy as np
+import pytest
+
+from agent.consent.changed_settings import describe_changed_settings
+from agent.data.dataset_check import run_check
+from agent.participant.preparation import adopt_images, preview_images
+from agent.runtime import Agent
+from agent.settings import Data
+from datavector.errors import DataError
+from datavector.simulation.inputs.partition import Sources, read_partition
+from datavector.simulation.options import load_agent_settings
+from datavector.wire.v1.exchange_pb2 import PolicyInfo
+from tests.agent.conftest import make_agent_settings
+from tests.datavector.training.samples import CLASSES, colour_base
+from tests.files.dicom import write_dicom
+
+ALL = "A1 A2 B1 B2 C1 C2 D1 D2 E1"
+BYSTANDERS = [f"other{number}-" for number in range(50)]
+ANSWERS = "A1:yes A2:yes B1:yes B2:no C1:yes C2: D1:no D2:no E1:yes"
+LAYOUTS = {  # the columns, and the rows as IMAGE:ANSWER; image 0 is a row with neither file nor label
+    "images": ("file,label,patient", ANSWERS),
+    "images with IDs in headers": ("file,label", ANSWERS),
+    "examinations": ("patient,date,label", f"{ANSWERS} E2:yes"),
+    "patients": ("patient,label", "A1:yes A2:yes B1:yes B1:no C1: D1:no E2:yes"),
+    "REDCap": ("file,label,patient", "A0:yes A1: A2: B0:yes B1: B2:no C0: C1: C2: D0:no D1: D2: E0:yes E1:"),
+}
+YES = {"answer": "yes"}
+XC = {"modality": "XC"}
+ERROR = None
+# fmt: off
+TABLE = [  # the images in use with a row for each image,  examination,         patient,                   and REDCap
+    ({},                                            ALL,              ALL,              ALL,                 ERROR),
+    ({"filter": YES},                               "A1 A2 B1 C1 E1", "A1 A2 B1 C1 E1", "A1 A2 E1",          ERROR),
+    ({"filter": XC},                                "A1 B1 C1 D1 E1", "A1 B1 C1 D1",    "B1 B2 C1 C2 D1 D2", ERROR),
+    ({"filter": YES | XC},                          "A1 B1 C1 E1",    "A1 B1 C1",       "",                  ERROR),
+    ({"select": XC},                                "A1 B1 C1 D1 E1", "A1 B1 C1 D1 E1", ALL.removesuffix(" E1"),
+                                                                                                    "A1 B1 C1 D1 E1"),
+    ({"consent": YES},                              "A1 A2 C1 E1",    "A1 A2 C1 E1",    "A1 A2 E1",     "A1 A2 E1"),
+    ({"consent": {"answer": "yes|"}},               *4 * ["A1 A2 C1 C2 E1"]),
+    ({"consent": YES, "select": XC},                "A1 C1 E1",       "A1 C1 E1",       "A1 A2",             "A1 E1"),
+    ({"consent": YES, "filter": XC},                "A1 C1 E1",       "A1 C1",          "",                  ERROR),
+    ({"filter": YES, "select": XC},                 "A1 B1 C1 E1",    "A1 B1 C1 E1",    "A1 A2",             ERROR),
+    ({"filter": YES, "select": XC, "consent": YES}, "A1 C1 E1",       "A1 C1 E1",       "A1 A2",             ERROR),
+]
+# fmt: on
+CELLS = [
+    pytest.param(layout, rules, expected, id=f"{layout}-{number}-{'+'.join(rules)}")
+    for number, (rules, *cells) in enumerate(TABLE)
+    for layout, expected in zip(LAYOUTS, [cells[0], *cells], strict=True)
+]
+
+
+def describe_row(image, answer):
+    patient = image[:-1]
+    cells = {"patient": patient, "answer": answer}
+    if image.endswith("0"):
+        return cells
+    label = CLASSES[patient in BYSTANDERS[::2]]
+    modality = "XC" if image.endswith("1") else "US"
+    return cells | {"file": f"{image}.dcm", "label": label, "date": f"2026010{image[-1]}", "modality": modality}
+
+
+@pytest.fixture(scope="module")
+def export(tmp_path_factory):
+    """A folder with all images, and a manifest of each layout."""
+    folder = tmp_path_factory.mktemp("export")
+    random = np.random.default_rng(0)
+    for image in (*ALL.split(), *(f"{patient}1" for patient in BYSTANDERS)):
+        row = describe_row(image, "")
+        pixels = random.integers(0, 255, (8, 8, 3), np.uint8)
+        write_dicom(folder / row["file"], pixels, PatientID=row["patient"], StudyDate=row["date"], Modality="XC")
+    for layout, (header, answers) in LAYOUTS.items():
+        consenting = "{0}0:yes {0}1:" if layout == "REDCap" else "{0}1:yes"
+        words = " ".join([answers, *map(consenting.format, BYSTANDERS)]).split()
+        columns = [*header.split(","), "modality", "answer"]
+        rows = [[describe_row(*word.split(":")).get(column, "") for column in columns] for word in words]
+        (folder / f"{layout}.csv").write_text("\n".join(map(",".join, [columns, *rows])))
+    return folder
+
+
+@pytest.fixture(scope="module")
+def base(tmp_path_factory):
+    return colour_base(tmp_path_factory.mktemp("models") / "base")
+
+
+def settings_for(state, path, **rules):
+    return make_agent_settings(state).model_copy(update={"data": Data(path=path, **rules)})
+
+
+def check(settings, base):
+    summary = settings.state / "summary.txt"  # with it, no training is timed
+    result = run_check(settings.data, settings.training, base=base.path, summary_file=summary)
+    return result.decode_report.records if result.decode_report else ()
+
+
+def preflight(settings, base):
+    return preview_images(Agent(settings, None, None), base, PolicyInfo())[0].images
+
+
+def agent(settings, base):
+    return adopt_images(Agent(settings, None, None), base, PolicyInfo(), scans=False)[0].images
+
+
+def simulate(settings, base):
+    rules = settings.data.model_dump(include={"consent", "select", "filter"})
+    shared = load_agent_settings(None, {f"data.{name}": table for name, table in rules.items()})
+    sources = Sources([settings.data.path], num_hospitals=2, skew=100)
+    partition = read_partition(sources, shared.data.manifest_options(base.classes), shared)
+    return [record for records in (partition.test, *partition.hospitals.values()) for record in records]
+
+
+def splits_of(program, settings, base):
+    try:
+        return {record.path.stem: record.split or "train" for record in program(settings, base)}
+    except DataError:
+        return {}
+
+
+@pytest.mark.parametrize(("layout", "rules", "expected"), CELLS)
+def test_check_agent_and_simulation_use_the_same_images(export, base, tmp_path, layout, rules, expected):
+    settings = settings_for(tmp_path, export / f"{layout}.csv", **rules)
+    checked, used, simulated = (splits_of(program, settings, base) for program in (check, agent, simulate))
+    images = set() if expected is ERROR else {*expected.split(), *(f"{patient}1" for patient in BYSTANDERS)}
+    assert used.keys() == simulated.keys() == images
+    assert checked == used
+
+
+def test_all_hold_out_the_same_patients_of_a_doubled_export(export, base, tmp_path):
+    rows = ["file,label,patient"]
+    for patient in BYSTANDERS:
+        row = describe_row(f"{patient}1", "")
+        for name in (patient, f"again-{patient}"):
+            rows.append(f"{shutil.copy(export / row['file'], tmp_path / f'{name}.dcm')},{row['label']},{name}")
+    (tmp_path / "doubled.csv").write_text("\n".join(rows))
+    settings = settings_for(tmp_path, tmp_path / "doubled.csv")
+    first, *others = (
+        {name for name, split in splits_of(program, settings, base).items() if split == "test"}
+        for program in (check, preflight, agent, simulate)
+    )
+    assert (len(first), others) == (20, 3 * [first])
+
+
+def test_preflight_counts_what_a_changed_setting_excludes_and_admits(export, base, tmp_path):
+    before = settings_for(tmp_path, export / "examinations.csv", filter=YES | XC)
+    agent(before, base)
+    assert not describe_changed_settings(before, base.classes)
+    after = settings_for(tmp_path, before.data.path, consent=YES)
+    assert describe_changed_settings(after, base.classes).endswith("excludes 1 image, and admits 2")
+
+
+def test_simulation_obeys_the_variable_for_consent(export, base, tmp_path, monkeypatch):
+    monkeypatch.setenv("DATAVECTOR_AGENT_DATA__CONSENT__ANSWER", "yes")
+    images = splits_of(simulate, settings_for(tmp_path, export / "images.csv"), base)
+    assert images.keys() & {"A1", "B1"} == {"A1"}
