@@ -12,6 +12,7 @@ from datavector.data import ImageRecord
 from datavector.data.image_identity import short_digest
 
 MAX_OWNERS = 2  # two patients with one image may be one who was exported twice; more share a blank or a placeholder
+MIN_RECOGNISED_FRACTION = 0.2  # of the current patients; fewer do not show that the others have kept their IDs
 
 
 class Use(NamedTuple):
@@ -99,11 +100,13 @@ class Recognition:
     def _find_vanished_fraction(self) -> float:
         """An image does not count while its patient's ID holds, as in an export of the last twelve months.
 
-        New pseudonyms have erased the IDs that cannot be followed. If no patient is recognised, all may be new.
+        After new pseudonyms, the uses that cannot be followed have no ID any more.
         """
         distinctive = self._owners.keys() - self._shared
-        do_ids_hold = any(use.patient and use.pixels in distinctive for use in self.trained)
-        vanished = {use.pixels for use in self.trained if not (do_ids_hold and use.patient)} - self._owners.keys()
+        recognised = {use.patient for use in self.trained if use.pixels in distinctive} - {""}
+        do_ids_hold = len(recognised) >= MIN_RECOGNISED_FRACTION * sum(map(len, self.patients.values()))
+        traceable = self._trained_ids if do_ids_hold else recognised
+        vanished = {use.pixels for use in self.trained if use.patient not in traceable} - self._owners.keys()
         return len(vanished) / max(1, len(self._trained_pixels))
 
 

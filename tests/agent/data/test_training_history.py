@@ -131,6 +131,7 @@ def test_history_keeps_a_new_pseudonym_after_the_image_is_gone() -> None:
         ("A:a B:d C:e N:n", True),
         ("A:abc N:n", True),
         ("X:abc N:n", False),
+        ("A:abc N:n O:o P:p Q:q R:r", False),
         (":abc :n", False),
         ("A:123 N:4 M:5", False),
     ],

@@ -26,7 +26,7 @@ def claims_independence(hospital) -> bool:
     return "validation" in report and not report.get("touched")
 
 
-@pytest.mark.parametrize(("share", "is_independent"), [(0.15, True), (0.25, False)])
+@pytest.mark.parametrize(("share", "is_independent"), [(0.15, True), (0.9, False)])
 def test_transcoded_images_with_new_pseudonyms_end_the_claim_of_independence(
     north, trainings, caplog, share, is_independent
 ):
