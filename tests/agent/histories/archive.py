@@ -23,6 +23,8 @@ class Scan:
 
     Attributes:
         answers: its rows' cells in the column `consent`.
+        side_answers: the same for its rows of a view that is not selected.
+        is_of_objector: whether any row of its patient refuses, while consent is read by patient.
         is_confusable: whether nothing tells it from its twin any more.
     """
 
@@ -30,11 +32,13 @@ class Scan:
     patient: int
     path: Path
     answers: tuple[str, ...] = ("yes",)
+    side_answers: tuple[str, ...] = ()
+    is_of_objector: bool = False
     is_confusable: bool = False
 
     @property
     def is_excluded(self) -> bool:
-        return self.answers != ("yes",)
+        return self.answers != ("yes",) or self.is_of_objector
 
 
 class Archive:
@@ -54,7 +58,7 @@ class Archive:
         self.pending = []
         self.failing = []
         self.changes = self.additions = self.objections = 0
-        self.is_away = False
+        self.is_away = self.is_by_patient = self.keeps_pseudonyms = False
         self._random = random
         self._is_dicom = is_dicom
         self._pseudonyms = {}
@@ -72,6 +76,9 @@ class Archive:
     @property
     def consenting(self) -> list[Scan]:
         return [scan for scan in self.scans if not scan.is_excluded]
+
+    def consenting_of(self, patient) -> list[Scan]:
+        return [scan for scan in self.consenting if scan.patient == patient]
 
     def twins(self, scan) -> list[Scan]:
         return [other for other in self.consenting if other.colour == scan.colour != BLANK and other is not scan]
@@ -105,6 +112,47 @@ class Archive:
                 self._delete(scan)
         self._write_manifest()
 
+    def refuse_in_one_row(self, patient):
+        """Enter an objection by half: for the last of the patient's images only."""
+        self.changes += 1
+        self.objections += len(self._of(patient))
+        *_, last = sorted(self.consenting_of(patient), key=lambda scan: scan.colour)
+        last.answers = ("no",)
+        self._write_manifest()
+
+    def add_refused_copy(self, scan):
+        self.objections += len(self._of(scan.patient))
+        self.scans.append(Scan(scan.colour, scan.patient, self._new_path(scan.path.parent.name), ("no",)))
+        self._write(self.scans[-1])
+        self._write_manifest()
+
+    def add_unselected_row(self, scan, answer):
+        self.objections += len(self._of(scan.patient)) * (answer == "no")
+        scan.side_answers += (answer,)
+        self._write_manifest()
+
+    def deselect(self, patient):
+        for scan in self.consenting_of(patient):
+            scan.side_answers += ("yes",)
+        self.exclude(patient)
+
+    def roll(self, patients):
+        """Drop the oldest patients, and add as many images, as an export of the last twelve months does."""
+        self.changes += 1
+        oldest = sorted({scan.patient for scan in self.consenting})[:patients]
+        dropped = [scan for scan in self.scans if scan.patient in oldest]
+        for scan in dropped:
+            scan.answers = ()
+            self._delete(scan)
+        self.add(len(dropped))
+
+    def judge_by_patient(self):
+        self.is_by_patient = True
+        objectors = {scan.patient for scan in self.scans if "no" in (*scan.answers, *scan.side_answers)}
+        for scan in self.consenting:
+            scan.is_of_objector = scan.patient in objectors
+            self.changes += scan.is_of_objector
+
     def exclude_and_renumber(self, scan):
         """Give the objector's file name to another patient, as an export that numbers its files does."""
         self.exclude(scan.patient)
@@ -132,7 +180,8 @@ class Archive:
     def export(self):
         """Write all files again, with new UIDs, and with the names and pseudonyms of other patients."""
         patients = sorted({scan.patient for scan in self.scans})
-        self._pseudonyms = dict(zip(patients, self._random.sample(patients, len(patients)), strict=True))
+        if not self.keeps_pseudonyms:
+            self._pseudonyms = dict(zip(patients, self._random.sample(patients, len(patients)), strict=True))
         names = self._random.sample([scan.path.name for scan in self.scans], len(self.scans))
         for scan in self.scans:
             scan.path.unlink()
@@ -210,11 +259,14 @@ class Archive:
             Image.fromarray(pixels).save(scan.path, pnginfo=metadata)
 
     def _write_manifest(self):
+        if self.is_by_patient:
+            self.judge_by_patient()
         rows = [
-            f"{scan.path.relative_to(self.folder)},{scan.path.parent.name},{self._pseudonym(scan)},{answer}"
+            f"{scan.path.relative_to(self.folder)},{scan.path.parent.name},{self._pseudonym(scan)},{view},{answer}"
             for scan in self.scans
             if scan not in self.pending
-            for answer in scan.answers
+            for view, answers in (("front", scan.answers), ("side", scan.side_answers))
+            for answer in answers
         ]
         if self.manifest:
-            self.manifest.write_text("\n".join(["file,label,patient,consent", *rows]))
+            self.manifest.write_text("\n".join(["file,label,patient,view,consent", *rows]))

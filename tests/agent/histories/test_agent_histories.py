@@ -30,6 +30,7 @@ from tests.agent.histories.witness import Witness, wrap
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 
 MODES = ("running", "once", "offline", "guest", "watching", "evaluating")
+THEMES = ("patients", "images", "rolling")  # the first and the last add their own events
 EVENTS = 70
 MAX_OBJECTIONS = 7  # images; more could need data.allow_fewer_images
 CALM_POLLS = 15  # longer than the longest back-off
@@ -46,10 +47,13 @@ class History:
         self.random = random.Random(seed)
         self.mode = MODES[seed % len(MODES)]
         self.trains = self.mode not in ("guest", "evaluating")
-        has_manifest = not self.trains or self.random.random() < 0.6
-        is_dicom = self.random.random() < 0.5
+        self.theme = THEMES[seed // len(MODES) % len(THEMES)]
+        has_manifest = self.theme == "patients" or not self.trains or self.random.random() < 0.6
+        is_dicom = self.random.random() < 0.5 or (self.theme == "rolling" and not has_manifest)
         self.archive = Archive(folder / "images", self.random, has_manifest=has_manifest, is_dicom=is_dicom)
-        self.has_filter = bool(self.archive.manifest) and self.random.random() < 0.6
+        self.archive.keeps_pseudonyms = self.theme == "rolling"
+        self.has_filter = self.theme == "patients" or (has_manifest and self.random.random() < 0.6)
+        self.moves_to_consent = self.has_filter and self.theme != "images" and self.random.random() < 0.5
         self.aggregator = serving.receiver
         self.relay = relay
         self.events_left = EVENTS
@@ -63,6 +67,7 @@ class History:
             data={
                 "path": self.archive.manifest if self.mode == "guest" else self.archive.folder,
                 "filter": {"consent": "yes"} if self.has_filter else {},
+                "select": {"view": "front"} if self.theme == "patients" else {},
                 "watch": self.mode == "watching",
             },
             training={"enabled": self.mode != "evaluating", "epochs": 2, "batch_size": 32, "device": "cpu"},
@@ -110,9 +115,22 @@ class History:
         (scan,) = self.random.choices(scans, [5 if archive.twins(scan) else 1 for scan in scans])
         objections = ("objection", "objection", "renumbering") * (archive.objections < MAX_OBJECTIONS)
         edits = ("relabelling", *["merge"] * (archive.has_patient_ids and not archive.failing))
-        match self._choose(
-            *objections, *edits, "new images", "twin", "renaming", "export", "export", "refill", "chmod"
-        ):
+        others = ("new images", "twin", "renaming", "export", "export", "refill", "chmod")
+        match self._choose(*objections, *edits, *others, *self._events_of_theme()):
+            case "one row refuses":
+                with_several = [scan for scan in scans if len(archive.consenting_of(scan.patient)) > 1]
+                archive.refuse_in_one_row(self.random.choice(with_several or scans).patient)
+            case "refused copy":
+                archive.add_refused_copy(scan)
+            case "unselected row" | "unselected refusal" as event:
+                archive.add_unselected_row(scan, "yes" if event == "unselected row" else "no")
+            case "deselection":
+                archive.deselect(scan.patient)
+            case "data.consent":
+                self.moves_to_consent = True
+                self.writes_until_kill = 1  # settings change with a restart
+            case "next month":
+                archive.roll(4)
             case "objection":
                 rows = self._choose((), ("no",), ("yes", "no"), ("no", "yes")) if self.has_filter else ()
                 archive.exclude(scan.patient, rows)
@@ -133,6 +151,16 @@ class History:
                 archive.chmod()
             case event:
                 archive.move(scan, relabels=event == "relabelling")
+
+    def _events_of_theme(self):
+        archive = self.archive
+        if self.theme != "patients":
+            return 4 * ["next month"] if self.theme == "rolling" else []
+        events = ["unselected row"] if archive.is_by_patient else ["unselected row", "data.consent", "data.consent"]
+        if archive.objections < MAX_OBJECTIONS:
+            events += 2 * ["one row refuses", "refused copy"] + ["deselection"]
+            events += ["unselected refusal"] * archive.is_by_patient
+        return events
 
     def _request(self):
         aggregator = self.aggregator
@@ -189,6 +217,10 @@ class History:
         """Run one process of the agent to its end. `sleep` returns whether it is stopped."""
         once = self.mode in ("once", "offline")
         print("the agent starts")
+        if self.moves_to_consent:
+            data = self.settings.data.model_copy(update={"filter": {}, "consent": {"consent": "yes"}})
+            self.settings = self.settings.model_copy(update={"data": data})
+            self.archive.judge_by_patient()
         self._agent_thread = threading.current_thread()
         try:
             with (

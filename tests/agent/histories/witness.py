@@ -1,6 +1,7 @@
 """Watches what an agent reads and sends, by the pixels and the bytes, and asserts the promises about consent.
 
 - No work leaves that has read an excluded image, and no question is answered both before and after an exclusion.
+  Under `data.consent`, an image is excluded if any row of its patient refuses.
 - No work is discarded without a real exclusion or edit.
 - No trained patient is tested.
 """
