@@ -1,7 +1,7 @@
 """The promise: no work leaves the hospital that has read an image which is excluded by then.
 
-An image is excluded if its rows are gone, or one fails `data.filter`; without a manifest, if its file is gone. Three
-checks keep the promise:
+An image is excluded if its rows are gone, or the settings no longer admit it, as when its patient refuses in any row;
+without a manifest, if its file is gone. Three checks keep the promise:
 
 1. `ConsentGuard.permit`, before a task computes. Tasks get their images only from it, and
    `DecodedCache` gives them these pixels, whatever the files hold by then.
@@ -41,7 +41,7 @@ from agent.transport.client import Client
 from agent.transport.disclosure_ledger import EntryKind
 from agent.transport.offline_spool import discard_spooled_work
 from datavector.artifacts.base_model import BaseModel
-from datavector.data import ImageDataset, WarningNote, is_image_folder
+from datavector.data import ImageDataset, OverrideWarning, WarningNote, is_image_folder
 from datavector.data.image_identity import short_digest
 from datavector.errors import DataVectorError, ImagesChanged, Interrupted
 from datavector.training.settings import TrainSettings
@@ -53,6 +53,9 @@ logger = logging.getLogger(__name__)
 EARLIER_UPLOADS = (
     "earlier uploads still contain the excluded patients, and so do the models built from them: `datavector lineage` "
     "lists these, and `datavector withdraw` withdraws them"
+)
+UPLOADS_AFTER_OVERRIDE = (
+    "earlier uploads still contain the excluded images; only if their patients have refused, see docs/erasure.md"
 )
 MODEL_IN_USE = (
     "the personalised model stays in use. Later thresholds and detectors read no excluded image, but this hospital's "
@@ -299,7 +302,8 @@ class ConsentGuard:
         log_warnings(review.current)
         ledger = self._state.ledger
         if ledger.active_vectors() or any(entry.what == EntryKind.EVALUATION for entry in ledger.entries()):
-            logger.warning(EARLIER_UPLOADS)
+            may_be_a_selection = any(isinstance(note, OverrideWarning) for note in review.current.notes)
+            logger.warning(UPLOADS_AFTER_OVERRIDE if may_be_a_selection else EARLIER_UPLOADS)
         if self._state.serves_personalised_model:
             logger.warning(MODEL_IN_USE)
 

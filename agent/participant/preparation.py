@@ -69,6 +69,14 @@ def prepare(
     settings = agent.settings
     ledger = agent.state.ledger
     checks = preflight.Preflight(report)
+
+    def check_images(base: BaseModel, policy: PolicyInfo) -> tuple[TrainingInputs, str]:
+        if change := describe_changed_settings(settings, base.classes):
+            checks.check("settings", lambda: change)
+        inputs, summary = check_data(agent, base, policy)
+        checks.check("patients", lambda: inputs.images.consent)
+        return inputs, summary
+
     base = None
     inputs = None
     policy = checks.check_and_get("aggregator", find_policy)
@@ -84,12 +92,9 @@ def prepare(
     if policy is not None and base is not None:
         if has_foreign_vector(agent.state, policy):
             logger.warning(FOREIGN_VECTOR)
-        if change := describe_changed_settings(settings, base.classes):
-            checks.check("settings", lambda: change)
-        inputs = checks.check_and_get("data", partial(check_data, agent, base, policy))
+        inputs = checks.check_and_get("data", partial(check_images, base, policy))
     checks.raise_first_error()
     assert inputs is not None  # noqa: S101  otherwise a check has failed
-    checks.check("patients", lambda: inputs.images.consent)
     log_warnings(inputs.images)
     base = inputs.base
     counts = Prevalence.count(inputs.images.records, base.classes, agent.client.hospital, base.digest)

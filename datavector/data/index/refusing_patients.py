@@ -69,7 +69,7 @@ class RefusingPatients:
         self._has_ids_from_headers = any(path in self._owners and not patient for path, patient in accepted)
 
         # The split gives a file without a patient that of the listed files with the same ID in their headers.
-        self._listed_keys = defaultdict[Path | str, set[str]](set)  # by file, and by the keys of its header
+        self._listed_keys = defaultdict[object, set[str]](set)  # by file, and by the keys of its header
         for path, patient in accepted:
             for link in (path, *self._header_keys(path)) if patient and needs_headers else ():
                 self._listed_keys[link].add(patient_key(patient))

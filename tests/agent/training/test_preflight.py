@@ -181,7 +181,7 @@ def test_state_folder_from_before_test_splits_gets_no_test_split(base, tmp_path)
         for number in range(30):
             path = data / label / f"{number}.png"
             path.parent.mkdir(parents=True, exist_ok=True)
-            Image.new("RGB", (8, 8)).save(path)
+            Image.new("RGB", (8, 8), (number, CLASSES.index(label), 0)).save(path)
     older = make_agent_settings(tmp_path / "older", data)
     newer = make_agent_settings(tmp_path / "newer", data)
     StateFolder(older.state).training.mkdir(parents=True)
