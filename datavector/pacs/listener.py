@@ -206,7 +206,9 @@ class _Listener:
                 request = digest([request, *defects])
             record = await asyncio.to_thread(results.find, request, study_prediction.version)
         if _has_page(record):
-            logger.info("skipped a study that %s has already classified", version)
+            logger.info(
+                "skipped a study that %s has already classified; for a new result, remove %s", version, inventory.path
+            )
             if not (refusal or content.pixels):  # an older release did not record which images the model saw
                 await asyncio.to_thread(content.watch, images)
             return
