@@ -70,7 +70,7 @@ class ResolvedRows(NamedTuple):
 
     Attributes:
         targets: the images or the problem of each accepted row.
-        refused: the images that each refusal may mean (see `row_filter`). Those of no accepted row may be missing.
+        refused: the images that each refusal may mean (see `refusals`). Those of no accepted row may be missing.
         folder_headers: the DICOM headers in the folders that accepted rows name as their `file`.
     """
 

@@ -53,8 +53,8 @@ from datavector.data.index.multilabel import (
     is_finding_column,
 )
 from datavector.data.index.patient_ids import PATIENT_FOLDER, find_patient_ids
+from datavector.data.index.refusals import FRAME_NUMBER, collect_refusals
 from datavector.data.index.refusing_patients import RefusingPatients, RefusingRow, find_objectors_rows
-from datavector.data.index.row_filter import FRAME_NUMBER, collect_refusals
 from datavector.data.index.row_rules import READER_COLUMNS, JudgedRows, column_rules, judge_rows, warn_of_unread_consent
 from datavector.data.index.spreadsheet import SNIFF_ROWS, Sheet, cell_text, read_sheets
 from datavector.data.index.study_dates import narrow_to_dates

@@ -24,8 +24,8 @@ from datavector.data.index.image_folder import list_candidate_files
 from datavector.data.index.label_spelling import Spellings
 from datavector.data.index.locate_files import FileLocator, RowTarget
 from datavector.data.index.multilabel import AddNote, NumberedRows
+from datavector.data.index.refusals import Refusals
 from datavector.data.index.refusing_patients import RefusingPatients, RefusingRow, find_objectors_rows, patient_key
-from datavector.data.index.row_filter import Refusals
 from datavector.data.index.row_rules import (
     READER_COLUMNS,
     JudgedRows,
