@@ -29,11 +29,11 @@ from datavector.data import CheckResult, DataSummary, ImageDataset, ImageRecord,
 from datavector.data.checks.csv_report import require_writable_report_path, write_csv_report
 from datavector.data.checks.html_report import write_html_report
 from datavector.data.checks.shareable_summary import build_shareable_summary, require_summary_options
+from datavector.data.index.class_list import read_classes
 from datavector.errors import GpuBusy
 from datavector.labels import Classes, encode_labels, multilabel_classes
 from datavector.training.activation_cache import count_batches
 from datavector.training.cpu_time import LONG_SECONDS, faster_options
-from datavector.training.create_base import read_classes
 from datavector.training.device import choose_device
 from datavector.training.disk_usage import activation_cache_bytes, estimate_state_bytes, retraining_bytes
 from datavector.training.head_init import Probe

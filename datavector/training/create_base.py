@@ -15,7 +15,7 @@ import torch
 from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, WRITTEN_FORMATS, BaseModel
 from datavector.backbones.factory import NetworkOptions, build_model, create_base
 from datavector.data import ManifestOptions, is_no_finding_label
-from datavector.data.index.label_spelling import require_legible
+from datavector.data.index.class_list import read_classes
 from datavector.errors import UsageError
 from datavector.labels import LABEL_SEPARATOR, Classes, multilabel_classes
 from datavector.release.graph.trace_base_model import OPSET, write_graph
@@ -28,7 +28,6 @@ from datavector.training.warm_start import (
     warm_start_settings,
 )
 from datavector.utils.console import format_count, print_line, progress
-from datavector.utils.fs import read_text_and_guess
 
 
 def create_and_warm_start(
@@ -141,19 +140,4 @@ def _resolve_classes(file: Path | None, images: Path | None, options: ManifestOp
         return classes or dataset.observed_classes
     if not classes:
         raise UsageError("no classes are given", remedy="give --images with labelled images, or --classes with a file")
-    return classes
-
-
-def read_classes(file: Path) -> tuple[str, ...]:
-    """Read a text file with one class name per line."""
-    remedy = "give a text file with one class per line"
-    try:
-        text, is_guessed = read_text_and_guess(file)
-    except (OSError, ValueError) as error:
-        raise UsageError(f"{file} cannot be read ({error})", remedy=remedy) from error
-    classes = tuple(line.strip() for line in text.splitlines() if line.strip())
-    if is_guessed:
-        require_legible(classes, file)
-    if not classes:
-        raise UsageError(f"{file} names no class", remedy=remedy)
     return classes

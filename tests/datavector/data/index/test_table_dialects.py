@@ -8,11 +8,11 @@ import random
 import pytest
 
 from datavector.data import ImageDataset, ManifestOptions
+from datavector.data.index.class_list import read_classes
 from datavector.errors import DataError
 from datavector.labels import Classes
 from datavector.simulation.inputs.partition import Sources, read_partition
 from datavector.simulation.options import load_agent_settings
-from datavector.training.create_base import read_classes
 from datavector.utils.names import normalize_label
 
 ROWS = range(120)
