@@ -18,6 +18,7 @@ from datavector.release import (
     PROBES_FILE,
 )
 from datavector.release.formatting import runtime_restriction
+from datavector.release.graph.onnx_graph import remove_unused_initializers
 from datavector.release.graph.onnx_session import onnx_logits, open_model
 from datavector.release.graph.parity_probes import compare_logits, load_probes
 from datavector.release.graph.resize import replace_antialiased_resize
@@ -88,9 +89,7 @@ def _build(folder: Path) -> onnx.ModelProto:
         if name := STANDARD_NAMES.get(output.name):
             graph.node.append(helper.make_node("Identity", [output.name], [name]))
             output.name = name
-    used = {name for node in graph.node for name in node.input}
-    for tensor in [tensor for tensor in graph.initializer if tensor.name not in used]:  # runtimes warn about them
-        graph.initializer.remove(tensor)
+    remove_unused_initializers(graph)  # older releases have some
     exported.doc_string = notice(description)
     helper.set_model_props(exported, _metadata(model, description))
     return exported

@@ -226,8 +226,17 @@ def prune(graph: onnx.GraphProto, wanted: Set[str], *, given: Set[str] = frozens
     graph.node.extend(reversed(nodes))
 
 
+def remove_unused_initializers(graph: onnx.GraphProto) -> None:
+    """Remove the constants that no node reads. ONNX Runtime would warn about each."""
+    used = {name for node in graph.node for name in node.input}
+    for index in reversed(range(len(graph.initializer))):
+        if graph.initializer[index].name not in used:
+            del graph.initializer[index]
+
+
 def save_graph(model: onnx.ModelProto, path: Path, metadata: Mapping[str, str], text: str = "") -> None:
     """Write a self-contained ONNX file, replacing its metadata with `metadata` and its doc string with `text`."""
+    remove_unused_initializers(model.graph)
     model.doc_string = text
     model.producer_name = "datavector"
     model.producer_version = version("datavector")

@@ -9,6 +9,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Unpack
 
+import onnxruntime
+import pytest
 import torch
 from efficientnet_lite_pytorch import EfficientNet
 from torch import nn
@@ -18,6 +20,7 @@ from datavector.artifacts.base_model import BaseModel, Input, InputOptions, Pixe
 from datavector.artifacts.safetensors_io import write_tensors
 from datavector.backbones.factory import export_tensors
 from datavector.labels import Classes, multilabel_classes
+from datavector.release import MODEL_FILE
 from datavector.release.pooled_results import evaluate_reference_set
 from datavector.release.schema import Lineage
 from datavector.release.write import write_release
@@ -160,3 +163,12 @@ FAMILIES = {
     "vit": small_vit,
     "swin": small_swin,
 }
+
+
+def loading_warnings(release: Path, capfd: pytest.CaptureFixture[str]) -> str:
+    """What plain ONNX Runtime prints when a client loads a release."""
+    capfd.readouterr()
+    options = onnxruntime.SessionOptions()
+    options.log_severity_level = 2  # the default, which an earlier test may have changed
+    onnxruntime.InferenceSession(release / MODEL_FILE, options, providers=["CPUExecutionProvider"])
+    return capfd.readouterr().err

@@ -41,6 +41,7 @@ from tests.datavector.release.samples import (
     INPUT,
     base_of,
     lineage,
+    loading_warnings,
     release_tiny,
     save_weights,
     tiny,
@@ -56,7 +57,7 @@ def contents(folder: Path) -> dict[str, bytes]:
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_onnx_release_matches_pytorch_for_every_architecture_family(family: str, tmp_path: Path) -> None:
+def test_onnx_release_matches_pytorch_for_every_architecture_family(family: str, tmp_path: Path, capfd) -> None:
     torch.manual_seed(3)
     network = FAMILIES[family]().eval()
     base = base_of(tmp_path / "base", network, size=32, name=family)
@@ -65,6 +66,7 @@ def test_onnx_release_matches_pytorch_for_every_architecture_family(family: str,
     release = write_release(tmp_path / "release", base=base, weights=weights, lineage=lineage())
     report = verify_release(release)
     assert report.ok, report.checks
+    assert loading_warnings(release, capfd) == ""
 
     rng = np.random.default_rng(0)
     shapes = ((1, 64, 64), (3, 33, 57), (2, 301, 120), (1, 128, 128), (5, 65, 63), (1, 700, 1), (1, 1, 1))
