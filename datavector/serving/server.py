@@ -134,7 +134,9 @@ async def _serve(
         serve_metrics(METRICS, options.metrics_port)
     tasks = []
     if fetch_command:
-        tasks.append(asyncio.create_task(_run_fetcher(fetch_command)))
+        # Before gRPC starts: its threads can abort a forked child.
+        fetcher = await asyncio.create_subprocess_exec(*fetch_command, preexec_fn=_end_with_parent)
+        tasks.append(asyncio.create_task(_supervise_fetcher(fetcher)))
         await _wait_for_first_contact(watcher, tasks[0], server)
     await watcher.poll(models)
     if server.should_exit:
@@ -194,9 +196,8 @@ async def _wait_for_first_contact(watcher: ReleaseWatcher, fetcher: asyncio.Task
         await asyncio.sleep(0.1)
 
 
-async def _run_fetcher(command: Sequence[str]) -> None:
-    """Run the release fetcher until cancelled. Raise ReleaseError if it exits by itself."""
-    process = await asyncio.create_subprocess_exec(*command, preexec_fn=_end_with_parent)
+async def _supervise_fetcher(process: asyncio.subprocess.Process) -> None:
+    """Stop the release fetcher when cancelled. Raise ReleaseError if it exits by itself."""
     try:
         await process.wait()
     finally:

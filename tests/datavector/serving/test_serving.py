@@ -682,6 +682,18 @@ server.run(Path(sys.argv[1]), server.ServerOptions(listen="127.0.0.1:0"), fetch_
     assert startup.index("although it may be revoked") < startup.index("brain-1 is served")
 
 
+def test_fetcher_is_forked_before_grpc_starts_its_threads(tmp_path: Path) -> None:
+    program = """
+import os, sys
+from pathlib import Path
+from datavector.serving import server
+os.register_at_fork(before=lambda: print("with gRPC:", "datavector.serving.grpc_service" in sys.modules, flush=True))
+server.run(Path(sys.argv[1]), server.ServerOptions(listen="127.0.0.1:0", grpc="127.0.0.1:0"), fetch_command=["true"])
+"""
+    output = subprocess.run([sys.executable, "-c", program, tmp_path], capture_output=True, text=True).stdout
+    assert "with gRPC: False" in output
+
+
 def test_ca_path_is_read_from_agent_settings(tmp_path: Path) -> None:
     (tmp_path / "agent.toml").write_text('aggregator = "localhost:1"\ntls.ca = "ca.crt"\n', encoding="utf-8")
     assert read_ca_path(tmp_path / "agent.toml") == tmp_path / "ca.crt"
