@@ -217,7 +217,7 @@ def serve(
     log_format: Annotated[LogFormatName, typer.Option(help="Log as text, or as one JSON object per line.")] = "text",
 ) -> None:
     """Serve predictions over HTTP and gRPC. New versions are loaded and revoked ones unloaded automatically."""
-    from datavector.config import load_settings, read_ca_path, read_state_path
+    from datavector.config import load_settings, read_state_path, read_tls_path
     from datavector.release.current_link import find_followed_folder
     from datavector.release.personalised import PERSONALISED_FOLDER, SIGNER_FILE
     from datavector.serving.server import BackgroundTask, ServerOptions, run
@@ -225,7 +225,7 @@ def serve(
 
     source = find_followed_folder(source)
     if ca is None and config is not None:
-        ca = read_ca_path(config)
+        ca = read_tls_path(config, "ca")
     if not signer and config and source.resolve() == (read_state_path(config) / PERSONALISED_FOLDER).resolve():
         signer = source / SIGNER_FILE
     options = ServerOptions(
@@ -241,6 +241,7 @@ def serve(
         prevalence,
         log_level=log_level,
         log_format=log_format,
+        client_certificate=read_tls_path(config, "certificate") if config else None,
     )
     background_tasks: list[BackgroundTask] = []
     if pacs:

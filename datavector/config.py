@@ -187,11 +187,11 @@ def _validate(kind: type[Settings], content: Mapping[str, Any], file: Path | Non
         ) from error
 
 
-def read_ca_path(file: Path) -> Path | None:
-    """Return the path of the CA certificate (`tls.ca`) in another program's settings file, if it has one."""
+def read_tls_path(file: Path, name: str) -> Path | None:
+    """Return a path in the section `tls` of another program's settings file, such as `ca`, if it has one."""
     match _read_file(file):
-        case {"tls": {"ca": str(ca)}}:
-            return file.parent / ca
+        case {"tls": dict(tls)} if isinstance(tls.get(name), str):
+            return Path(file.parent, tls[name])
     return None
 
 

@@ -1,9 +1,40 @@
 # Alerting rules for the hospital's server, which Prometheus can load as they are; see docs/monitoring.md.
 # The chart adds the namespace of its release to each selector with braces.
 groups:
+  - name: datavector-hospital
+    rules:
+      - alert: DataVectorHospitalServerDown
+        # Agent and server share a scrape job. A Pending Pod is no target, and shows only by its missing metrics.
+        expr: >-
+          max by (namespace, job) (up{container="serving"}) == 0
+          or 0 * max by (namespace, job) (last_over_time(datavector_serving_look_timestamp_seconds{}[1d]))
+          unless on (namespace, job) datavector_serving_look_timestamp_seconds{}
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The hospital's inference server cannot be reached.
+          description: >-
+            Prometheus has not reached the server in namespace {{ $labels.namespace }} for 5 minutes; clients and the
+            PACS get no predictions. Check why its Pod is not running: `kubectl -n {{ $labels.namespace }} describe pods
+            -l app.kubernetes.io/component=serving`. If it was turned off on purpose, this alert ends within a day.
+          runbook: docs/troubleshooting.md#serving
+
   # Both charts have this group. The counters move in steps of 20 requests.
   - name: datavector-predictions
     rules:
+      - alert: DataVectorServerLostModel
+        expr: >-
+          max by (namespace, job) (last_over_time(datavector_serving_ready{}[3m])) == 0
+          and max by (namespace, job) (max_over_time(datavector_serving_ready{}[30d])) == 1
+        for: 1h
+        labels: {severity: critical}
+        annotations:
+          summary: An inference server has lost its model.
+          description: >-
+            {{ $labels.job }} in namespace {{ $labels.namespace }} had a model, and has had none for an hour: requests
+            fail, and studies from a PACS wait. The server's log and its responses say why. Usually the model
+            was revoked, or the aggregator has not confirmed it within --max-stale-days.
+          runbook: docs/troubleshooting.md#serving
       - alert: DataVectorManyRefusals
         expr: >-
           (sum by (namespace, job, model, route)

@@ -268,8 +268,9 @@ groups:
           runbook: docs/kubernetes.md#status
       - alert: DataVectorModelNotLoaded
         # Fewer servers have a policy's model than are running. A server has a confirmation time for each loaded model.
+        # The chart narrows the first selector to its value serving.policy.
         expr: >-
-          max by (namespace, policy) (datavector_policy_served{})
+          max by (namespace, policy) (datavector_policy_served{policy=~".+"})
           * on (namespace) group_left () count by (namespace) (up{job="datavector-serving"} == 1)
           > (
             count by (namespace, policy) (label_replace(
@@ -473,6 +474,19 @@ groups:
   # Both charts have this group. The counters move in steps of 20 requests.
   - name: datavector-predictions
     rules:
+      - alert: DataVectorServerLostModel
+        expr: >-
+          max by (namespace, job) (last_over_time(datavector_serving_ready{}[3m])) == 0
+          and max by (namespace, job) (max_over_time(datavector_serving_ready{}[30d])) == 1
+        for: 1h
+        labels: {severity: critical}
+        annotations:
+          summary: An inference server has lost its model.
+          description: >-
+            {{ $labels.job }} in namespace {{ $labels.namespace }} had a model, and has had none for an hour: requests
+            fail, and studies from a PACS wait. The server's log and its responses say why. Usually the model
+            was revoked, or the aggregator has not confirmed it within --max-stale-days.
+          runbook: docs/troubleshooting.md#serving
       - alert: DataVectorManyRefusals
         expr: >-
           (sum by (namespace, job, model, route)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from datavector.serving.prediction_metrics import PredictionMetrics
+from datavector.utils.prometheus import certificate_expiry_gauge
 
 # Dashboards rely on the metric names, so older words remain in them: "answers" are responses, and a "look" is a poll.
 METRICS = CollectorRegistry()
@@ -28,5 +29,7 @@ LAST_POLL = Gauge(
     "When the release folder was last polled, in Unix time. A revocation takes effect at the next poll.",
     registry=METRICS,
 )
+READY = Gauge("datavector_serving_ready", "1 if a model accepts requests, otherwise 0.", registry=METRICS)
+CERTIFICATE_EXPIRY = certificate_expiry_gauge(METRICS)
 PREDICTIONS = PredictionMetrics()
 METRICS.register(PREDICTIONS)

@@ -25,13 +25,14 @@ from starlette.routing import BaseRoute
 from starlette.types import ASGIApp
 
 from datavector.errors import CertificateError, ReleaseError, UsageError
+from datavector.pki.certificate import expiry_timestamp
 from datavector.release import MODEL_FILE
 from datavector.release.inference.prevalence import Prevalence
 from datavector.release.signature import Trust
 from datavector.serving.auth import Certificate, Tokens
 from datavector.serving.http import make_app
 from datavector.serving.memory_budget import release_freed_memory_early
-from datavector.serving.metrics import METRICS
+from datavector.serving.metrics import CERTIFICATE_EXPIRY, METRICS, READY
 from datavector.serving.middleware import ClientConnection
 from datavector.serving.model_pool import ModelPool
 from datavector.serving.release_watcher import POLL_SECONDS, ReleaseWatcher
@@ -62,6 +63,7 @@ class ServerOptions:
         metrics_port: for Prometheus; 0 for none.
         max_stale_days: refuse requests if the aggregator's last confirmation is older; 0 for no limit.
         frequencies: a file with the local class prevalence; by default the one beside each release.
+        client_certificate: the one with which releases are fetched. Its expiry is a metric.
     """
 
     ca: Trust | None = None
@@ -76,6 +78,7 @@ class ServerOptions:
     frequencies: Path | None = None
     log_level: LogLevelName = "info"
     log_format: LogFormatName = "text"
+    client_certificate: Path | None = None
 
 
 RouteFactory = Callable[[ModelPool], Sequence[BaseRoute]]
@@ -131,6 +134,8 @@ async def _serve(
         signal.signal(signal_number, server.handle_exit)  # uvicorn installs its handlers only once it listens
     server_socket = _listen(options.listen)
     if options.metrics_port:
+        if client_certificate := options.client_certificate:
+            CERTIFICATE_EXPIRY.set_function(lambda: expiry_timestamp(client_certificate))
         serve_metrics(METRICS, options.metrics_port)
     tasks = []
     if fetch_command:
@@ -155,6 +160,7 @@ async def _serve(
         last_error = ""
         while True:
             await watcher.poll(models)
+            READY.set(models.ready)
             if certificate:
                 try:
                     certificate.renew()

@@ -20,9 +20,10 @@ from tests.charts.rendering import AGENT, NAMESPACE, find, render
 from tests.monitoring.conftest import RULES
 
 ROOT = RULES.parent.parent.parent
-RULE_TEST_FILES = [Path(__file__).parent / name for name in ("rules_test.yaml", "days_test.yaml")]
+RULE_TEST_FILES = [Path(__file__).parent / name for name in ("rules_test.yaml", "days_test.yaml", "hospital_test.yaml")]
+HOSPITAL_GROUP, SHARED_GROUP = yaml.safe_load((ROOT / "charts/agent/rules.yaml").read_text())["groups"]
 ALERTS: list[dict[str, Any]] = [
-    rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"]
+    rule for group in (*yaml.safe_load(RULES.read_text())["groups"], HOSPITAL_GROUP) for rule in group["rules"]
 ]
 NAMES = [alert["alert"] for alert in ALERTS]
 OTHER_METRICS = {
@@ -42,14 +43,13 @@ def test_promtool_rule_tests_pass(tool: Callable[[str], str]):
 
 
 def test_agent_chart_has_the_same_alerts_on_predictions():
-    (group,) = yaml.safe_load((ROOT / "charts/agent/rules.yaml").read_text())["groups"]
-    assert group in yaml.safe_load(RULES.read_text())["groups"]
+    assert SHARED_GROUP in yaml.safe_load(RULES.read_text())["groups"]
 
 
 def test_agent_chart_limits_its_alerts_to_its_namespace(helm: Path, tool: Callable[[str], str], tmp_path: Path):
     spec = find(render(helm, "agent", {**AGENT, "prometheusRule": {"enabled": True}}), "PrometheusRule")["spec"]
-    for rule in spec["groups"][0]["rules"]:
-        assert rule["expr"].count("datavector_") == rule["expr"].count(f'namespace="{NAMESPACE}"')
+    for rule in (rule for group in spec["groups"] for rule in group["rules"]):
+        assert len(re.findall(r"datavector_|\bup\b", rule["expr"])) == rule["expr"].count(f'namespace="{NAMESPACE}"')
     (tmp_path / "rules.yaml").write_text(yaml.safe_dump(spec))
     run(tool("promtool"), "check", "rules", "--lint-fatal", tmp_path / "rules.yaml")
 

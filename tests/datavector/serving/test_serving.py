@@ -30,7 +30,7 @@ from starlette.responses import JSONResponse
 from starlette.types import Message
 from uvicorn.server import ServerState
 
-from datavector.config import read_ca_path
+from datavector.config import read_tls_path
 from datavector.errors import NotReady, UnreadableData, UsageError
 from datavector.release import CONFIRMATION_FILE, MODEL_FILE, SIGNATURE_FILE
 from datavector.release.inference.predict import Model, predict
@@ -696,7 +696,7 @@ server.run(Path(sys.argv[1]), server.ServerOptions(listen="127.0.0.1:0", grpc="1
 
 def test_ca_path_is_read_from_agent_settings(tmp_path: Path) -> None:
     (tmp_path / "agent.toml").write_text('aggregator = "localhost:1"\ntls.ca = "ca.crt"\n', encoding="utf-8")
-    assert read_ca_path(tmp_path / "agent.toml") == tmp_path / "ca.crt"
+    assert read_tls_path(tmp_path / "agent.toml", "ca") == tmp_path / "ca.crt"
 
 
 @pytest.mark.parametrize(
