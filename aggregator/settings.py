@@ -88,6 +88,11 @@ class ReceiverSettings(Section):
     listen: str = Field(default="0.0.0.0:8443", description="address:port for hospitals; port 0 picks a free one.")
     tls: Tls
     limits: Limits = Limits()
+    serving_reader: str = Field(
+        default="",
+        description="Name of the read-only client that all of the aggregator's own inference servers connect as. "
+        "It has no limit per minute, and may use half of `limits.calls`.",
+    )
 
 
 def _reject_config_map_setting(_: Any) -> None:

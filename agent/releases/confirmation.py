@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from datetime import UTC, datetime
 from pathlib import Path
@@ -13,10 +14,15 @@ CONFIRMATION_INTERVAL_SECONDS = 60  # between rewrites of the file
 _STARTED_AT = time.time()  # a starting server waits for its fetcher's first confirmation
 
 
-def write_confirmation(folder: Path) -> None:
-    """Record a successful poll for revocations. In a watched folder, the file begins as `claim_folder`'s empty one."""
+def write_confirmation(folder: Path, *, no_release: bool = False) -> None:
+    """Record a successful poll for revocations. In a watched folder, the file begins as `claim_folder`'s empty one.
+
+    Args:
+        no_release: the aggregator is certain that it has none, so the chart's readiness probe expects no model.
+    """
     path = folder / CONFIRMATION_FILE
     written_at = path.stat().st_mtime if path.is_file() and path.stat().st_size else 0
-    if written_at < _STARTED_AT or abs(time.time() - written_at) > CONFIRMATION_INTERVAL_SECONDS:
+    is_old = written_at < _STARTED_AT or abs(time.time() - written_at) > CONFIRMATION_INTERVAL_SECONDS
+    if is_old or json.loads(path.read_bytes()).get("no_release") != no_release:
         now = datetime.now(UTC).isoformat(timespec="seconds")
-        write_json(path, {"format": "datavector-watch/1", "confirmed": now})
+        write_json(path, {"format": "datavector-watch/1", "confirmed": now, "no_release": no_release})

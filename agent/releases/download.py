@@ -59,7 +59,9 @@ def download_release(
     raise TryAgain(f"the aggregator keeps updating {release.version}", remedy="fetch it again later")
 
 
-def describe_release(agent: Agent, fetched: Iterable[str], *, newest: bool = False) -> DescribeReleaseReply:
+def describe_release(
+    agent: Agent, fetched: Iterable[str], *, newest: bool = False, allow_none: bool = False
+) -> DescribeReleaseReply:
     """Describe the served, or the newest, release of the configured policy.
 
     If no policy is configured and the aggregator has several, use the policy of a fetched release, or else the one that
@@ -67,14 +69,15 @@ def describe_release(agent: Agent, fetched: Iterable[str], *, newest: bool = Fal
 
     Args:
         fetched: versions of the local releases. Each begins with its policy's name, as in lesions-0123456789.
+        allow_none: as for `Client.describe_release`.
     """
     try:
-        return agent.client.describe_release(agent.settings.policy or "", newest=newest)
+        return agent.client.describe_release(agent.settings.policy or "", newest=newest, allow_none=allow_none)
     except NotFound:
         policy = next((version.rpartition("-")[0] for version in fetched), "") or policy_name(agent.settings)
         if agent.settings.policy or not policy:
             raise
-        return agent.client.describe_release(policy, newest=newest)
+        return agent.client.describe_release(policy, newest=newest, allow_none=allow_none)
 
 
 def verify_download(release: Path, ca: Path | None, report: Callable[[str], None] = logger.info) -> None:

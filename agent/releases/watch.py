@@ -132,13 +132,16 @@ def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, 
         export_local_head(agent, output / installed, installed)
     describe = partial(describe_release, agent, [installed] if installed else [], newest=newest)
     release = None
-    with suppress(NotReady):  # no release yet, or the aggregator is being restored: the installed one stays valid
-        release = describe()
+    try:
+        release = describe(allow_none=True)
+        agent.status.clear("offer")
+    except NotReady as error:  # as after a restore of the aggregator: the installed release stays valid
+        agent.status.update("offer", f"no release is offered: {error}")
     offered = release.version if release else ""
     logger.debug("installed release: %s; offered: %s", installed or "none", offered or "none")
-    _record_confirmation(agent, output)
+    _record_confirmation(agent, output, no_release=release is not None and not offered)
     _delete_releases_except(output, installed, offered)
-    if release is None:
+    if release is None or not offered:
         return False
     folder_of = partial(safe_join, output)
     if offered == installed and ReleaseDownload(release, folder_of(offered)).is_installed():
@@ -169,10 +172,10 @@ def _poll_for_agent(agent: Agent, folder: PersonalisedFolder) -> None:
         _record_confirmation(agent, folder.root)
 
 
-def _record_confirmation(agent: Agent, output: Path) -> None:
+def _record_confirmation(agent: Agent, output: Path, *, no_release: bool = False) -> None:
     """Record a successful poll for revocations: in a metric, and periodically in a file for `datavector serve`."""
     agent.metrics.last_poll.set_to_current_time()
-    write_confirmation(output)
+    write_confirmation(output, no_release=no_release)
 
 
 @contextmanager

@@ -120,17 +120,20 @@ class Client(Connection):
         )
         return self.with_retries(lambda: self.unary(POLL, request, PollResponse))
 
-    def describe_release(self, policy: str = "", *, newest: bool = False) -> DescribeReleaseReply:
+    def describe_release(
+        self, policy: str = "", *, newest: bool = False, allow_none: bool = False
+    ) -> DescribeReleaseReply:
         """Describe the release that a policy currently serves.
 
         Args:
             policy: empty for the only policy.
             newest: describe the newest Ready release, even if the policy's quality gate keeps it from being served.
+            allow_none: return an empty version if the aggregator is certain that there is no release.
         Raises:
             NotReady: there is no such release.
             NotFound: `policy` is empty, but there is not exactly one policy.
         """
-        request = DescribeReleaseRequest(policy=policy, newest=newest)
+        request = DescribeReleaseRequest(policy=policy, newest=newest, allow_none=allow_none)
         return self.with_retries(lambda: self.unary("DescribeRelease", request, DescribeReleaseReply))
 
     def fetch(

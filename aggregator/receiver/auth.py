@@ -21,7 +21,7 @@ from aggregator.receiver.deny_list import DenyList
 from aggregator.receiver.metrics import Metrics
 from aggregator.receiver.upload_stream import AbortHandle, abortable
 from aggregator.resources.common import utc_now
-from aggregator.settings import Limits, Tls
+from aggregator.settings import ReceiverSettings
 from datavector.errors import (
     CertificateError,
     DataVectorError,
@@ -33,7 +33,14 @@ from datavector.errors import (
     TryAgain,
     rebuild_error,
 )
-from datavector.pki.certificate import HOSPITAL, READER, CertificateReport, format_utc_minute, parse_certificate
+from datavector.pki.certificate import (
+    HOSPITAL,
+    READER,
+    CertificateReport,
+    Identity,
+    format_utc_minute,
+    parse_certificate,
+)
 from datavector.wire.error_status import MAX_TRAILER_CHARS, error_trailers, status_code
 from datavector.wire.names import POLL, EvaluationReport
 from datavector.wire.v1.exchange_pb2 import UploadRequest
@@ -134,11 +141,13 @@ class CallGate:
     """
 
     def __init__(
-        self, tls: Tls, limits: Limits, metrics: Metrics, on_authenticated: Callable[[CertificateReport], None]
+        self, settings: ReceiverSettings, metrics: Metrics, on_authenticated: Callable[[CertificateReport], None]
     ) -> None:
+        tls = settings.tls
         self.deny_list = DenyList(tls.deny_list) if tls.deny_list else None
         self._trust_domain = tls.trust_domain
-        self._limits = limits
+        self._limits = settings.limits
+        self._serving_reader = settings.serving_reader
         self._metrics = metrics
         self._on_authenticated = on_authenticated
         self._access_log = AccessLog()
@@ -161,7 +170,7 @@ class CallGate:
             with self._metrics.running_calls.labels(method).track_inprogress():
                 try:
                     peer = self._authenticate(auth_context, log_entry)
-                    with self._enforce_limits(method, str(peer.identity)):
+                    with self._enforce_limits(method, peer.identity):
                         call = Call(peer.hospital or "", log_entry, context, self._limits.idle_timeout_seconds)
                         reply = await self._run_until_denied(peer, _invoke(handler, call, is_unary=is_unary))
                     self._access_log.log_end(log_entry)
@@ -248,24 +257,28 @@ class CallGate:
         return peer
 
     @contextmanager
-    def _enforce_limits(self, method: str, caller: str) -> Iterator[None]:
+    def _enforce_limits(self, method: str, identity: Identity) -> Iterator[None]:
         """Count a call while it runs, and reject it above the limits, so that no caller can starve the others.
 
         Withdrawals of consent must get through, so they have a separate concurrency limit per caller, and are exempt
         from the global one. They do count towards the calls per minute.
+
+        The aggregator's own inference servers share a certificate, and an autoscaler changes their number. With one
+        caller's limits, they would keep each other from hearing of a revocation.
         """
         limits = self._limits
+        caller = str(identity)
+        is_own_server = identity.role == READER and identity.name == self._serving_reader
         self._calls_in_window[caller] += 1
-        if self._calls_in_window[caller] > limits.calls_per_minute:
+        if self._calls_in_window[caller] > limits.calls_per_minute and not is_own_server:
             raise TryAgain(
                 f"{caller!r} has reached the limit of {limits.calls_per_minute} calls per minute",
                 remedy="wait a minute",
             )
         is_withdrawal = method in WITHDRAWAL_METHODS
-        if self._running_calls[caller, is_withdrawal] >= limits.calls_per_hospital:
-            raise QuotaExceeded(
-                f"{caller!r} has {limits.calls_per_hospital} calls running", remedy="wait for one to finish"
-            )
+        max_running = max(limits.calls // 2, 1) if is_own_server else limits.calls_per_hospital
+        if self._running_calls[caller, is_withdrawal] >= max_running:
+            raise QuotaExceeded(f"{caller!r} has {max_running} calls running", remedy="wait for one to finish")
         if not is_withdrawal and sum(self._running_calls.values()) >= limits.calls:
             raise TryAgain("the aggregator is busy with other hospitals", remedy="run it again in a minute")
         self._running_calls[caller, is_withdrawal] += 1

@@ -137,7 +137,7 @@ class Receiver:
         self.port = 0
         self._wake = wake
         self._last_seen = LastSeen(store.root / "seen")
-        self._gate = CallGate(settings.tls, settings.limits, self.metrics, self._record_call)
+        self._gate = CallGate(settings, self.metrics, self._record_call)
         self._credentials: ReloadingCredentials | None = None
         self._expiry_dates = dict(CertificateExpiry.read(store.root).dates)
         self._bases: dict[str, BaseModel] = {}  # by digest
@@ -298,7 +298,12 @@ class Receiver:
         if version is None:
             state = "served" if newest_ready(versions) else "Ready"
             message = f"policy {policy_name!r} has no {state} version"
-            policy = self.resources.by_name(MergePolicy).get(policy_name)
+            policies = self.resources.by_name(MergePolicy)
+            policy = policies.get(policy_name)
+            if policies and policy is None:  # a new aggregator has no policy yet, but this name may be mistyped
+                raise NotReady(f"{message}, and does not exist", remedy=f"name one of {', '.join(sorted(policies))}")
+            if request.allow_none:
+                return DescribeReleaseReply()
             if policy and policy.status.waiting_for:
                 message += f" ({policy.status.waiting_for})"
             raise NotReady(message, remedy="try again later")

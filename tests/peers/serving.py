@@ -155,7 +155,9 @@ def policy_for_base(base: BaseModel, **spec: Any) -> MergePolicy:
     return MergePolicy.parse({"metadata": {"name": base.name}, "spec": spec})
 
 
-def make_settings(certificates: Path, *, listen: str = "127.0.0.1:0", **changes: Any) -> ReceiverSettings:
+def make_settings(
+    certificates: Path, *, listen: str = "127.0.0.1:0", serving_reader: str = "", **changes: Any
+) -> ReceiverSettings:
     """Build a receiver's settings. `changes` are fields of `Tls` or `Limits`, without a prefix."""
     tls = {
         "certificate": certificates / "aggregator.crt",
@@ -164,7 +166,9 @@ def make_settings(certificates: Path, *, listen: str = "127.0.0.1:0", **changes:
         **{name: value for name, value in changes.items() if name in Tls.model_fields},
     }
     limits = {name: value for name, value in changes.items() if name not in tls}
-    return ReceiverSettings.model_validate({"listen": listen, "tls": tls, "limits": limits})
+    return ReceiverSettings.model_validate(
+        {"listen": listen, "tls": tls, "limits": limits, "serving_reader": serving_reader}
+    )
 
 
 class Serving:

@@ -470,12 +470,14 @@ class VisitReply(_message.Message):
     def __init__(self, said: _Optional[str] = ...) -> None: ...
 
 class DescribeReleaseRequest(_message.Message):
-    __slots__ = ("policy", "newest")
+    __slots__ = ("policy", "newest", "allow_none")
     POLICY_FIELD_NUMBER: _ClassVar[int]
     NEWEST_FIELD_NUMBER: _ClassVar[int]
+    ALLOW_NONE_FIELD_NUMBER: _ClassVar[int]
     policy: str
     newest: bool
-    def __init__(self, policy: _Optional[str] = ..., newest: bool = ...) -> None: ...
+    allow_none: bool
+    def __init__(self, policy: _Optional[str] = ..., newest: bool = ..., allow_none: bool = ...) -> None: ...
 
 class DescribeReleaseReply(_message.Message):
     __slots__ = ("version", "files")

@@ -114,6 +114,24 @@ def test_frequent_caller_is_rate_limited_and_its_log_lines_are_capped(
     assert 'more="suppressed for up to a minute"' in caplog.text
 
 
+def test_aggregators_own_servers_get_half_of_the_call_slots(start_receiver, small_base, connect, open_idle_calls):
+    receiver = start_receiver(small_base, serving_reader="serving", calls=6, calls_per_hospital=1, calls_per_minute=1)
+    open_idle_calls(receiver, "serving", connections=5)
+    until(lambda: (refused_calls(receiver, "QuotaExceeded"), running_calls(receiver)) == (2, 3), "three running calls")
+    assert connect(receiver.address).describe().hospital == "north"
+
+
+@pytest.mark.parametrize("caller", ["serving", "north"])
+def test_rate_limit_stays_for_other_readers_and_a_hospital_of_the_same_name(
+    start_receiver, small_base, connect, caller
+):
+    receiver = start_receiver(small_base, serving_reader="north", calls_per_minute=1)
+    client = connect(receiver.address, caller, reading=True)
+    client.describe()
+    with pytest.raises(TryAgain, match="calls per minute"):
+        client.describe()
+
+
 def test_oversized_policy_name_is_truncated_in_log(receiver, connect, caplog):
     caplog.set_level(logging.INFO, logger="aggregator")
     with pytest.raises(NotReady):
