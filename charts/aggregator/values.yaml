@@ -222,8 +222,22 @@ operator:
 serving:
   # Create the Deployment and Service <release>-serving, with HTTP on port 8000 and gRPC on 8001.
   enabled: false
-  # Number of Pods.
+  # Name of the one MergePolicy to serve. The servers then download its model from the receiver, and run on any node; see
+  # docs/kubernetes.md#serving-on-any-node. By default they mount the store, and serve all policies.
+  policy: ""
+  # With serving.policy: name of a Secret with tls.crt, tls.key and ca.crt of the read-only client <release>-reader. By
+  # default <release>-reader-tls, which tls.certManager issues if it is set.
+  readerSecret: ""
+  # Number of Pods; with autoscaling, their minimum.
   replicas: 1
+  # Scaling with the load. It requires serving.policy.
+  autoscaling:
+    # Create a HorizontalPodAutoscaler.
+    enabled: false
+    # Maximum number of Pods.
+    maxReplicas: 20
+    # The autoscaler's metrics. By default it aims at half a core for each Pod, and needs the cluster's metrics server.
+    metrics: [{type: Resource, resource: {name: cpu, target: {type: AverageValue, averageValue: 500m}}}]
   # Name of a Secret whose key `token` holds bearer tokens, one per line. By default requests need no token.
   token: ""
   # Name of a Secret with tls.crt and tls.key; by default TLS is off.
@@ -232,7 +246,7 @@ serving:
   web: false
   # Maximum request size in MiB.
   largest: 64
-  # Stop serving after this many days without a sign of life from the operator, since a revocation would go unnoticed;
+  # Stop serving after this many days without a sign of life from the aggregator, since a revocation would go unnoticed;
   # 0 for no limit.
   atMostDays: 0
   # Allowed clients, as a list of NetworkPolicyPeers; by default every Pod in the cluster. An empty list allows any
@@ -264,7 +278,7 @@ serving:
   nodeSelector: {}
   # Taints that the Pods tolerate.
   tolerations: []
-  # Affinity of the Pods, in addition to the podAffinity that keeps them on the volume's node.
+  # Affinity of the Pods, in addition to the chart's, which keeps them on the volume's node or spreads them over zones.
   affinity: {}
   # PriorityClass of the Pods.
   priorityClassName: ""
@@ -279,6 +293,19 @@ serving:
 test:
   # CPU and memory, which a ResourceQuota may require.
   resources: {}
+
+# Annotations of the ServiceAccounts, such as eks.amazonaws.com/role-arn; see docs/platforms.md#workload-identity.
+serviceAccountAnnotations:
+  # For the receiver, whose Pod also restores backups.
+  receiver: {}
+  # For the operator.
+  operator: {}
+  # For the inference servers.
+  serving: {}
+  # For merge Jobs.
+  job: {}
+  # For backup Jobs.
+  backup: {}
 
 # Roles for users: <release>-viewer, <release>-steward (accepts and withdraws vectors) and <release>-editor. Grant
 # them with `kubectl create rolebinding`.
@@ -302,7 +329,7 @@ networkPolicy:
   backupTo: []
 
 # PodDisruptionBudgets. Off by default: with one replica they can only block a node drain, and both Pods restart
-# without data loss.
+# without data loss. Inference servers with serving.policy always have one.
 podDisruptionBudget:
   # Create one for the receiver and one for the operator.
   enabled: false

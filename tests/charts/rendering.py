@@ -187,6 +187,11 @@ AGGREGATORS: dict[str, Json] = {
         **AGGREGATOR,
         "serving": {"enabled": True, "gpu": {"enabled": True, "runtimeClassName": "nvidia"}},
     },
+    "serving on any node": {
+        "serving": {"enabled": True, "policy": "trial", "replicas": 2, "autoscaling": {"enabled": True}},
+        "networkPolicy": {"exchangeFrom": [{"ipBlock": {"cidr": "203.0.113.0/24"}}]},
+        "serviceAccountAnnotations": {"operator": {"example.org/role": "a"}, "backup": {"example.org/role": "b"}},
+    },
     "disruption": {**AGGREGATOR, "podDisruptionBudget": {"enabled": True}},
     "monitoring": {
         **AGGREGATOR,

@@ -4,6 +4,7 @@ import os
 import re
 import subprocess
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 
 import pytest
 
@@ -18,6 +19,11 @@ WITHDRAWAL_PAGE = (ROOT / "docs/withdrawal.md").read_text()
 ZONE = "topology.kubernetes.io/zone"
 HOSPITAL_WITH_SERVER = (
     "aggregator=localhost:1,data.existingClaim=south-state,personalisedModel=true,serving.enabled=true"
+)
+SERVERS = "aggregator-serving"
+SERVERS_ON_ANY_NODE = (
+    "helm upgrade --install aggregator charts/aggregator --set receiver.nodeSelector.pool=old,"
+    f"serving.enabled=true,serving.policy=trial,serving.tolerations[0].key={GPU},serving.tolerations[0].operator=Exists"
 )
 
 
@@ -120,6 +126,36 @@ def test_pods_follow_a_new_node_pool_and_reach_a_tainted_gpu_node(cluster):
     until(lambda: all(cluster.nodes_of("north")), "a node for each Pod", interval=0.3)
     assert cluster.nodes_of("north") == ["gpu"] * 3
     assert cluster.get("pods/north-hand")["spec"]["containers"][0]["resources"] == {}
+
+
+def test_servers_spread_over_nodes_and_zones_and_a_drain_takes_one_at_a_time(cluster):
+    cluster.run(f"{SERVERS_ON_ANY_NODE},serving.replicas=3")
+    assert cluster.roll_out(SERVERS) == ["gpu", "new", "old"], "also without zones"
+
+    for node in ("old", "new"):
+        cluster.run(f"kubectl cordon {node}")
+        for pod in [pod for pod in cluster.pods(SERVERS) if pod["spec"]["nodeName"] == node]:
+            others = [other for other in cluster.pods(SERVERS) if uid(other) != uid(pod)]
+            until(partial(cluster.evict, pod), "an eviction", interval=0.3)
+            assert not any(map(cluster.evict, others)), "the replacement is not ready"
+            until(lambda: len(cluster.pods(SERVERS)) == 4, "the replacement", interval=0.3)
+            cluster.roll_out(SERVERS)
+    assert cluster.nodes_of(SERVERS) == ["gpu"] * 3
+
+    cluster.run(f"kubectl uncordon old new; kubectl label nodes new old {ZONE}=a; kubectl label nodes gpu {ZONE}=b")
+    cluster.run(f"{SERVERS_ON_ANY_NODE},serving.replicas=4,serving.largest=8")
+    assert cluster.roll_out(SERVERS) == ["gpu", "gpu", "new", "old"], "the replaced Pods do not count"
+
+
+def test_servers_leave_the_store_for_a_gpu_pool_and_stay_up_when_the_store_moves(cluster):
+    cluster.run(f"{SERVERS_ON_ANY_NODE},serving.policy=")
+    assert cluster.roll_out(SERVERS) == ["old"]
+    on_gpu = f"{SERVERS_ON_ANY_NODE},serving.gpu.enabled=true,serving.nodeSelector.pool=gpu"
+    cluster.run(on_gpu)
+    assert (cluster.roll_out(SERVERS), cluster.roll_out("aggregator-receiver")) == (["gpu"], ["old"])
+    before = cluster.get(f"deployments/{SERVERS}")["spec"]
+    cluster.run(f"{on_gpu},receiver.nodeSelector.pool=new")
+    assert cluster.get(f"deployments/{SERVERS}")["spec"] == before
 
 
 @pytest.mark.parametrize("pause", ["none", "documented", "scaled"])

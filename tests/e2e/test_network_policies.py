@@ -19,7 +19,7 @@ from tests.e2e.space import Space
 UPLOADS, METRICS, HTTP, GRPC = PORTS = 8443, 9090, 8000, 8001
 OUTSIDERS = "stranger", "prometheus"  # Pods without a policy; the second is in one of the `metricsNamespaces`
 ALLOWED = {
-    *product(("agent", *OUTSIDERS), ["receiver"], [UPLOADS]),
+    *product(("agent", "serving", *OUTSIDERS), ["receiver"], [UPLOADS]),
     *product(["agent"], OUTSIDERS, [UPLOADS]),  # the chart knows only the aggregator's port, not its address
     *product(OUTSIDERS, ["serving"], [HTTP, GRPC]),
     *product(["prometheus"], ["agent", "operator", "receiver", "serving"], [METRICS]),
@@ -58,8 +58,9 @@ def test_policies_allow_exactly_the_documented_connections(cluster, helm, make_s
     require_enforcement(pods, aggregator)
 
     common = {"networkPolicy": {"metricsNamespaces": [monitoring.name]}}
+    serving = {"serving": {"enabled": True, "policy": "trial"}}
     policies = []
-    for space, chart, values in (aggregator, "aggregator", {"serving": {"enabled": True}}), (hospital, "agent", AGENT):
+    for space, chart, values in (aggregator, "aggregator", serving), (hospital, "agent", AGENT):
         for manifest in render(helm, chart, values | common, f"--namespace={space.name}"):
             if manifest["kind"] == "NetworkPolicy":
                 policies.append(manifest)

@@ -42,6 +42,25 @@ datavector.dev/metrics: "true"
 {{- end }}
 {{- end -}}
 
+{{/* The name of the read-only client as which the inference servers follow the receiver; empty if they do not. */}}
+{{- define "aggregator.reader" -}}
+{{ if and .Values.serving.enabled .Values.serving.policy }}{{ .Release.Name }}-reader{{ end }}
+{{- end -}}
+
+{{- define "aggregator.readerSecret" -}}
+{{ .Values.serving.readerSecret | default (printf "%s-tls" (include "aggregator.reader" .)) }}
+{{- end -}}
+
+{{/* The Deployments that mount the store, as a JSON list. */}}
+{{- define "aggregator.storeParts" -}}
+{{- $parts := include "aggregator.parts" . | fromJsonArray -}}
+{{- empty .Values.serving.policy | ternary $parts (without $parts "serving") | toJson -}}
+{{- end -}}
+
+{{- define "aggregator.mountsStore" -}}
+{{ if has .part (include "aggregator.storeParts" .root | fromJsonArray) }}true{{ end }}
+{{- end -}}
+
 {{- define "aggregator.image" -}}
 {{ with .Values.global.imageRegistry }}{{ . }}/{{ end }}{{ .Values.image.repository }}{{ with .Values.image.digest }}@{{ . }}{{ else }}:{{ .Values.image.tag | default .Chart.AppVersion }}{{ end }}
 {{- end -}}
@@ -107,17 +126,22 @@ capabilities: {drop: [ALL]}
 
 {{- define "aggregator.podMetadata" -}}
 {{- $values := get .root.Values .part -}}
+{{- $annotations := dict "kubectl.kubernetes.io/default-container" .part -}}
 labels:
   {{- include "aggregator.selector" . | nindent 2 }}
   app.kubernetes.io/part-of: datavector
   app.kubernetes.io/version: {{ .root.Chart.AppVersion | quote }}
   datavector.dev/metrics: "true"
+  {{- if include "aggregator.mountsStore" . }}
   datavector.dev/store: "true"
+  {{- else }}
+  {{- $_ := set $annotations "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes" "release" }}
+  {{- end }}
   {{- with $values.podLabels }}
   {{- toYaml . | nindent 2 }}
   {{- end }}
 annotations:
-  {{- merge (dict "kubectl.kubernetes.io/default-container" .part) $values.podAnnotations | toYaml | nindent 2 }}
+  {{- merge $annotations $values.podAnnotations | toYaml | nindent 2 }}
 {{- end -}}
 
 {{/* The spec of a Deployment's Pods without containers and volumes. Only the operator has an API token. */}}
@@ -125,10 +149,38 @@ annotations:
 serviceAccountName: {{ .root.Release.Name }}-{{ .part }}
 automountServiceAccountToken: {{ eq .part "operator" }}
 {{ include "aggregator.placement" . }}
-{{- with merge (deepCopy (get .root.Values .part).affinity) (include "aggregator.besideStore" .root | fromYaml) }}
+{{- $scheduling := include "aggregator.spread" . | fromYaml }}
+{{- if include "aggregator.mountsStore" . }}
+{{- $scheduling = dict "affinity" (include "aggregator.besideStore" .root | fromYaml) }}
+{{- end }}
+{{- with merge (deepCopy (get .root.Values .part).affinity) $scheduling.affinity }}
 affinity:
   {{- toYaml . | nindent 2 }}
 {{- end }}
+{{- with $scheduling.topologySpreadConstraints }}
+topologySpreadConstraints:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end -}}
+
+{{/* Spreads the Pods of each rollout over nodes and zones, where there is room. Zones are no second spread constraint,
+     because the scheduler would then ignore both on nodes without a zone. */}}
+{{- define "aggregator.spread" -}}
+{{- $selector := include "aggregator.selector" . | fromYaml | toJson -}}
+topologySpreadConstraints:
+  - topologyKey: kubernetes.io/hostname
+    maxSkew: 1
+    whenUnsatisfiable: ScheduleAnyway
+    labelSelector: {matchLabels: {{ $selector }}}
+    matchLabelKeys: [pod-template-hash]
+affinity:
+  podAntiAffinity:
+    preferredDuringSchedulingIgnoredDuringExecution:
+      - weight: 100
+        podAffinityTerm:
+          topologyKey: topology.kubernetes.io/zone
+          labelSelector: {matchLabels: {{ $selector }}}
+          matchLabelKeys: [pod-template-hash]
 {{- end -}}
 
 {{/* Image pull secrets, including those of the deprecated top-level value. */}}
@@ -142,9 +194,9 @@ imagePullSecrets:
 {{/* A part's node selector, as JSON. Pods that share a ReadWriteOnce volume need a node that suits them all. */}}
 {{- define "aggregator.nodeSelector" -}}
 {{- $selector := deepCopy ((get .root.Values .part).nodeSelector | default dict) -}}
-{{- if include "aggregator.besideStore" .root -}}
-{{- with .root.Values -}}
-{{- $selector = merge $selector .receiver.nodeSelector .operator.nodeSelector (ternary .serving.nodeSelector dict .serving.enabled) -}}
+{{- if and (include "aggregator.besideStore" .root) (include "aggregator.mountsStore" .) -}}
+{{- range include "aggregator.storeParts" .root | fromJsonArray -}}
+{{- $selector = merge $selector (get $.root.Values .).nodeSelector -}}
 {{- end -}}
 {{- end -}}
 {{- toJson $selector -}}
@@ -181,10 +233,11 @@ podAffinity:
 {{- end -}}
 {{- end -}}
 
-{{/* Non-empty if this upgrade takes the Pods of a ReadWriteOnce volume to other nodes. */}}
+{{/* Non-empty if this upgrade takes the Pods of a ReadWriteOnce volume to other nodes, and running servers mount it. */}}
 {{- define "aggregator.storeMoves" -}}
-{{- if include "aggregator.besideStore" . -}}
-{{- range $part := list "receiver" "operator" "serving" -}}
+{{- $servers := lookup "apps/v1" "Deployment" .Release.Namespace (printf "%s-serving" .Release.Name) -}}
+{{- if and (include "aggregator.besideStore" .) (dig "spec" "template" "metadata" "labels" "datavector.dev/store" "" $servers) -}}
+{{- range $part := include "aggregator.storeParts" . | fromJsonArray -}}
 {{- $name := printf "%s-%s" $.Release.Name $part -}}
 {{- with lookup "apps/v1" "Deployment" $.Release.Namespace $name -}}
 {{- if ne (include "aggregator.nodeSelector" (dict "root" $ "part" $part)) (toJson (.spec.template.spec.nodeSelector | default dict)) }}true{{ end -}}
@@ -249,14 +302,18 @@ volumeMounts:
 {{- end }}
 {{- end -}}
 
+{{/* The egress rule for DNS. OpenShift's DNS Pods listen on 5353. */}}
+{{- define "aggregator.dnsEgress" -}}
+ports: [{port: 53, protocol: UDP}, {port: 53, protocol: TCP}, {port: 5353, protocol: UDP}, {port: 5353, protocol: TCP}]
+{{- end -}}
+
 {{/* Egress rules for backup and restore: DNS and the object store, or none if the target is a volume. */}}
 {{- define "aggregator.backupEgress" -}}
 {{- if .Values.backup.existingClaim -}}
 egress: []
 {{- else -}}
 egress:
-  - ports:  # 5353: where OpenShift's DNS Pods listen
-      [{port: 53, protocol: UDP}, {port: 53, protocol: TCP}, {port: 5353, protocol: UDP}, {port: 5353, protocol: TCP}]
+  - {{ include "aggregator.dnsEgress" . }}
   - ports: [{port: {{ .Values.backup.port }}}]
     {{- with .Values.networkPolicy.backupTo }}
     to:

@@ -8,9 +8,13 @@ metadata:
   namespace: {{ $.Release.Namespace }}
   labels:
     {{- include "aggregator.labels" (dict "root" $ "part" $part) | nindent 4 }}
-  {{- if eq $part "operator" }}
+  {{- $annotations := deepCopy (get $.Values.serviceAccountAnnotations $part) }}
+  {{- if eq $part "operator" }}  {{- /* the only volume its Jobs may mount: see charts/crds */}}
+  {{- $_ := set $annotations "datavector.dev/store" (include "aggregator.storeClaim" $) }}
+  {{- end }}
+  {{- with $annotations }}
   annotations:
-    datavector.dev/store: {{ include "aggregator.storeClaim" $ }}  # the only volume its Jobs may mount: see charts/crds
+    {{- toYaml . | nindent 4 }}
   {{- end }}
 automountServiceAccountToken: false  # the operator's Pod overrides this
 {{- include "aggregator.imagePullSecrets" $ }}

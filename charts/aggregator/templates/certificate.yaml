@@ -39,5 +39,26 @@ spec:
   duration: {{ .certManager.duration }}
   renewBefore: {{ .certManager.renewBefore }}
 {{- end }}
+{{- $reader := include "aggregator.reader" $ }}
+{{- if and $reader (not $.Values.serving.readerSecret) }}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: {{ $reader }}
+  namespace: {{ $.Release.Namespace }}
+  labels:
+    {{- include "aggregator.labels" (dict "root" $ "part" "serving") | nindent 4 }}
+spec:
+  secretName: {{ include "aggregator.readerSecret" $ }}
+  issuerRef:
+    {{- toYaml .certManager.issuerRef | nindent 4 }}
+  commonName: {{ $reader }}
+  uris: ["spiffe://{{ .trustDomain }}/reader/{{ $reader }}"]
+  usages: [digital signature, client auth]
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
+  duration: {{ .certManager.duration }}
+  renewBefore: {{ .certManager.renewBefore }}
+{{- end }}
 {{- end }}
 {{- end }}

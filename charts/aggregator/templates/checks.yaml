@@ -7,6 +7,14 @@
 {{- range list .receiver .operator .serving }}
 {{- if dig "podAffinity" "requiredDuringSchedulingIgnoredDuringExecution" "" .affinity }}{{ fail "affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution is the chart's own, which keeps Pods beside the volume: use nodeAffinity, nodeSelector, or preferredDuringSchedulingIgnoredDuringExecution" }}{{ end -}}
 {{- end -}}
+{{- if include "aggregator.reader" $ -}}
+{{- if .serving.web }}{{ fail "serving.web reads the aggregator's status from the store, which servers with serving.policy do not mount: set only one of them" }}{{ end -}}
+{{- if not (include "aggregator.signingSecret" $) }}{{ fail "serving.policy needs signed releases, because its servers verify what they download: run `datavector certs secret --releases`, and set signing.secret" }}{{ end -}}
+{{- end -}}
+{{- if and .serving.enabled .serving.autoscaling.enabled -}}
+{{- if not .serving.policy }}{{ fail "serving.autoscaling is for servers that do not mount the store: set serving.policy to the name of a MergePolicy" }}{{ end -}}
+{{- if or (not .serving.replicas) (gt (int .serving.replicas) (int .serving.autoscaling.maxReplicas)) }}{{ fail "serving.replicas is the autoscaler's minimum: set it between 1 and serving.autoscaling.maxReplicas" }}{{ end -}}
+{{- end -}}
 {{- if and .serving.web (not .serving.token) }}{{ fail "serving.web shows the aggregator's status to anyone who opens it: set serving.token to the name of a Secret with a key `token`" }}{{ end -}}
 {{- if and .serving.enabled .serving.gpu.enabled (ne (empty .image.digest) (empty .image.gpuDigest)) }}{{ fail "only one of image.digest and image.gpuDigest is set, so the server on the GPU might run another version than the aggregator: set both, or neither" }}{{ end -}}
 {{- if and .backup.to .backup.existingClaim }}{{ fail "backup.to and backup.existingClaim exclude one another: backups have one target" }}{{ end -}}

@@ -41,6 +41,9 @@ spec:
   {{- $rules = replace "runbook: docs/" (printf "runbook_url: %s/" (trimSuffix "/" .)) $rules }}
   {{- end }}
   {{- end }}
+  {{- with .Values.serving.policy }}  {{- /* the servers load no other policy's model */}}
+  {{- $rules = replace `policy=~".+"` (printf "policy=%q" .) $rules }}
+  {{- end }}
   {{- /* Add the namespace to every selector with braces, so that these thresholds do not apply to another aggregator. */}}
   {{- regexReplaceAll `(\w)\{` $rules (printf `${1}{namespace="%s",` .Release.Namespace) | nindent 2 }}
 {{- end }}

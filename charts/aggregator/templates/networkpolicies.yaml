@@ -22,6 +22,11 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "aggregator.selector" (dict "root" $ "part" "test") | nindent 14 }}
+        {{- if include "aggregator.reader" $ }}
+        - podSelector:
+            matchLabels:
+              {{- include "aggregator.selector" (dict "root" $ "part" "serving") | nindent 14 }}
+        {{- end }}
       {{- end }}
     {{- else if eq $part "serving" }}
     - ports: [{port: 8000}, {port: 8001}]
@@ -41,12 +46,19 @@ spec:
         {{- end }}
   {{- if eq $part "operator" }}
   egress:
-    - ports:  # 5353: where OpenShift's DNS Pods listen
-        [{port: 53, protocol: UDP}, {port: 53, protocol: TCP}, {port: 5353, protocol: UDP}, {port: 5353, protocol: TCP}]
+    - {{ include "aggregator.dnsEgress" $ }}
     - ports:
         {{- range $.Values.networkPolicy.apiServerPorts }}
         - {port: {{ . }}}
         {{- end }}
+  {{- else if and (eq $part "serving") (include "aggregator.reader" $) }}
+  egress:
+    - {{ include "aggregator.dnsEgress" $ }}
+    - ports: [{port: 8443}]
+      to:
+        - podSelector:
+            matchLabels:
+              {{- include "aggregator.selector" (dict "root" $ "part" "receiver") | nindent 14 }}
   {{- else if and (eq $part "receiver") (include "aggregator.restores" $) }}
   {{- include "aggregator.backupEgress" $ | nindent 2 }}
   {{- end }}
@@ -96,7 +108,6 @@ spec:
       {{- include "aggregator.selector" (dict "root" . "part" "test") | nindent 6 }}
   policyTypes: [Ingress, Egress]
   egress:
-    - ports:  # 5353: where OpenShift's DNS Pods listen
-        [{port: 53, protocol: UDP}, {port: 53, protocol: TCP}, {port: 5353, protocol: UDP}, {port: 5353, protocol: TCP}]
+    - {{ include "aggregator.dnsEgress" $ }}
     - ports: [{port: {{ .Values.service.port }}}, {port: 8443}, {port: 9090}]
 {{- end }}

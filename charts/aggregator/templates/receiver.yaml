@@ -49,6 +49,9 @@ spec:
             - {name: DATAVECTOR_RECEIVER_TLS__CA, value: /tls/ca.crt}
             - {name: DATAVECTOR_RECEIVER_TLS__TRUST_DOMAIN, value: {{ .Values.tls.trustDomain | quote }}}
             - {name: DATAVECTOR_RECEIVER_TLS__DENY_LIST, value: /store/denied}
+            {{- with include "aggregator.reader" . }}
+            - {name: DATAVECTOR_RECEIVER_SERVING_READER, value: {{ . }}}
+            {{- end }}
             {{- range $key, $value := .Values.limits }}
             - {name: DATAVECTOR_RECEIVER_LIMITS__{{ $key | snakecase | upper }}, value: {{ include "aggregator.setting" $value | quote }}}
             {{- end }}

@@ -12,7 +12,9 @@ metadata:
   labels:
     {{- include "aggregator.labels" $part | nindent 4 }}
 spec:
+  {{- if not .autoscaling.enabled }}
   replicas: {{ .replicas }}
+  {{- end }}
   {{- if include "aggregator.storeMoves" $ }}
   strategy: {rollingUpdate: {maxSurge: 0, maxUnavailable: 100%}}  # an old Pod would tie all new ones to its node
   {{- else if .gpu.enabled }}
@@ -32,6 +34,7 @@ spec:
       runtimeClassName: {{ .gpu.runtimeClassName }}
       {{- end }}
       terminationGracePeriodSeconds: 50  # 5 before SIGTERM, then up to 20 each for requests over HTTP and over gRPC
+      {{- if not .policy }}
       # The kubelet creates an absent subPath as root. Where the volume ignores fsGroup, nothing could then write to it.
       initContainers:
         - name: wait-for-store
@@ -52,13 +55,19 @@ spec:
             {{- include "aggregator.containerSecurity" $ | nindent 12 }}
           volumeMounts:
             - {name: store, mountPath: /store, readOnly: true}
+      {{- end }}
       containers:
         - name: serving
           image: {{ include "aggregator.servingImage" $ }}
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
           args:
             - serve
+            {{- if .policy }}
+            - /release
+            - --config=/config/server.toml
+            {{- else }}
             - /store
+            {{- end }}
             - --listen=0.0.0.0:8000
             - --grpc=0.0.0.0:8001
             - --metrics-port=9090
@@ -79,6 +88,10 @@ spec:
             {{- end }}
           env:
             - {name: HOME, value: /tmp}
+            {{- if .policy }}  {{- /* not in the ConfigMap, so that a change is rolled out */}}
+            - {name: DATAVECTOR_AGENT_AGGREGATOR, value: "{{ include "aggregator.serviceName" $ }}:{{ $.Values.service.port }}"}
+            - {name: DATAVECTOR_AGENT_POLICY, value: {{ quote .policy }}}
+            {{- end }}
             {{- if .gpu.enabled }}
             - {name: DATAVECTOR_REQUIRE_GPU, value: "1"}
             {{- end }}
@@ -108,7 +121,7 @@ spec:
                 - -ISc
                 - |
                   {{- $.Files.Get "files/serving_ready.py" | nindent 18 }}
-                - /store/releases
+                - {{ empty .policy | ternary "/store/releases" "/release/.datavector-watch" }}
                 - {{ lower $scheme }}://127.0.0.1:8000
             {{- end }}
             periodSeconds: 5
@@ -121,8 +134,13 @@ spec:
           securityContext:
             {{- include "aggregator.containerSecurity" $ | nindent 12 }}
           volumeMounts:  # only the folders that serving needs, never the hospitals' vectors
+            {{- if .policy }}
+            - {name: release, mountPath: /release}
+            - {name: config, mountPath: /config, readOnly: true}
+            {{- else }}
             {{- range $folders }}
             - {name: store, mountPath: /store/{{ . }}, subPath: {{ . }}, readOnly: true}
+            {{- end }}
             {{- end }}
             {{- if $signed }}
             - {name: tls, mountPath: /tls, readOnly: true}
@@ -135,6 +153,14 @@ spec:
             {{- end }}
             - {name: memory, mountPath: /tmp}
       volumes:
+        {{- if .policy }}
+        - name: release
+          emptyDir: {}
+        - name: config
+          configMap: {name: {{ $.Release.Name }}-serving}
+        - name: tls
+          secret: {secretName: {{ include "aggregator.readerSecret" $ }}, defaultMode: 0440}
+        {{- else }}
         - name: store
           persistentVolumeClaim: {claimName: {{ include "aggregator.storeClaim" $ }}}
         {{- if $signed }}
@@ -142,6 +168,7 @@ spec:
           secret:
             secretName: {{ include "aggregator.tlsSecret" $ }}
             items: [{key: ca.crt, path: ca.crt}]
+        {{- end }}
         {{- end }}
         {{- with .token }}
         - name: token
