@@ -54,7 +54,7 @@ from datavector.data.index.multilabel import (
 )
 from datavector.data.index.patient_ids import PATIENT_FOLDER, find_patient_ids
 from datavector.data.index.refusals import FRAME_NUMBER, collect_refusals
-from datavector.data.index.refusing_patients import RefusingPatients, RefusingRow, find_objectors_rows
+from datavector.data.index.refusing_patients import AcceptedFile, RefusingPatients, RefusingRow, find_objectors_rows
 from datavector.data.index.row_rules import READER_COLUMNS, JudgedRows, column_rules, judge_rows, warn_of_unread_consent
 from datavector.data.index.spreadsheet import SNIFF_ROWS, Sheet, cell_text, read_sheets
 from datavector.data.index.study_dates import narrow_to_dates
@@ -218,17 +218,17 @@ def read_sheet(path: Path, sheet: ManifestSheet, options: ManifestOptions, add_n
         )
         numbered_rows, names, targets = _drop_not_exported(numbered_rows, names, targets, add_note)
     patients = _patient_ids([row for _, row in numbered_rows], names, targets, columns)
+    studies = [cell_text(row, columns["case"]) for _, row in numbered_rows]
     objectors_rows = set[int]()
     if judged.refused:
         stated = dict(zip(dict(judged.all), _stated_patients([row for _, row in judged.all], columns), strict=True))
         accepted_files = [
-            (file, stated[number] or patient)
-            for (number, _), target, patient in zip(numbered_rows, targets, patients, strict=True)
+            AcceptedFile(file, stated[number] or patient, study)
+            for (number, _), target, patient, study in zip(numbered_rows, targets, patients, studies, strict=True)
             for file in target_files([target])
         ]
         refusals.add_patients(_find_refusing_patients(sheet, stated, accepted_files, resolved.refused))
         objectors_rows = find_objectors_rows(stated, judged.objections)
-    studies = [cell_text(row, columns["case"]) for _, row in numbered_rows]
     rounded_ids = _find_rounded_ids(patients if columns["file"] else [*patients, *names]) | _find_rounded_ids(studies)
     problems = _check_patient_rows(sheet)
     two_sided_rows = []
@@ -278,13 +278,12 @@ def read_sheet(path: Path, sheet: ManifestSheet, options: ManifestOptions, add_n
 
 
 def _find_refusing_patients(
-    sheet: ManifestSheet, stated: Mapping[int, str], accepted: Sequence[tuple[Path, str]], targets: Sequence[RowTarget]
+    sheet: ManifestSheet, stated: Mapping[int, str], accepted: Sequence[AcceptedFile], targets: Sequence[RowTarget]
 ) -> RefusingPatients:
     """Raise UnreadableData for an objection whose patient cannot be told.
 
     Args:
         stated: each row's patient by the manifest's columns.
-        accepted: as for `RefusingPatients`.
         targets: of the refusals.
     """
     columns = sheet.columns

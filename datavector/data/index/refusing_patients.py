@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence, Set
-from functools import cache
+from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
@@ -24,6 +24,14 @@ from datavector.data.io.formats import RASTER_EXTENSIONS, VIDEO_EXTENSIONS, VOLU
 from datavector.utils.names import normalize_patient_id
 
 HEADERLESS_EXTENSIONS = (*RASTER_EXTENSIONS, *VIDEO_EXTENSIONS, *VOLUME_EXTENSIONS)
+
+
+class AcceptedFile(NamedTuple):
+    """A file of an accepted row, with what the manifest says of it. Without a patient, its DICOM header decides."""
+
+    path: Path
+    patient: str
+    study: str = ""
 
 
 class RefusingRow(NamedTuple):
@@ -48,34 +56,38 @@ def find_objectors_rows(patients: Mapping[int, str], objections: Set[int]) -> se
 
 
 class RefusingPatients:
-    """Links refusals to accepted files. It opens no file if the manifest names all patients.
+    """Links refusals to accepted files. It opens no file if the manifest names all patients."""
 
-    Args:
-        accepted: each accepted file, with its patient by the manifest; "" if that is left to the DICOM header.
-    """
-
-    def __init__(self, accepted: Sequence[tuple[Path, str]], rows: Sequence[RefusingRow]) -> None:
+    def __init__(self, accepted: Sequence[AcceptedFile], rows: Sequence[RefusingRow]) -> None:
         self._rows = rows
-        needs_headers = not (all(patient for _, patient in accepted) and all(row.patient for row in rows))
-        list_files = cache(_list_files)  # many rows may name one folder
-        self._row_files = {
-            row.number: {path for path, _ in row.target.image_refs}.union(*map(list_files, row.target.paths))
-            for row in rows
-            if needs_headers
-        }
-        files = chain((path for path, _ in accepted), *self._row_files.values())
-        self._headers = read_headers(files) if needs_headers else {}
-        self._owners = find_owners(self._headers)
-        self._has_ids_from_headers = any(path in self._owners and not patient for path, patient in accepted)
+        must_infer = not (all(file.patient for file in accepted) and all(row.patient for row in rows))
 
-        # The split gives a file without a patient that of the listed files with the same ID in their headers.
+        # 1. Read the headers. Those of refused files matter only if accepted files have some.
+        targets = {row.name: row.target for row in rows if must_infer}
+        files_by_name = {name: _list_files(target) for name, target in targets.items()}
+        self._headers = read_headers(file.path for file in accepted if must_infer)
+        if self._headers:
+            self._headers |= read_headers(chain.from_iterable(files_by_name.values()))
+        self._owners = find_owners(self._headers)
+        self._has_ids_from_headers = any(file.path in self._owners and not file.patient for file in accepted)
+
+        # 2. Index the refused files by their row's name and their study; "" stands for any study.
+        self._refused_files = defaultdict[tuple[str, str], list[Path]](list)
+        for name, paths in files_by_name.items():
+            for path in paths:
+                header = self._headers.get(path)
+                for study in {"", header.study, header.accession} if header else {""}:
+                    self._refused_files[name, study].append(path)
+
+        # 3. Index the accepted files. As in the split, one without a patient shares that of files with its header's ID.
         self._listed_keys = defaultdict[object, set[str]](set)  # by file, and by the keys of its header
-        for path, patient in accepted:
-            for link in (path, *self._header_keys(path)) if patient and needs_headers else ():
+        for path, patient, _ in accepted:
+            for link in (path, *self._header_keys(path)) if patient and must_infer else ():
                 self._listed_keys[link].add(patient_key(patient))
         self._files_by_key = defaultdict[str, set[Path]](set)
-        for path, patient in accepted:
-            for key in [patient_key(patient)] if patient else self._inferred_keys(path):
+        for path, patient, study in accepted:
+            keys = {patient_key(patient)} if patient else self._inferred_keys(path)
+            for key in keys or _case_keys(study):
                 self._files_by_key[key].add(path)
 
     def files_by_row(self, numbers: Iterable[int]) -> Mapping[int, set[Path]]:
@@ -104,12 +116,13 @@ class RefusingPatients:
 
     def _is_traceable(self, row: RefusingRow) -> bool:
         """Whether a row names a file, which can be read if the patients' IDs come from the files."""
-        files = self._row_files[row.number]
+        files = self._files_of_study(row)
         is_legible = any(path in self._headers or extension(path.name) in HEADERLESS_EXTENSIONS for path in files)
         return bool(row.name) and (is_legible or not self._has_ids_from_headers)
 
     def _keys(self, row: RefusingRow) -> set[str]:
         keys = {*map(patient_key, (row.patient, *PATIENT_FOLDER.findall(row.name)))} - {""}
+        keys |= _case_keys(row.study)
         for path in self._files_of_study(row):
             if not row.patient:
                 keys |= self._inferred_keys(path)
@@ -117,12 +130,12 @@ class RefusingPatients:
                 keys |= self._header_keys(path)
         return keys
 
-    def _files_of_study(self, row: RefusingRow) -> set[Path]:
+    def _files_of_study(self, row: RefusingRow) -> Sequence[Path]:
         """A folder may hold the studies of many patients, of which the row names one."""
-        files = self._row_files.get(row.number, set())
-        names = {row.study, hash_identifier(row.study)} - {""}
-        headers = {path: self._headers[path] for path in files if path in self._headers}
-        return {path for path, header in headers.items() if names & {header.study, header.accession}} or files
+        candidates = (
+            self._refused_files.get((row.name, study)) for study in (row.study, hash_identifier(row.study), "")
+        )
+        return next(filter(None, candidates), ())
 
     def _inferred_keys(self, path: Path) -> set[str]:
         keys = self._header_keys(path)
@@ -136,8 +149,14 @@ class RefusingPatients:
         return {patient_key(owner.name), self._headers[path].normalized_patient if owner.is_patient else ""} - {""}
 
 
-def _list_files(path: Path) -> Sequence[Path]:
-    try:
-        return list_candidate_files(path) if path.is_dir() else [path]
-    except OSError:  # `require_known` reports it
-        return ()
+def _case_keys(study: str) -> set[str]:
+    """In the split, a case without any patient ID stands for its patient."""
+    return {f"case {study}"} if study else set()
+
+
+def _list_files(target: RowTarget) -> set[Path]:
+    files = {path for path, _ in target.image_refs}
+    for path in target.paths:
+        with suppress(OSError):  # `require_known` reports a row without a readable file
+            files.update(list_candidate_files(path) if path.is_dir() else [path])
+    return files

@@ -25,7 +25,13 @@ from datavector.data.index.label_spelling import Spellings
 from datavector.data.index.locate_files import FileLocator, RowTarget
 from datavector.data.index.multilabel import AddNote, NumberedRows
 from datavector.data.index.refusals import Refusals
-from datavector.data.index.refusing_patients import RefusingPatients, RefusingRow, find_objectors_rows, patient_key
+from datavector.data.index.refusing_patients import (
+    AcceptedFile,
+    RefusingPatients,
+    RefusingRow,
+    find_objectors_rows,
+    patient_key,
+)
 from datavector.data.index.row_rules import (
     READER_COLUMNS,
     JudgedRows,
@@ -153,7 +159,7 @@ def _collect_refusals(
             covered = target._replace(image_refs=[ref for ref in target.image_refs if ref[0] in patient_files])
         refusals.add(number, covered, cells["frame"])
     refusing_patients = RefusingPatients(
-        [(file, patient) for patient, files in files_by_patient.items() for file in files],
+        [AcceptedFile(file, patient) for patient, files in files_by_patient.items() for file in files],
         [RefusingRow(number, patient, "", "", RowTarget(())) for number, patient in patients.items() if patient],
     )
     refusing_patients.require_known(str(path), judged.objections)

@@ -217,7 +217,7 @@ class History:
         """Run one process of the agent to its end. `sleep` returns whether it is stopped."""
         once = self.mode in ("once", "offline")
         print("the agent starts")
-        if self.moves_to_consent:
+        if self.moves_to_consent and not self.archive.is_by_patient:
             data = self.settings.data.model_copy(update={"filter": {}, "consent": {"consent": "yes"}})
             self.settings = self.settings.model_copy(update={"data": data})
             self.archive.judge_by_patient()

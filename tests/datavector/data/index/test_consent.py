@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 from datavector.data import ImageDataset, ManifestOptions
+from datavector.data.index import manifest
 from datavector.data.index.row_rules import requested_series
 from datavector.data.io.dicom import hash_identifier
 from datavector.errors import DataError
@@ -120,6 +121,18 @@ def test_objection_to_one_study_excludes_its_patients_others(read):
     assert kept(read("Aa,x,yes", "Ab,x,no", "Ac,x,yes", **options)) == "c"
     rows = "d,x,Aa,yes", "d,x,Ab,no", "d,x,Ac,yes"
     assert kept(read(*rows, header="file,label,study,consent", others="d,y,A{},yes", classes=CASES)) == "c"
+
+
+def test_case_without_an_id_stands_for_its_patient(read):
+    rows = "a.png,x,S1,yes", "b.png,x,S1,no", "c.png,x,S2,yes"
+    assert kept(read(*rows, header="file,label,study,consent", classes=CASES)) == "c"
+
+
+def test_hidden_row_passes_no_yes_on(read, monkeypatch):
+    read_sheets = manifest.read_sheets
+    monkeypatch.setattr(manifest, "read_sheets", lambda path: [next(read_sheets(path))._replace(hidden_rows={2})])
+    with pytest.raises(DataError, match="row 2: hidden"):
+        read(",,P1,yes", "a.png,x,P1,")
 
 
 def test_objectors_are_found_by_folders_and_lesions(read):
