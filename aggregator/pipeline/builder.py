@@ -15,7 +15,6 @@ from typing import Any, cast
 import numpy as np
 
 from aggregator.pipeline.head_refit import HeadRefit, evaluate_merged, evaluate_start_model, fit_head, hospital_heads
-from aggregator.pipeline.ood_check import fit_and_check_detector
 from aggregator.pipeline.screening import StatisticsRule, find_harmful_vectors
 from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion, VersionInput
@@ -32,6 +31,7 @@ from datavector.merge.batchnorm import batchnorm_delta_norms, pool_batchnorm_sta
 from datavector.merge.outliers import find_fully_tuned_outliers, find_outliers
 from datavector.merge.short_vectors import find_too_short, find_untrained, measure_vectors
 from datavector.merge.vector_set import DoubleArray, cosine_matrix
+from datavector.release.graph.ood_check import fit_and_check_detector
 from datavector.release.pooled_results import evaluate_reference_set
 from datavector.release.schema import Lineage
 from datavector.release.write import write_release
