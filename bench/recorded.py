@@ -34,7 +34,7 @@ from datavector.simulation.options import FedAvgOptions, PolicyOptions, RowKind,
 from datavector.simulation.report.chart import draw_chart
 from datavector.simulation.report.cross_site import LOCAL_HEADS, PERSONALISED, CrossSite, ModelLogits
 from datavector.simulation.report.results import Row, SimulationResult
-from datavector.simulation.report.verdict import write_verdict
+from datavector.simulation.report.verdict import with_verdict
 from datavector.simulation.report.within_hospitals import StratifiedSamples
 
 RESULTS = Path(__file__).with_name("results")
@@ -133,7 +133,7 @@ def main() -> None:
     matrix = CrossSite.compute(test, models, {}) if test.ranked_classes else None
     patients = len(set(test.patients))
     result = SimulationResult(rows, len(test.labels), patients, patient_ids=PatientIds.ALL, cross_site=matrix)
-    print(replace(result, verdict=write_verdict(result)))
+    print(with_verdict(result))
     if arguments.chart:
         draw_chart(result, arguments.chart)
 

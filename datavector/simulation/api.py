@@ -37,7 +37,7 @@ from datavector.simulation.report.curves import write_csv
 from datavector.simulation.report.notes import notes_on_test_set
 from datavector.simulation.report.refusals import count_refusals
 from datavector.simulation.report.results import SimulationResult
-from datavector.simulation.report.verdict import write_verdict
+from datavector.simulation.report.verdict import with_verdict
 from datavector.simulation.schedule import Schedule
 from datavector.simulation.timeline import ScheduledRun
 from datavector.training.cpu_time import warn_if_slow
@@ -201,7 +201,7 @@ def simulate(
             _save_predictions(experiment, kinds, folder, is_ood)
         if is_ood is not None:
             result = replace(result, refusals=count_refusals(_test_hospitals(experiment), is_ood))
-        return _save(replace(result, verdict=write_verdict(result)), notes, folder)
+        return _save(with_verdict(result), notes, folder)
 
 
 @contextmanager

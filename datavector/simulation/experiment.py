@@ -31,7 +31,7 @@ from datavector.simulation.report.results import (
     Uploads,
     format_estimate,
 )
-from datavector.simulation.report.verdict import write_verdict
+from datavector.simulation.report.verdict import with_verdict
 from datavector.training.cpu_time import CACHED_COST_FACTOR, training_cost
 from datavector.utils.console import ProgressCallback, format_count, print_line, progress
 from datavector.utils.fs import atomic_write, write_json
@@ -135,7 +135,7 @@ class Experiment:
             adjusted=self._adjusted(finished),
             cross_site=CrossSite.compute(samples, self.logits(kinds), self.titles) if samples.ranked_classes else None,
         )
-        return replace(result, verdict=write_verdict(result))
+        return with_verdict(result)
 
     def logits(self, kinds: Collection[RowKind]) -> list[ModelLogits]:
         """Load the test logits of the finished rows, personalised models and local heads, in the table's order."""

@@ -12,7 +12,7 @@ import numpy as np
 
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.simulation.options import RowKind
-from datavector.simulation.report.bootstrap import AUROC_WITHIN, Bootstrap, Estimate
+from datavector.simulation.report.bootstrap import AUROC_WITHIN, Bootstrap, Estimate, bootstrap
 from datavector.simulation.report.within_hospitals import StratifiedSamples
 
 LOCAL_HEADS = "Merged, with local heads"
@@ -79,12 +79,14 @@ class CrossSite:
     Attributes:
         classes: how many are in the AUROC within all hospitals.
         gains: for the questions that the models and the test patients can answer.
+        accuracy_at_home: of the personalised models, or else the merged one, minus that of the hospitals alone.
     """
 
     sites: Sequence[Site]
     rows: Sequence[MatrixRow]
     classes: int
     gains: Mapping[Question, Gain]
+    accuracy_at_home: Estimate | None = None
 
     @classmethod
     def compute(cls, test: StratifiedSamples, models: Sequence[ModelLogits], titles: Mapping[str, str]) -> CrossSite:
@@ -108,7 +110,7 @@ class CrossSite:
             for question, (overall, by_hospital) in _compute_gains(test, models).items()
             if not math.isnan(overall.value)
         }
-        return cls(sites, rows, len(test.ranked_classes), gains)
+        return cls(sites, rows, len(test.ranked_classes), gains, _accuracy_gain_at_home(test, models))
 
     @property
     def shown_rows(self) -> list[MatrixRow]:
@@ -143,6 +145,19 @@ def _compute_gains(test: StratifiedSamples, models: Sequence[ModelLogits]) -> di
     if RowKind.POOLED in last_of_kind:
         gains[Question.POOLED] = _to_gain(_difference(test, merged, last_of_kind[RowKind.POOLED]), {})
     return gains
+
+
+def _accuracy_gain_at_home(test: StratifiedSamples, models: Sequence[ModelLogits]) -> Estimate | None:
+    alone = {model.hospital: model.logits for model in models if model.hospital}
+    served = [model.logits for model in models if model.kind is RowKind.MERGED or model.model == PERSONALISED]
+    indices = [index for index, hospital in enumerate(test.hospitals) if hospital in alone]
+    if not (served and indices):
+        return None
+    home = test.subset(indices)
+    joined, separate = (
+        bootstrap(logits[indices], home.labels, home.patients) for logits in (served[-1], logits_at_home(test, alone))
+    )
+    return (joined - separate).estimate("accuracy")
 
 
 def logits_at_home(test: StratifiedSamples, alone: Mapping[str, FloatArray]) -> FloatArray:

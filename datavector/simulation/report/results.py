@@ -199,6 +199,7 @@ class SimulationResult:
         verdict: lines that say whether joining helps.
         refusals: by hospital; empty without a release, or if that has no out-of-distribution detector.
         unranked_pairs: the classes that no hospital's test images have together.
+        answer: the verdict in one sentence.
     """
 
     rows: Sequence[Row]
@@ -216,6 +217,7 @@ class SimulationResult:
     verdict: Sequence[str] = ()
     refusals: Sequence[Refusals] = ()
     unranked_pairs: Sequence[ClassPair] = ()
+    answer: str = ""
 
     def __getitem__(self, model: str) -> Row:
         """The row of a model, by its name in the table."""
@@ -237,19 +239,24 @@ class SimulationResult:
         return {metric: row.difference(hospital, metric) for metric, hospital in best.items() if hospital}
 
     def summary(self) -> str:
-        """What the command prints: any schedule, the notes, the main table and the verdict."""
+        """What the command prints: the answer, any schedule, the notes, the main table and the verdict."""
         main_table = self._matrix_table(self.cross_site) if self.cross_site else self._model_table()
-        return _to_text([*self._schedule_tables(), self._note_lines(), main_table, self._verdict_lines()])
+        return _to_text(
+            [self._answer_lines(), *self._schedule_tables(), self._note_lines(), main_table, self._verdict_lines()]
+        )
 
     def __repr__(self) -> str:
         main_table, *details = self._tables()
-        return _to_text([main_table, self._verdict_lines(), *details, self._note_lines()])
+        return _to_text([self._answer_lines(), main_table, self._verdict_lines(), *details, self._note_lines()])
 
     def _repr_html_(self) -> str:
         """The tables, the verdict and the notes, as a notebook shows them."""
         main_table, *details = (table.to_html() for table in self._tables())
         verdict, notes = ([f"<p>{escape(line)}</p>" for line in lines] for lines in (self.verdict, self._note_lines()))
-        return "".join([main_table, *verdict, *details, *notes])
+        return "".join([f"<p>{escape(self.answer)}</p>", main_table, *verdict, *details, *notes])
+
+    def _answer_lines(self) -> list[str]:
+        return textwrap.wrap(self.answer, TEXT_WIDTH)
 
     def _note_lines(self) -> list[str]:
         return [f"Note: {note}" for note in self.notes]
@@ -394,6 +401,7 @@ class SimulationResult:
         ]
         test = {"images": self.test_images, "patients": self.test_patients}
         content = {"format": FORMAT, "test": test, "rows": rows, "hospitals": hospitals, "notes": [*self.notes]}
+        content["answer"] = self.answer
         content["verdict"] = [*self.verdict]
         content["refusals"] = [entry._asdict() for entry in self.refusals]
         content["unranked_pairs"] = [*map(list, self.unranked_pairs)]

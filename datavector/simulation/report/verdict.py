@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from dataclasses import replace
 
 from datavector.evaluation.class_pairs import describe_unranked_pairs
 from datavector.evaluation.roc import is_pooled_clearly_higher
 from datavector.simulation.options import RowKind
-from datavector.simulation.report.bootstrap import Estimate
+from datavector.simulation.report.bootstrap import Bootstrap, Estimate
 from datavector.simulation.report.cross_site import Gain, Question
 from datavector.simulation.report.results import Row, SimulationResult, format_difference, format_estimate
-from datavector.utils.console import format_list
+from datavector.utils.console import format_count, format_list
 
 BASELINES = {
     Question.HOME: "the hospitals' own models",
@@ -27,7 +28,59 @@ MAX_LISTED = 20
 GUESSING_AUROC = 0.5
 
 
-def write_verdict(result: SimulationResult) -> list[str]:
+def with_verdict(result: SimulationResult) -> SimulationResult:
+    """Add the one answer, and the verdict's lines behind it."""
+    return replace(result, answer=_answer_in_short(result), verdict=_write_verdict(result))
+
+
+def _answer_in_short(result: SimulationResult) -> str:
+    merged = result.merged
+    if merged is None:
+        return ""  # the verdict's only line says so
+    if _leading_auroc(result, merged).low <= GUESSING_AUROC:
+        return "Joining gives no useful model here: the merged one is not clearly better than guessing."
+    gains = _gains_over_alone(result, merged)
+    if not gains:
+        return "Whether joining helps cannot be answered: it needs the row alone, and test patients of two classes."
+    wins = " and ".join(place for place, gain in gains.items() if gain.low > 0)
+    losses = " and ".join(place for place, gain in gains.items() if gain.high < 0)
+    ties = " or ".join(place for place, gain in gains.items() if gain.low <= 0 <= gain.high)
+    if wins and losses:
+        return f"Joining has a price: against training alone, it gains {wins}, but loses {losses}."
+    unclear = f", and makes no clear difference {ties}" if ties else ""
+    if wins:
+        return f"Joining helps: against training alone, it gains {wins}{unclear}."
+    if losses:
+        return f"Joining does not help: against training alone, it loses {losses}{unclear}."
+    patients = format_count(result.test_patients, f"test {result.patient_ids.noun(result.unit)}")
+    return f"Whether joining helps is not clear: {patients} are too few to show a difference from training alone."
+
+
+def _gains_over_alone(result: SimulationResult, merged: Row) -> dict[str, Estimate]:
+    """Return the gains of the model that would be served, by the words that say where."""
+    matrix = result.cross_site
+    if matrix is None:
+        differences = [merged.bootstrap - row.bootstrap for row in result.rows if row.kind is RowKind.ALONE]
+        if not differences or math.isnan(merged.auroc.value):
+            return {}
+        return {"for the average hospital": Bootstrap.mean(differences).estimate("auroc")}
+    gains = {}
+    is_personalised = Question.PERSONALISED in matrix.gains
+    if at_home := matrix.gains.get(Question.PERSONALISED if is_personalised else Question.HOME):
+        place = "at home (with personalised models)" if is_personalised else "at home"
+        accuracy = matrix.accuracy_at_home
+        # More errors are a loss, even if the ranking is as good.
+        gains[place] = accuracy if accuracy and accuracy.high < 0 else at_home.overall
+    if elsewhere := matrix.gains.get(Question.ELSEWHERE):
+        gains["on other hospitals' patients"] = elsewhere.overall
+    return gains
+
+
+def _leading_auroc(result: SimulationResult, merged: Row) -> Estimate:
+    return merged.auroc_within if result.cross_site and merged.auroc_within else merged.auroc
+
+
+def _write_verdict(result: SimulationResult) -> list[str]:
     """Return a heading, and a line for each question with its answer, or with the reason why there is none."""
     merged = result.merged
     if merged is None:
@@ -46,7 +99,7 @@ def write_verdict(result: SimulationResult) -> list[str]:
 def _guessing(result: SimulationResult, merged: Row) -> Iterator[str]:
     """Say if the model is of no use, which a gain over other models can hide."""
     matrix = result.cross_site
-    auroc = merged.auroc_within if matrix and merged.auroc_within else merged.auroc
+    auroc = _leading_auroc(result, merged)
     if auroc.low <= GUESSING_AUROC:
         outcome = "no better" if auroc.value <= GUESSING_AUROC else "not clearly better"
         yield f"It is {outcome} than guessing, which scores 50: its AUROC is {format_estimate(auroc)}."
@@ -131,10 +184,9 @@ def _other_losses(result: SimulationResult, merged: Row) -> Iterator[str]:
     differences = {}
     if pooled := next((row for row in result.rows if row.kind is RowKind.POOLED), None):
         differences["pooled training in balanced accuracy"] = merged.difference(pooled, "balanced_accuracy")
-    if result.adjusted:
-        at_home = result.adjusted[-1]  # all hospitals together
-        comparison = "the own models in prevalence-adjusted accuracy at home, before personalisation"
-        differences[comparison] = (at_home.merged - at_home.alone).estimate("accuracy")
+    if result.cross_site and (at_home := result.cross_site.accuracy_at_home):
+        is_personalised = Question.PERSONALISED in result.cross_site.gains
+        differences[f"the own models in accuracy at home{', even personalised' if is_personalised else ''}"] = at_home
     for comparison, difference in differences.items():
         if difference.high < 0:
             yield f"It is worse than {comparison}: {format_difference(difference)}."

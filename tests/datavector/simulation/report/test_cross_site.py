@@ -9,7 +9,7 @@ from datavector.simulation.report.bootstrap import bootstrap
 from datavector.simulation.report.chart import draw_chart
 from datavector.simulation.report.cross_site import CrossSite, ModelLogits, Question
 from datavector.simulation.report.results import Row, SimulationResult
-from datavector.simulation.report.verdict import write_verdict
+from datavector.simulation.report.verdict import with_verdict
 from datavector.simulation.report.within_hospitals import StratifiedSamples
 
 LABELS = np.repeat([0, 1, 0, 1], [10, 40, 40, 10])
@@ -28,7 +28,7 @@ def compare(models, test=TEST):
     rows = [Row(model.kind, model.model, test.bootstrap_all_metrics(model.logits)) for model in models]
     matrix = CrossSite.compute(test, models, {}) if test.ranked_classes else None
     result = SimulationResult(rows, 100, 100, cross_site=matrix)
-    return replace(result, verdict=write_verdict(result))
+    return with_verdict(result)
 
 
 def test_verdict_is_a_tie_at_home_and_a_gain_elsewhere():
@@ -40,6 +40,27 @@ def test_verdict_is_a_tie_at_home_and_a_gain_elsewhere():
         "- At other hospitals: it is better than a hospital's own model, on average: +50.0 (+46.6 to +53.4).",
         "- Against pooled training: not compared, as there is no model `pooled`: see --rows.",
     ]
+
+
+@pytest.mark.parametrize(
+    ("models", "test", "answer"),
+    [
+        (
+            [*ALONE, model("merged", LABELS)],
+            TEST,
+            "Joining helps: against training alone, it gains on other hospitals'",
+        ),
+        ([*ALONE, model("merged", LABELS)], TEST.at(()), "Joining helps: against training alone, it gains for the"),
+        ([*ALONE, model("merged", LABELS - 5)], TEST, "Joining has a price"),
+        ([*ALONE, model("merged", IS_NORTH)], TEST, "Joining gives no useful model"),
+        ([model("alone", LABELS, "north"), model("merged", LABELS - 5)], TEST, "Joining does not help"),
+        ([model("alone", LABELS, "north"), model("merged", LABELS)], TEST, "Whether joining helps is not clear: 100"),
+        ([model("merged", LABELS)], TEST, "Whether joining helps cannot be answered"),
+    ],
+)
+def test_output_opens_with_one_answer(models, test, answer):
+    result = compare(models, test)
+    assert all(text.startswith(answer) for text in (result.summary(), repr(result), result.to_dict()["answer"]))
 
 
 def test_model_that_knows_only_the_hospital_loses_and_gets_a_warning():
