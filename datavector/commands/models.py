@@ -121,6 +121,7 @@ def base_create(
     from datavector.artifacts.local_layers import describe_head_disclosure
     from datavector.data import ManifestOptions
     from datavector.labels import Classes
+    from datavector.release.missing_decisions import forecast_missing_decisions
     from datavector.training.create_base import create_and_warm_start
 
     if (output / BASE_GRAPH_FILE).is_file():
@@ -154,6 +155,8 @@ def base_create(
         fit=resize_mode,
         mirror=STORED_FLIPS[flip],
     )
+    if warning := forecast_missing_decisions(base, "--images"):
+        typer.echo(f"warning: {warning}", err=True)
     model_mib = base.layout.size / 2**20
     vector_mib = base.vector_layout.size / 2**20
     outputs = f"{len(base.classes.output_names)} {'findings' if base.classes.is_multilabel else 'classes'}"

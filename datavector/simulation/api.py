@@ -34,7 +34,7 @@ from datavector.simulation.options import (
 )
 from datavector.simulation.report.chart import draw_chart, draw_curves
 from datavector.simulation.report.curves import write_csv
-from datavector.simulation.report.notes import notes_on_test_set
+from datavector.simulation.report.notes import forecast_decisions, notes_on_test_set
 from datavector.simulation.report.refusals import count_refusals
 from datavector.simulation.report.results import SimulationResult
 from datavector.simulation.report.verdict import with_verdict
@@ -180,6 +180,8 @@ def simulate(
         ]
         experiment = Experiment(federation, fedavg_options, partition.titles)
         cost = experiment.pending_cost(kinds) + (experiment.baseline_cost() if timings else 0)
+        if cost and RowKind.MERGED in kinds and (warning := forecast_decisions(base_model)):
+            print_line(warning)
         warn_if_slow("the simulation", cost, base_model, federation.evaluator.device, agent.training.precision)
         try:
             result = experiment.run(kinds)

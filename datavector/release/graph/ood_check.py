@@ -24,17 +24,18 @@ class CheckedDetector(NamedTuple):
     test: OodTest | None = None
 
 
-def fit_and_check_detector(base: BaseModel, weights: Path, head_inputs: FloatArray | None) -> CheckedDetector:
-    """Fit the detector of merged weights. `head_inputs` are those of the reference set, if there are any."""
+def fit_and_check_detector(base: BaseModel, weights: Path, head_inputs: FloatArray | None = None) -> CheckedDetector:
+    """Fit the detector of merged weights. `head_inputs` are those of the reference set, if already computed."""
     reference = load_reference(base)
-    if reference is None or head_inputs is None:
+    if reference is None or not base.head:
         return CheckedDetector()
     options = OodOptions.for_base(base, len(reference.images))
     foreign = draw_foreign_images(base.input)
-    images = np.concatenate([foreign, reference.images]) if options.block else foreign
+    known = None if options.block else head_inputs
+    images = np.concatenate([foreign, reference.images]) if known is None else foreign
     features = extract_features(base, weights, images, options.block)
     secret_seed = int.from_bytes(hashlib.sha256(np.ascontiguousarray(reference.images).data).digest())
-    detector = OodDetector.fit(features[len(foreign) :] if options.block else head_inputs, options, secret_seed)
+    detector = OodDetector.fit(features[len(foreign) :] if known is None else known, options, secret_seed)
     if detector is None:
         return CheckedDetector()
     test = run_self_test(detector, features[: len(foreign)])

@@ -1,4 +1,4 @@
-"""Notes on a test set that could make a simulation's table mislead: missing or small classes, and leaked images."""
+"""Notes on a simulation's input: missing or small classes, leaked images, and a release that will not decide."""
 
 from __future__ import annotations
 
@@ -7,9 +7,13 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.reference_images import load_reference
 from datavector.data.checks.pixels import compute_signatures, concatenate_signatures
 from datavector.data.checks.similarity import MIN_DUPLICATE_CORRELATION, MIN_SIMILAR_CORRELATION
+from datavector.evaluation.roc import MIN_PATIENTS
+from datavector.labels import known_labels
+from datavector.release.missing_decisions import forecast_missing_decisions
 from datavector.simulation.federation import Federation
 from datavector.simulation.inputs.deal import patient_id
 from datavector.utils.console import format_list
@@ -19,6 +23,23 @@ FEW_PATIENTS = 10
 
 def notes_on_test_set(federation: Federation) -> list[str]:
     return [*_notes_on_classes(federation), *_notes_on_hospitals(federation), *_notes_on_copies(federation)]
+
+
+def forecast_decisions(base: BaseModel) -> str:
+    """Say before any training if the simulation's release will make no decisions; "" if it will make some."""
+    if warning := forecast_missing_decisions(base, "--reference-images"):
+        return f"warning: {warning}"
+    reference = load_reference(base)
+    assert reference is not None  # noqa: S101  or there would be no detector
+    _, labels = known_labels(reference.labels[reference.held_out])
+    positives = np.bincount(labels, minlength=len(base.classes)).reshape(-1, base.classes.softmax_size)
+    negatives = positives.sum(axis=1, keepdims=True) - positives
+    if np.minimum(positives, negatives).max() >= MIN_PATIENTS:
+        return ""
+    return (
+        "note: the simulated release will make no decisions, as the reference set is too small to choose thresholds "
+        "on; a real consortium gets them from its hospitals' evaluations"
+    )
 
 
 def _notes_on_hospitals(federation: Federation) -> Iterator[str]:
