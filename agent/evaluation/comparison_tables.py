@@ -114,11 +114,14 @@ def _overview(comparison: Comparison) -> Iterator[Figure]:
     """Yield the figures of the report's first table. `shared_auroc` is over the classes that the own model has."""
     overview = comparison.overview
     for title, errors, auroc in overview.rows:
+        if title == RELEASE != comparison.subject:  # its key stands for the evaluated model
+            continue
         name = RELEASE if title == comparison.subject else title
         yield from _proportion(name, "error_rate", errors, overview.test.predictions)
         if auroc:
             yield Figure(MODEL_KEYS[name], "shared_auroc", *auroc)
-        for metric, gain in zip(("accuracy", "shared_auroc"), overview.gains.get(title, (None, None)), strict=True):
+        gains = overview.gains.get((title, OWN_MODEL), (None, None))
+        for metric, gain in zip(("accuracy", "shared_auroc"), gains, strict=True):
             if gain:
                 yield Figure(MODEL_KEYS[name], metric, *gain, minus=MODEL_KEYS[OWN_MODEL])
 

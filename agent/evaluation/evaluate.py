@@ -22,7 +22,7 @@ from agent.data.training_history import TrainingHistory
 from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import MODEL_KEYS, table_paths, write_tables
 from agent.evaluation.model_comparison import Comparison
-from agent.evaluation.prevalence_adjusted import LOCAL_HEAD, format_points
+from agent.evaluation.prevalence_adjusted import LOCAL_HEAD
 from agent.evaluation.threshold_check import OperatingPoints
 from agent.identity import Identity
 from agent.settings import AgentSettings
@@ -36,7 +36,7 @@ from datavector.errors import BaseModelError, DataError, UsageError
 from datavector.evaluation.classification import format_with_margin
 from datavector.evaluation.decisions import ClassDecisions, DecisionCounts
 from datavector.evaluation.roc import format_percent_interval
-from datavector.personalisation.overview import RELEASE
+from datavector.personalisation.overview import RELEASE, Predictions
 from datavector.release import (
     DESCRIPTION_FILE,
     IMAGE_WEIGHTS,
@@ -47,7 +47,7 @@ from datavector.release.inference.heatmap import compute_heatmap
 from datavector.release.inference.predict import Model
 from datavector.release.inference.prevalence import Prevalence
 from datavector.release.lineage import read_description, results_by_class
-from datavector.release.personalised import is_personalised
+from datavector.release.personalised import is_personalised, release_of
 from datavector.release.signature import Trust
 from datavector.training.activation_cache import compute_shared_activations
 from datavector.training.device import choose_device
@@ -96,7 +96,7 @@ def evaluate(
     )
     if by and not any(record.subgroups for record in selected.records):
         raise UsageError(f"{data.path} has no columns for subgroups", remedy="give a manifest, or leave out --by")
-    may_personalise = not (caveats or use_all or model.is_provisional or is_personalised(model.version))
+    is_independent = not (caveats or use_all) and is_test_split_independent(dataset.records)
     if is_personalised(model.version):
         caveats.append(CHOSEN_ON_TEST_SPLIT)
     for caveat in caveats:
@@ -120,17 +120,19 @@ def evaluate(
         key_images=key_images,
         explain=partial(compute_heatmap, model),
         critical=model.critical,
-        model_warning=model.warning,
         suppressed=model.untrained,
-        may_personalise=may_personalise and is_test_split_independent(dataset.records),
+        is_provisional=model.is_provisional,
+        is_independent=is_independent,
+        odds_factors=model.odds_factors,
+        source_release=_run_source_release(model, images, settings),
     )
     if base:
         comparison = _add_baselines(comparison, base, state, device, page.parent)
+    _print_overview(comparison)
     for warning in filter(None, (comparison.model_warning, comparison.contradiction_warning)):
         print_line(f"warning: {warning}")
-    _print_overview(comparison)
     _print_decisions(comparison)
-    _print_comparison(comparison)
+    _print_comparison(comparison.without_local_head)
     comparison.write(page)
     write_tables(comparison, page)
     print("{} and {}: the figures".format(*table_paths(page)))
@@ -141,6 +143,15 @@ def evaluate(
         predictions_file.unlink(missing_ok=True)
     print(f"{page}: shows the images that it missed, and is for this hospital alone")
     return comparison
+
+
+def _run_source_release(model: Model, images: DecodedImages, settings: AgentSettings) -> Predictions | None:
+    """Run the release of a personalised model, if the state folder has it. The agent has verified that copy."""
+    release = StateFolder(settings.state).personalised / release_of(model.version)
+    if not (is_personalised(model.version) and release.is_dir()):
+        return None
+    logits, is_ood, _ = run_release(Model.open(release, None, use_gpu=settings.training.device != "cpu"), images)
+    return Predictions(logits[RELEASE], is_ood)
 
 
 def _write_predictions(comparison: Comparison, hospital: str, path: Path) -> None:
@@ -260,18 +271,19 @@ def _find_base_model(state: StateFolder, model: Model) -> BaseModel | None:
 def _print_overview(comparison: Comparison) -> None:
     console = wide_console()
     overview = comparison.overview
-    table = Table("model", f"errors, of {overview.test.predictions}", "mean AUROC")
-    for model, errors, auroc in overview.rows:
-        table.add_row(model, str(errors), format_percent_interval(auroc))
+    console.print(f"\n{comparison.verdict()}\n", markup=False, highlight=False)
+    table = Table(*overview.header)
+    for cells in overview.cells:
+        table.add_row(*cells)
     console.print(table)
-    for paragraph in (overview.legend, *(f"{title}.\n{text}".strip() for _, title, text in comparison.verdicts())):
-        console.print(f"{paragraph}\n", markup=False, highlight=False)
+    console.print("\n".join([overview.legend, *overview.differences, ""]), markup=False, highlight=False)
 
 
 def _print_decisions(comparison: Comparison) -> None:
     console = wide_console()
-    _, title, text = comparison.decision_summary()
-    console.print(f"{title}.\n{text}", markup=False, highlight=False)
+    if comparison.decisions:
+        console.print(f"Decisions of {comparison.subject}:")
+    console.print(str(comparison.decision_summary()), markup=False, highlight=False)
     if not comparison.decisions:
         return
     if comparison.is_averaged:
@@ -329,10 +341,3 @@ def _print_comparison(comparison: Comparison) -> None:
                 Text(name), str(patients), format_percent_interval(estimate), comparison.format_coverage(class_count)
             )
         console.print(table)
-    table = Table("model", f"correct, of {comparison.adjusted.is_compared.sum()}", "prevalence-adjusted")
-    for name, *counts in comparison.adjusted.rows():
-        table.add_row(comparison.name_subject(name), *map(str, counts))
-    console.print(table)
-    for (model, baseline), gain in comparison.adjusted.gains().items():
-        difference = comparison.name_subject(f"{model} minus {baseline}")
-        console.print(f"{difference}: {format_points(gain, 'adjusted accuracy')}", highlight=False)

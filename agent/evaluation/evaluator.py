@@ -62,8 +62,7 @@ from datavector.head.linear import features_by_label, is_one_vs_rest, one_vs_res
 from datavector.head.nested_statistics import allowed_dimensions, leading_dimensions, pad
 from datavector.head.ridge import FeatureStatistics, compute_row_statistics
 from datavector.labels import UNKNOWN, Classes, encode_labels, keep_classes
-from datavector.personalisation.overview import RELEASE
-from datavector.release.formatting import model_warning
+from datavector.personalisation.overview import OWN_MODEL, RELEASE
 from datavector.release.graph.ood import OodDetector
 from datavector.release.inference.heatmap import Heatmap, occlude
 from datavector.release.inference.prevalence import Prevalence
@@ -266,15 +265,16 @@ class ReleaseEvaluator:
             is_ood=is_ood,
             key_images=key_images,
             explain=explain,
-            model_warning=model_warning(untrained, is_provisional=poll.is_provisional),
             suppressed=untrained,
-            may_personalise=self._is_test_set_independent and not poll.is_provisional,
+            is_provisional=poll.is_provisional,
+            is_independent=self._is_test_set_independent,
         )
         comparison.write(self.page)
         write_tables(comparison, self.page)
         if warning := comparison.contradiction_warning:
             logger.warning("%s: %s See %s", poll.version, warning, self.page)
-        if comparison.verdict().style == "bad":
+        gain = comparison.overview.gains.get((RELEASE, OWN_MODEL))
+        if gain and gain.is_clearly_worse and not gain.is_clearly_better:
             logger.warning("%s is worse than this hospital's own model: see %s", poll.version, self.page)
 
     def _detect_ood(self, outputs: ModelOutputs, images: DecodedImages, detector: OodDetector) -> NDArray[np.bool_]:

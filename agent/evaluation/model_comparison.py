@@ -31,9 +31,7 @@ from agent.evaluation.threshold_check import OperatingPoints, ThresholdResult, e
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages
 from datavector.evaluation.classification import format_with_margin
-from datavector.evaluation.contradictions import describe_contradiction, find_contradicted_classes
 from datavector.evaluation.decisions import MIN_GOOD_SENSITIVITY, ClassDecisions, DecisionCounts, describe_averaging
-from datavector.evaluation.paired import PairedTest
 from datavector.evaluation.patient_counts import (
     EvaluationResults,
     PatientIndex,
@@ -46,9 +44,11 @@ from datavector.evaluation.patient_counts import (
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.evaluation.roc import Estimate, auroc, count_auroc_classes, format_rate, mean_auroc
 from datavector.labels import Classes, Labels, keep_classes, known_labels
+from datavector.personalisation.advice import Subject, Verdict, advise
 from datavector.personalisation.choice import MASKED_LOGIT, HeldOut, find_trained_classes
 from datavector.personalisation.cross_validation import CrossValidation
-from datavector.personalisation.overview import OWN_MODEL, PERSONALISED, RELEASE, Overview, Verdict
+from datavector.personalisation.overview import OWN_MODEL, PERSONALISED, RELEASE, Overview, Predictions, predictions_of
+from datavector.release.formatting import model_warning
 from datavector.release.inference.heatmap import Heatmap
 from datavector.release.inference.prevalence import Prevalence
 from datavector.release.personalised import is_personalised
@@ -119,16 +119,17 @@ class Comparison:
         note: a warning about why the results may be optimistic.
         training_counts: the local model's training images per class, as reported to the aggregator: 0 for a class
             with too few patients to disclose. Empty, or all 0, if unknown.
-        points: the release's operating points (decision thresholds) by class.
+        points: the release's operating points (decision thresholds) by class; None if they are not known yet.
         is_ood: per image, whether the release abstains; None if it has no out-of-distribution detector. A patient
             with only such images gets no prediction.
         key_images: index of the image that influences the release most, shape (cases, classes); None unless the
             labels are case-level.
         explain: computes the release's heat map for a network input and the index of an output; None omits the maps.
         critical: the class that must not be overlooked; "" if there is none, or it is unknown.
-        model_warning: says that the release is provisional, or which classes it never predicts.
-        suppressed: those classes.
-        may_personalise: whether it is a final release, and the images are an independent test split.
+        suppressed: the classes that the release never predicts.
+        is_independent: whether the images are a test split on which nothing was trained.
+        odds_factors: those of the evaluated model, if it is personalised.
+        source_release: the predictions of such a model's release, if that is at hand.
     """
 
     version: str
@@ -138,14 +139,16 @@ class Comparison:
     prevalence: Prevalence
     note: str = ""
     training_counts: Sequence[int] = ()
-    points: Mapping[str, OperatingPoints] = field(default_factory=dict)
+    points: Mapping[str, OperatingPoints] | None = None
     is_ood: NDArray[np.bool_] | None = None
     key_images: NDArray[np.int64] | None = None
     explain: Callable[[NDArray[np.uint8], int], Heatmap] | None = None
     critical: str = ""
-    model_warning: str = ""
     suppressed: Sequence[str] = ()
-    may_personalise: bool = False
+    is_provisional: bool = False
+    is_independent: bool = False
+    odds_factors: Mapping[str, float] = field(default_factory=dict)
+    source_release: Predictions | None = None
 
     @property
     def patients(self) -> list[str]:
@@ -203,7 +206,7 @@ class Comparison:
         """The accuracy of all models, with and without prevalence adjustment."""
         logits = {name: self.model_logits(name) for name in self.logits}
         return AdjustedAccuracy.compute(
-            self._labels, self.patients, self.classes, logits, self.prevalence, self._is_trained()
+            self._labels, self.patients, self.classes, logits, self.prevalence, self._is_trained(), self.odds_factors
         )
 
     @cached_property
@@ -242,14 +245,14 @@ class Comparison:
 
     def decision_summary(self) -> Verdict:
         """State the decisions on the leading class, or why there are none."""
+        weakest = f"Lowest sensitivity: {next(iter(self.class_sentences()), '')}"
         if self.is_ood is None:
-            return Verdict(
-                "warn", f"{self.subject.capitalize()} makes no decisions", "It has no out-of-distribution detector."
-            )
+            text = f"It has no out-of-distribution detector. {weakest}"
+            return Verdict("warn", f"{self.subject.capitalize()} makes no decisions", text)
         if not self.decisions:
             text = (
                 "They need thresholds, which come from the hospitals' evaluations. Once the release has some, fetch it "
-                "and run datavector evaluate."
+                f"and run datavector evaluate. {weakest}"
             )
             return Verdict("plain", "The release's decisions are not known yet", text)
         first = self.decisions[0]
@@ -292,7 +295,8 @@ class Comparison:
             total = format_count(patients, self.total_noun)
             if self.total_noun != self.noun:
                 total += f" of {format_count(count_patients(self.images.labels, self.patients), self.noun)}"
-            sentences.append(f"{self.subject.capitalize()} is correct for {correct} of {total}.")
+            refusals = ", if a refusal counts as wrong" if any(result.abstentions for result in results) else ""
+            sentences.append(f"{self.subject.capitalize()} is correct for {correct} of {total}{refusals}.")
             sentences.append(f"Always predicting {majority.label} would be correct for {majority.patients}.")
         if absent := [result.label for result in results if not result.patients]:
             sentences.append(f"No evaluated {self.noun} has {format_list(absent)}.")
@@ -301,7 +305,7 @@ class Comparison:
             flagged = int(self.is_ood.sum()) or "none"
             sentences.append(f"{self.subject.capitalize()} flags {flagged} of {images} as out of distribution.")
             if self.is_ood.any():
-                sentences.append(f"The models are compared on the other {(~self.is_ood).sum():,}.")
+                sentences.append(f"The tables below are of the other {(~self.is_ood).sum():,}.")
         return sentences
 
     def by_class(self) -> list[ClassResult]:
@@ -344,7 +348,7 @@ class Comparison:
         """Evaluate all thresholds of the release on these patients."""
         results: list[ThresholdResult] = []
         for label, is_positive, probabilities in self._patient_scores():
-            results += evaluate_thresholds(label, is_positive, probabilities, self.points.get(label, {}))
+            results += evaluate_thresholds(label, is_positive, probabilities, (self.points or {}).get(label, {}))
         return results
 
     def threshold_shortfalls(self) -> list[str]:
@@ -371,10 +375,9 @@ class Comparison:
     @cached_property
     def contradiction_warning(self) -> str:
         """Say on which classes the release is clearly worse than chance; "" if there are none."""
-        contradicted = find_contradicted_classes(self._count(RELEASE))
-        if not contradicted:
+        finding = self.overview.contradiction
+        if not finding:
             return ""
-        finding = describe_contradiction(contradicted, self.classes.output_names)
         return f"Here {finding}. Check that no labels are swapped; if they are right, do not use the model here."
 
     def untrained_classes(self) -> list[str]:
@@ -429,50 +432,57 @@ class Comparison:
         return text.replace(RELEASE, self.subject).replace(RELEASE.capitalize(), self.subject.capitalize())
 
     @cached_property
-    def personalised(self) -> CrossValidation | None:
-        """The scores and thresholds that the setting `personalised_model` would give; None if it would give none."""
-        if not self.may_personalise:
-            return None
-        test = HeldOut(
+    def _held_out(self) -> HeldOut:
+        return HeldOut(
             self.classes,
             self.images.labels.numpy(),
             self.patients,
             self.logits[RELEASE],
             self.logits.get(OWN_MODEL),
-            find_trained_classes(self.classes, self.training_counts, self.suppressed),
-            {} if self.is_ood is None else self._thresholds,
+            find_trained_classes(self.classes, self.training_counts),
+            None if self.points is None else self._thresholds,
             release_refuses=self.is_ood,
+            suppressed=self.suppressed,
         )
-        return None if test.why_unusable() else CrossValidation.run(test)
+
+    @cached_property
+    def personalised(self) -> CrossValidation | None:
+        """A preview of what the setting `personalised_model` would give; None if it would give no model."""
+        if self._kind is not Subject.FINAL_RELEASE or not self.is_independent or self._held_out.why_unusable():
+            return None
+        preview = CrossValidation.run(self._held_out)
+        return replace(preview, changes=()) if self.is_ood is None else preview  # no detector, no decisions
 
     @cached_property
     def overview(self) -> Overview:
-        logits = {OWN_MODEL: self.model_logits(OWN_MODEL)} if OWN_MODEL in self.logits else {}
-        logits[self.subject] = self.logits[RELEASE]
-        if self.personalised:
-            logits[PERSONALISED] = self.personalised.logits
-        return Overview(PairedTest(self.classes, self._labels, self.patients, self._is_trained()), logits)
+        if self._kind is not Subject.BUILT_MODEL:
+            return Overview.of(self._held_out, predictions_of(self._held_out, self.personalised))
+        release = {RELEASE: self.source_release} if self.source_release else {}
+        return Overview.of(self._held_out, release | {PERSONALISED: Predictions(self.logits[RELEASE], self.is_ood)})
 
     def verdict(self) -> Verdict:
-        """Answer whether the evaluated model, as it is served, beats the local model.
+        return advise(self.overview, self._kind)
 
-        Without `decisions`, which tell more, it also names the class with the lowest sensitivity.
-        """
-        weakest = "" if self.decisions else f"Lowest sensitivity: {next(iter(self.class_sentences()), '')}"
-        style, title, text = self.overview.verdict(self.subject)
-        return Verdict(style, title, f"{text} {weakest}".strip())
+    @property
+    def _kind(self) -> Subject:
+        if is_personalised(self.version):
+            return Subject.BUILT_MODEL
+        return Subject.PROVISIONAL_RELEASE if self.is_provisional else Subject.FINAL_RELEASE
 
-    def verdicts(self) -> list[Verdict]:
-        if not (self.personalised and self.overview.gains):
-            return [self.verdict()]
-        style, title, text = self.overview.verdict(PERSONALISED)
-        text += " It is cross-validated here, with the release's detector. The setting personalised_model builds it."
-        return [self.verdict(), Verdict(style, title, text)]
+    @property
+    def model_warning(self) -> str:
+        return model_warning(self.suppressed, is_provisional=self.is_provisional)
+
+    @cached_property
+    def without_local_head(self) -> Comparison:
+        """What people are shown. A local head changes no decision."""
+        return replace(self, logits={name: logits for name, logits in self.logits.items() if name != LOCAL_HEAD})
 
     @property
     def _thresholds(self) -> dict[str, dict[str, float]]:
         return {
-            label: {name: point["threshold"] for name, point in points.items()} for label, points in self.points.items()
+            label: {name: point["threshold"] for name, point in points.items()}
+            for label, points in (self.points or {}).items()
         }
 
     @property
@@ -555,9 +565,8 @@ class Comparison:
 
     def _is_trained(self) -> NDArray[np.bool_]:
         """Per class, whether the local model was trained on it; all True if that is unknown."""
-        if any(self.training_counts):
-            return np.array(self.training_counts) > 0
-        return np.ones(len(self.classes), dtype=np.bool_)
+        is_trained = self._held_out.is_trained
+        return is_trained if is_trained.any() else np.ones_like(is_trained)
 
     def model_logits(self, name: str) -> FloatArray:
         """Return a model's logits, for the local model with its untrained classes masked."""

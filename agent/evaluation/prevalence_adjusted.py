@@ -17,6 +17,7 @@ from datavector.evaluation.patient_counts import PatientIndex, softmax
 from datavector.labels import Classes, Labels, competing_classes
 from datavector.personalisation.overview import OWN_MODEL, RELEASE
 from datavector.release.inference.prevalence import Prevalence
+from datavector.release.personalised import log_factors
 
 # The names in reports of the models that cannot be served.
 LOCAL_HEAD = "the release with your local head"
@@ -53,6 +54,7 @@ class AdjustedAccuracy:
         logits: Mapping[str, FloatArray],
         prevalence: Prevalence,
         is_trained: NDArray[np.bool_],
+        odds_factors: Mapping[str, float],
     ) -> AdjustedAccuracy:
         """Score the models' predictions.
 
@@ -62,6 +64,7 @@ class AdjustedAccuracy:
             logits: by model name.
             prevalence: class counts of all the hospital's patients, including the evaluated ones.
             is_trained: per class, whether the local model was trained on it.
+            odds_factors: those of the evaluated model, which the adjustment divides out.
         """
         patients = PatientIndex.from_labels(labels, patient_ids)
         # Leave-one-out: an image's own label is not counted in its prior, since it would leak into its prediction.
@@ -74,7 +77,9 @@ class AdjustedAccuracy:
             predictions, _ = most_probable(patients.labels, probabilities, classes.softmax_size)
             return np.asarray(predictions == patients.labels)
 
-        is_correct = {name: np.stack([score(values), score(values + log_prior)]) for name, values in logits.items()}
+        adjusted = {name: values + log_prior for name, values in logits.items()}
+        adjusted[RELEASE] -= log_factors(odds_factors, classes)
+        is_correct = {name: np.stack([score(logits[name]), score(adjusted[name])]) for name in logits}
         return cls(classes, patients.labels, is_compared, is_correct)
 
     def true_positives(self) -> NDArray[np.int64]:

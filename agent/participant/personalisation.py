@@ -28,6 +28,7 @@ from agent.transport.client import safe_join
 from datavector.data import ImageDataset
 from datavector.data.image_identity import short_digest
 from datavector.errors import CertificateError, NotReady
+from datavector.personalisation.choice import METHOD_VERSION
 from datavector.personalisation.fitting import OwnModel, fit_personalised_model
 from datavector.pki.authority import create_agent_signer
 from datavector.pki.certificate import load_chain_and_key
@@ -46,7 +47,7 @@ class LastFit(BaseModel):
 
     Attributes:
         version: that of the release, if the test split gave a `reason` against a personalised model.
-        sources: a digest of the release's thresholds, the vector and the signing key.
+        sources: a digest of the method, the release's thresholds, the vector and the signing key.
         samples: digests of the labelled test images. New ones call for a fit; an objection only removes some.
     """
 
@@ -171,7 +172,7 @@ def _find_own_model(state: StateFolder, phase: Participating) -> OwnModel | None
 
 def _digest_sources(state: StateFolder, release: ReleaseInfo, own_model: OwnModel | None) -> str:
     return short_digest(
-        canonical_json([release["version"], thresholds(release), release.get("about")]).decode(),
+        canonical_json([METHOD_VERSION, release["version"], thresholds(release), release.get("about")]).decode(),
         own_model.sha256 if own_model else "",
         cached_sha256(state.signer_certificate),
     )
@@ -199,5 +200,7 @@ def _fit(agent: Agent, phase: Participating, release: Path, own_model: OwnModel 
     if reason := model.test.why_unusable():
         return release.name, reason
     version = install_model(agent.state, model, require_valid)
-    logger.info("%s has these scores: %s; and this detector: %s", version, model.choice.scores, model.detector_source)
+    logger.info(
+        "%s has these scores: %s; and this detector: %s", version, model.choice.scores, model.describe_detector()
+    )
     return version, ""

@@ -47,6 +47,11 @@ class DecisionCounts(NamedTuple):
     def total(self) -> int:
         return self.positive + self.indeterminate + self.negative + (self.refused or 0)
 
+    @property
+    def misses(self) -> int:
+        """Of patients with a class, those who are ruled out, or get no prediction."""
+        return self.negative + (self.refused or 0)
+
     def __str__(self) -> str:
         return ", ".join(f"{count:,} {decision}" for decision, count in self._asdict().items() if count is not None)
 

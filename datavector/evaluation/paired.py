@@ -11,10 +11,12 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from datavector.evaluation.patient_counts import PatientIndex, softmax
-from datavector.evaluation.roc import MIN_PATIENTS, Estimate, mean_auroc, score_histograms
+from datavector.evaluation.roc import MIN_PATIENTS, Estimate, StratifiedScores, stratified_auroc
 from datavector.labels import Classes, Labels, competing_classes
 
 Scores = NDArray[np.float64]
+
+METRICS = ("accuracy", "AUROC")
 
 
 class ModelRow(NamedTuple):
@@ -32,9 +34,14 @@ class PairedGain(NamedTuple):
     auroc: Estimate | None
 
     @property
+    def clear_losses(self) -> list[str]:
+        """The names of the metrics whose interval is below 0."""
+        return [metric for metric, gain in zip(METRICS, self, strict=True) if gain and gain.high < 0]
+
+    @property
     def is_clearly_worse(self) -> bool:
         """Whether it is in either metric."""
-        return any(difference and difference.high < 0 for difference in self)
+        return bool(self.clear_losses)
 
     @property
     def is_clearly_better(self) -> bool:
@@ -44,7 +51,7 @@ class PairedGain(NamedTuple):
     def __str__(self) -> str:
         differences = [
             f"{100 * gain.value:+.1f} points of {metric} ({100 * gain.low:+.1f} to {100 * gain.high:+.1f})"
-            for metric, gain in zip(("accuracy", "AUROC"), self, strict=True)
+            for metric, gain in zip(METRICS, self, strict=True)
             if gain
         ]
         return " and ".join(differences) or "no prediction to compare"
@@ -71,9 +78,14 @@ class PairedTest:
         return int(self._is_counted.sum())
 
     def row(self, model: str, logits: ArrayLike) -> ModelRow:
-        histograms = score_histograms(self._entries.labels, self._scores(logits), self.classes.softmax_size)
-        ranked = [index for index, _, _ in self._ranked_classes()]
-        return ModelRow(model, int(self._is_wrong(logits).sum()), mean_auroc(histograms[ranked]))
+        scores = self._scores(logits)
+        ranked = []
+        for index, *sides in self._ranked_classes():
+            # A bin for each distinct score keeps the AUROC exact, as in `gain`, also where scores saturate.
+            values, bins = np.unique(scores[:, index], return_inverse=True)
+            histograms = [np.bincount(bins[side], minlength=len(values)) for side in sides]
+            ranked.append(StratifiedScores.from_histograms([histograms]))
+        return ModelRow(model, int(self._is_wrong(logits).sum()), stratified_auroc(*ranked))
 
     def gain(self, logits: ArrayLike, baseline: ArrayLike) -> PairedGain:
         return PairedGain(self._accuracy_gain(logits, baseline), self._auroc_gain(logits, baseline))

@@ -377,12 +377,12 @@ def _logit_interval(logit: float, half_width: float) -> tuple[float, float]:
     return low, high
 
 
-def format_percent_interval(estimate: Sequence[float] | None) -> str:
-    """Format a proportion with its confidence interval in whole percent, such as "91 % (86 to 95)"."""
+def format_percent_interval(estimate: Sequence[float] | None, decimals: int = 0) -> str:
+    """Format a proportion with its confidence interval in percent, such as "91 % (86 to 95)"."""
     if estimate is None:
         return "too few patients"
     value, low, high = (100 * number for number in estimate)
-    return f"{value:.0f} % ({low:.0f} to {high:.0f})"
+    return f"{value:.{decimals}f} % ({low:.{decimals}f} to {high:.{decimals}f})"
 
 
 def format_rate(count: int, total: int) -> str:

@@ -16,12 +16,18 @@ from datavector.evaluation.paired import PairedTest
 from datavector.evaluation.patient_counts import PatientIndex, count_patients, evaluate_logits, mask_ood_labels, softmax
 from datavector.evaluation.roc import MIN_PATIENTS, score_histograms
 from datavector.labels import MIN_TRAINING_IMAGES, UNKNOWN, Classes, Labels, has_competing_classes
-from datavector.personalisation.thresholds import Threshold, choose_thresholds, keep_thresholds
+from datavector.personalisation.thresholds import Threshold, choose_thresholds, keep_thresholds, scale_thresholds
+from datavector.release.personalised import log_factors
 
 Mask = NDArray[np.bool_]
 
 MASKED_LOGIT = np.float32(-1e9)  # for a class that a model must not predict
-MAX_EXTRA_REFUSALS = 0.1  # the share of the test split that a local detector may refuse beyond the release's
+METHOD_VERSION = 2  # raising it makes a fit due at every hospital, and gives each model a new version
+# A release takes all classes for equally common, but one that the hospital has not trained is rare there.
+UNTRAINED_ODDS_FACTOR = 0.3
+# What a local detector may refuse beyond the release's: this share of the patients, or else this many.
+MAX_EXTRA_REFUSALS = 0.1
+TOLERATED_REFUSALS = 1
 
 
 class ScoreSource(StrEnum):
@@ -42,8 +48,9 @@ class HeldOut:
         patients: the ID of each sample; "" if unknown.
         own_logits: of the hospital's own model; None if it is not to be used.
         is_trained: per class, whether that model has learnt it; all False without one.
-        release_thresholds: by class and name.
+        release_thresholds: by class and name. None while they are not known, as when an agent first evaluates it.
         release_refuses, local_refuses: per sample, what each detector does; None if there is no such detector.
+        suppressed: the classes that the release never predicts.
     """
 
     classes: Classes
@@ -52,9 +59,24 @@ class HeldOut:
     release_logits: FloatArray
     own_logits: FloatArray | None
     is_trained: Mask
-    release_thresholds: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+    release_thresholds: Mapping[str, Mapping[str, float]] | None = field(default_factory=dict)
     release_refuses: Mask | None = None
     local_refuses: Mask | None = None
+    suppressed: Collection[str] = ()
+
+    @property
+    def is_averaged(self) -> Mask:
+        """Per class, whether both models have learnt it, so that it can get the mean of their logits."""
+        is_shared = self.is_trained & [label not in self.suppressed for label in self.classes]
+        return np.asarray(is_shared & has_competing_classes(is_shared, self.classes.softmax_size))
+
+    def can_be_positive(self, label: str) -> bool:
+        """Whether the release has `specificity90` for a class. While that is not known, it is expected to get one."""
+        if label in self.suppressed:
+            return False
+        if self.release_thresholds is None:
+            return True
+        return "specificity90" in keep_thresholds(self.release_thresholds.get(label, {}))
 
     def subset(self, mask: Mask) -> HeldOut:
         return replace(
@@ -74,9 +96,14 @@ class HeldOut:
         """Say why no model may be personalised on these patients; "" if one may."""
         if count_patients(self.labels, self.patients) < MIN_PATIENTS:
             return f"the test split has fewer than {MIN_PATIENTS} patients"
-        if contradicted := find_contradicted_classes(evaluate_logits(self.labels, self.release_logits, self.patients)):
-            return f"on the test split, {describe_contradiction(contradicted, self.classes.output_names)}"
-        return ""
+        contradiction = self.describe_contradiction(refused=None)
+        return f"on the test split, {contradiction}" if contradiction else ""
+
+    def describe_contradiction(self, refused: Mask | None) -> str:
+        """Say on which classes the release is clearly worse than chance, without these samples; "" if on none."""
+        results = evaluate_logits(self.labels, self.release_logits, self.patients, is_ood=refused)
+        contradicted = find_contradicted_classes(results)
+        return describe_contradiction(contradicted, self.classes.output_names) if contradicted else ""
 
 
 @dataclass(frozen=True)
@@ -84,16 +111,23 @@ class Choice:
     """A personalised model, apart from its weights.
 
     Attributes:
+        odds_factors: by class, for those that count less.
         thresholds: by class and name. Classes without any are omitted.
     """
 
     scores: ScoreSource
     has_local_detector: bool
+    odds_factors: Mapping[str, float] = field(default_factory=dict)
     thresholds: Mapping[str, Mapping[str, Threshold]] = field(default_factory=dict)
 
     @classmethod
     def fit(cls, test: HeldOut) -> Choice:
-        choice = cls(choose_scores(test), _prefers_local_detector(test))
+        return cls.fit_with_detector(test, has_local_detector=prefers_local_detector(test))
+
+    @classmethod
+    def fit_with_detector(cls, test: HeldOut, *, has_local_detector: bool) -> Choice:
+        choice = cls(choose_scores(test), has_local_detector)
+        choice = replace(choice, odds_factors=_choose_odds_factors(test, choice))
         return replace(choice, thresholds=_choose_all_thresholds(test, choice))
 
     @property
@@ -104,17 +138,19 @@ class Choice:
         }
 
     def logits(self, test: HeldOut) -> FloatArray:
-        return mean_logits(test) if self.scores is ScoreSource.MEAN else test.release_logits
+        if self.scores is not ScoreSource.MEAN:
+            return test.release_logits
+        return mean_logits(test) + np.array(log_factors(self.odds_factors, test.classes), dtype=np.float32)
 
     def refuses(self, test: HeldOut) -> Mask | None:
         return test.local_refuses if self.has_local_detector else test.release_refuses
 
 
-def find_trained_classes(classes: Classes, class_counts: Sequence[int], suppressed: Collection[str] = ()) -> Mask:
-    """Return the classes that a vector with these announced counts has learnt, without those that the release lacks."""
+def find_trained_classes(classes: Classes, class_counts: Sequence[int]) -> Mask:
+    """Return the classes that a vector with these announced counts has learnt."""
     if not class_counts:
         return np.zeros(len(classes), dtype=np.bool_)
-    is_trained = (np.array(class_counts) >= MIN_TRAINING_IMAGES) & [label not in suppressed for label in classes]
+    is_trained = np.array(class_counts) >= MIN_TRAINING_IMAGES
     return np.asarray(is_trained & has_competing_classes(is_trained, classes.softmax_size))
 
 
@@ -129,28 +165,55 @@ def mean_logits(test: HeldOut) -> FloatArray:
         return release
     mean = (release + test.own_logits) / 2
     if not test.classes.is_multilabel:
-        before, after = (np.logaddexp.reduce(logits[:, test.is_trained], axis=1) for logits in (release, mean))
+        before, after = (np.logaddexp.reduce(logits[:, test.is_averaged], axis=1) for logits in (release, mean))
         mean += (before - after)[:, None]
-    return np.where(test.is_trained, mean, release)
+    return np.where(test.is_averaged, mean, release)
 
 
 def choose_scores(test: HeldOut) -> ScoreSource:
-    if not test.is_trained.any():
+    if not test.is_averaged.any():
         return ScoreSource.NO_NETWORK
     if test.classes.is_case_level:
         return ScoreSource.CASE_LEVEL
     if test.own_logits is None:
         return ScoreSource.TOO_LARGE
-    paired = PairedTest(test.classes, test.labels, test.patients, test.is_trained)
+    paired = PairedTest(test.classes, test.labels, test.patients, test.is_averaged)
     is_worse = paired.gain(mean_logits(test), test.release_logits).is_clearly_worse
     return ScoreSource.MEAN_IS_WORSE if is_worse else ScoreSource.MEAN
 
 
-def _prefers_local_detector(test: HeldOut) -> bool:
+def _choose_odds_factors(test: HeldOut, choice: Choice) -> dict[str, float]:
+    """Let the classes that the hospital has not trained count less, but only those that a decision can still find."""
+    makes_decisions = choice.refuses(test) is not None
+    # Findings do not compete for the top class, so a multi-label model would gain nothing.
+    if choice.scores is not ScoreSource.MEAN or test.classes.is_multilabel or not makes_decisions:
+        return {}
+    untrained = compress(test.classes, ~test.is_trained)
+    return {label: UNTRAINED_ODDS_FACTOR for label in untrained if test.can_be_positive(label)}
+
+
+def prefers_local_detector(test: HeldOut) -> bool:
+    """Whether it refuses few more patients than the release's: of the whole test split, and of each class.
+
+    A class that the hospital lacks is the likeliest to be refused, and too rare to show in the total. A patient counts
+    with the refused share of their samples.
+    """
     if test.local_refuses is None:
         return False
-    release_share = 0 if test.release_refuses is None else test.release_refuses.mean()
-    return bool(test.local_refuses.mean() <= release_share + MAX_EXTRA_REFUSALS)
+    extra = test.local_refuses.astype(float) - (0 if test.release_refuses is None else test.release_refuses)
+    as_one_class = np.zeros(len(extra), dtype=np.int64)
+    for labels in (as_one_class, test.labels):
+        entries = PatientIndex.from_labels(labels, test.patients)
+        refused = np.bincount(entries.labels, entries.mean(extra[:, None])[:, 0])
+        if (refused > np.maximum(MAX_EXTRA_REFUSALS * np.bincount(entries.labels), TOLERATED_REFUSALS)).any():
+            return False
+    return True
+
+
+def find_unchecked_classes(test: HeldOut) -> list[str]:
+    """List the classes with so few test patients that a local detector could refuse all of them, and still pass."""
+    patients = np.bincount(PatientIndex.from_labels(test.labels, test.patients).labels, minlength=len(test.classes))
+    return [*compress(test.classes.output_names, patients[test.classes.output_slice] <= TOLERATED_REFUSALS)]
 
 
 def _choose_all_thresholds(test: HeldOut, choice: Choice) -> dict[str, dict[str, Threshold]]:
@@ -166,11 +229,13 @@ def _choose_all_thresholds(test: HeldOut, choice: Choice) -> dict[str, dict[str,
     release_scores = entries.mean(softmax(test.release_logits, size))
     by_label = {}
     for index, label in [*enumerate(test.classes)][test.classes.output_slice]:
-        release = test.release_thresholds.get(label)
+        release = (test.release_thresholds or {}).get(label)
         if not release:  # then the release rules nobody out, and may never predict the class
             continue
-        if test.is_trained[index] or choice.scores is ScoreSource.NO_NETWORK:
+        if test.is_averaged[index] or choice.scores is ScoreSource.NO_NETWORK:
             by_label[label] = choose_thresholds(histograms[index], scores[:, index], release_scores[:, index], release)
+        elif label in choice.odds_factors:
+            by_label[label] = scale_thresholds(release, choice.odds_factors[label])
         else:
             by_label[label] = keep_thresholds(release)
     return by_label

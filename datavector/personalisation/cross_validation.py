@@ -13,7 +13,7 @@ from datavector.artifacts.safetensors_io import FloatArray
 from datavector.evaluation.decisions import ClassDecisions, DecisionCounts, decide
 from datavector.evaluation.paired import number_patients
 from datavector.evaluation.patient_counts import PatientIndex, softmax
-from datavector.personalisation.choice import Choice, HeldOut, Mask
+from datavector.personalisation.choice import Choice, HeldOut, Mask, prefers_local_detector
 
 FOLDS = 10
 
@@ -24,6 +24,9 @@ class Transition(NamedTuple):
     has_class: bool
     before: str
     after: str
+
+
+POSITIVE_TO_INDETERMINATE = Transition(True, "positive", "indeterminate")
 
 
 class DecisionChange(NamedTuple):
@@ -42,16 +45,16 @@ class DecisionChange(NamedTuple):
 
     def __str__(self) -> str:
         before, after = self.before, self.after
-        lost = self.transitions[Transition(True, "positive", "indeterminate")]
-        gained = self.transitions[Transition(True, "indeterminate", "positive")]
         text = (
             f"{self.label}: false positives go from {before.without_class.positive} to {after.without_class.positive}, "
             f"and true negatives from {before.without_class.negative} to {after.without_class.negative}."
         )
         if after.with_class.total:
             text += (
-                f" Of {after.with_class.total} with it, {lost} turn from positive to indeterminate, and {gained} the "
-                f"other way; false negatives go from {before.with_class.negative} to {after.with_class.negative}."
+                f" Of {after.with_class.total} with it, positives go from {before.with_class.positive} to "
+                f"{after.with_class.positive}, and misses (negative or refused) from {before.with_class.misses} to "
+                f"{after.with_class.misses}; {self.transitions[POSITIVE_TO_INDETERMINATE]} turn from positive to "
+                "indeterminate."
             )
         return text
 
@@ -68,25 +71,24 @@ class CrossValidation:
     """The out-of-fold results of a personalised model.
 
     Attributes:
-        refused: per sample.
+        refused: per sample; None without a detector. This is what the served model refuses, in every fold.
         changes: for the classes that have thresholds.
     """
 
     logits: FloatArray
-    refused: Mask
+    refused: Mask | None
     changes: Sequence[DecisionChange]
 
     @classmethod
     def run(cls, test: HeldOut) -> CrossValidation:
         logits = np.empty_like(test.release_logits)
-        refused = np.zeros(len(logits), dtype=np.bool_)
+        has_local_detector = prefers_local_detector(test)
+        refused = test.local_refuses if has_local_detector else test.release_refuses
         transitions = defaultdict[str, Counter[Transition]](Counter)
         for is_held in split_into_folds(test):
-            choice = Choice.fit(test.subset(~is_held))
+            choice = Choice.fit_with_detector(test.subset(~is_held), has_local_detector=has_local_detector)
             fold = test.subset(is_held)
             logits[is_held] = choice.logits(fold)
-            if (refuses := choice.refuses(fold)) is not None:
-                refused[is_held] = refuses
             for label, transition in find_transitions(fold, choice):
                 transitions[label][transition] += 1
         changes = [DecisionChange(label, transitions[label]) for label in test.classes if label in transitions]
@@ -103,7 +105,7 @@ def split_into_folds(test: HeldOut) -> Iterator[Mask]:
 
 def find_transitions(test: HeldOut, choice: Choice) -> Iterator[tuple[str, Transition]]:
     """Yield each patient's two decisions on each class that has thresholds."""
-    before = _decide(test, test.release_logits, test.release_refuses, test.release_thresholds)
+    before = _decide(test, test.release_logits, test.release_refuses, test.release_thresholds or {})
     after = _decide(test, choice.logits(test), choice.refuses(test), choice.threshold_values)
     for (label, has_class, old), (_, _, new) in zip(before, after, strict=True):
         yield label, Transition(has_class, old, new)

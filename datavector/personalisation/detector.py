@@ -25,12 +25,12 @@ MARGIN = 1.1
 
 
 class DetectorSource(StrEnum):
-    """Which detector a personalised model has, in the report's words."""
+    """That a personalised model has a local detector, or why it has none, in the report's words."""
 
     LOCAL = "fitted on this hospital's images"
-    FEW_IMAGES = f"the release's, as this hospital lacks {MIN_IMAGES} images of {MIN_PATIENTS} patients to fit one on"
-    FAILED = "the release's, as one fitted on this hospital's images fails the self-test"
-    REFUSES_TOO_MANY = "the release's, as one fitted on this hospital's images refuses too many test images"
+    FEW_IMAGES = f"this hospital lacks {MIN_IMAGES} images of {MIN_PATIENTS} patients to fit one on"
+    FAILED = "one fitted on this hospital's images fails the self-test"
+    REFUSES_TOO_MANY = "one fitted here refuses too many test patients, in all or of one class"
 
 
 def local_options(base: BaseModel) -> OodOptions:

@@ -49,6 +49,13 @@ class PersonalisedModel:
     detector: OodDetector | None
     detector_source: DetectorSource
 
+    def describe_detector(self) -> str:
+        if self.detector:
+            return self.detector_source
+        if self.test.release_refuses is None:
+            return f"none, as the release has none, and {self.detector_source}"
+        return f"the release's, as {self.detector_source}"
+
 
 def fit_personalised_model(
     release: Path,
@@ -84,10 +91,11 @@ def fit_personalised_model(
         [record.group for record in test.records],
         pool(outputs[Output.RELEASE_LOGITS]),
         pool(outputs[Output.OWN_LOGITS]) if Output.OWN_LOGITS in outputs else None,
-        find_trained_classes(classes, own_model.class_counts if own_model else (), description.get("untrained", ())),
+        find_trained_classes(classes, own_model.class_counts if own_model else ()),
         thresholds(description),
         release_refuses=refuses(outputs.get(Output.OOD_SCORE)),
         local_refuses=refuses(distances),
+        suppressed=description.get("untrained", ()),
     )
     choice = Choice.fit(held_out)
     if detector and not choice.has_local_detector:

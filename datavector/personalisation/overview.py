@@ -1,15 +1,24 @@
-"""The table that opens a hospital's reports: own model, release and personalised model, on the same patients."""
+"""The first table of a hospital's reports: own model, release and personalised model, on all test patients.
+
+The agent's `evaluation.html`, `datavector evaluate` and a personalised model's report all take it from `Overview.of`.
+`advice` then says which model to serve.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import compress
+from itertools import combinations, compress
 from typing import NamedTuple
+
+import numpy as np
 
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.evaluation.paired import ModelRow, PairedGain, PairedTest
+from datavector.evaluation.roc import format_percent_interval
+from datavector.personalisation.choice import MASKED_LOGIT, HeldOut, Mask
+from datavector.personalisation.cross_validation import CrossValidation
 from datavector.utils.console import format_list
 
 # The models' names in reports.
@@ -18,61 +27,86 @@ RELEASE = "the release"
 PERSONALISED = "the personalised model"
 
 
-class Verdict(NamedTuple):
-    """A box at the top of a page. `style` is its CSS class."""
+class Predictions(NamedTuple):
+    """A model's logits for each sample, and which samples it refuses; None if it has no detector."""
 
-    style: str
-    title: str
-    text: str
+    logits: FloatArray
+    refused: Mask | None = None
+
+
+def predictions_of(test: HeldOut, personalised: CrossValidation | None) -> dict[str, Predictions]:
+    """Return those of the release, and of its personalised model if there is one."""
+    servable = {RELEASE: Predictions(test.release_logits, test.release_refuses)}
+    if personalised:
+        servable[PERSONALISED] = Predictions(personalised.logits, personalised.refused)
+    return servable
 
 
 @dataclass(frozen=True, eq=False)
 class Overview:
-    """Compares models as they are served.
+    """Compares models on the same patients. Refused ones count too, or refusing would make a model look better.
 
     Attributes:
-        logits: by model name.
+        models: by name, in the table's order.
     """
 
+    held_out: HeldOut
     test: PairedTest
-    logits: Mapping[str, FloatArray]
+    models: Mapping[str, Predictions]
+
+    @classmethod
+    def of(cls, test: HeldOut, servable: Mapping[str, Predictions]) -> Overview:
+        """Compare these models with the own one, which predicts only the classes that it has learnt."""
+        models = dict(servable)
+        is_shared = np.ones_like(test.is_trained)
+        if test.own_logits is not None:
+            if test.is_trained.any():  # older agents have announced no class counts
+                is_shared = test.is_trained
+            models = {OWN_MODEL: Predictions(np.where(is_shared, test.own_logits, MASKED_LOGIT)), **models}
+        return cls(test, PairedTest(test.classes, test.labels, test.patients, is_shared), models)
 
     @cached_property
     def rows(self) -> list[ModelRow]:
-        return [self.test.row(name, logits) for name, logits in self.logits.items()]
+        return [self.test.row(name, model.logits) for name, model in self.models.items()]
 
     @cached_property
-    def gains(self) -> dict[str, PairedGain]:
-        """Each model minus the own one; empty without that."""
-        if OWN_MODEL not in self.logits:
-            return {}
-        others = {name: logits for name, logits in self.logits.items() if name != OWN_MODEL}
-        return {name: self.test.gain(logits, self.logits[OWN_MODEL]) for name, logits in others.items()}
+    def gains(self) -> dict[tuple[str, str], PairedGain]:
+        """Each model minus each one above it, by their names."""
+        return {
+            (name, baseline): self.test.gain(self.models[name].logits, self.models[baseline].logits)
+            for baseline, name in combinations(self.models, 2)
+        }
+
+    @cached_property
+    def contradiction(self) -> str:
+        """Where the release is clearly worse than chance, on the samples that it accepts or on all; "" if nowhere."""
+        test = self.held_out
+        return test.describe_contradiction(test.release_refuses) or test.describe_contradiction(refused=None)
+
+    @property
+    def header(self) -> list[str]:
+        refusals = f"refused, of {len(self.test.labels)} {self.test.classes.unit}s"
+        return ["model", f"errors, of {self.test.predictions}", "mean AUROC", refusals]
+
+    @property
+    def cells(self) -> list[list[str]]:
+        lines = []
+        for name, errors, auroc in self.rows:
+            refused = self.models[name].refused
+            refusals = "no detector" if refused is None else str(refused.sum())
+            lines.append([name, str(errors), format_percent_interval(auroc, decimals=1), refusals])
+        return lines
 
     @property
     def legend(self) -> str:
         classes = self.test.classes
-        if classes.is_multilabel:
-            text = "An error is a wrong finding at a threshold of 0.5."
-        else:
-            text = "An error is a wrong most probable class."
+        error = "finding at a threshold of 0.5" if classes.is_multilabel else "most probable class"
+        text = f"An error is a wrong {error}, whether or not the model refuses the {classes.unit}."
         if lacking := [*compress(classes.output_names, ~self.test.is_shared[classes.output_slice])]:
             figures = "both figures leave" if classes.is_multilabel else "the AUROC leaves"
             text += f" Your own model has not learnt {format_list(lacking)}, which {figures} out."
         return text
 
-    def verdict(self, model: str) -> Verdict:
-        """Say whether a model beats the own one. Even then it may miss many patients, so the box is never green."""
-        gain = self.gains.get(model)
-        if gain is None:
-            return Verdict("plain", f"There is no own model to compare {model} with", "")
-        text = f"{model.capitalize()} has {gain}."
-        if model == PERSONALISED and RELEASE in self.logits:
-            text += f" Against {RELEASE}, it has {self.test.gain(self.logits[model], self.logits[RELEASE])}."
-        if gain.is_clearly_worse and gain.is_clearly_better:
-            return Verdict("warn", f"{model.capitalize()} beats {OWN_MODEL} in one figure, and loses in one", text)
-        if gain.is_clearly_worse:
-            return Verdict("bad", f"{model.capitalize()} is WORSE than {OWN_MODEL}", text)
-        if gain.is_clearly_better:
-            return Verdict("plain", f"{model.capitalize()} is better than {OWN_MODEL}", text)
-        return Verdict("warn", f"These results do not show whether {model} or {OWN_MODEL} is better", text)
+    @property
+    def differences(self) -> list[str]:
+        return [f"{name.capitalize()} minus {baseline}: {gain}." for (name, baseline), gain in self.gains.items()]

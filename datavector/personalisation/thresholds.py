@@ -22,6 +22,7 @@ class Origin(StrEnum):
     CAUTIOUS = "lowered, to rule out no more patients than the release's"
     RAISED = "raised to the threshold before it, to keep them in order"
     RELEASE = "the release's, as your own model lacks it"
+    SCALED = "the release's, lowered with the odds of this class"
 
 
 class Threshold(NamedTuple):
@@ -33,6 +34,14 @@ def keep_thresholds(release: Mapping[str, float]) -> dict[str, Threshold]:
     """Return a release's thresholds under their current names."""
     values = {OLD_THRESHOLD_NAMES.get(name, name): value for name, value in release.items()}
     return {name: Threshold(values[name], Origin.RELEASE) for name in NAMES if name in values}
+
+
+def scale_thresholds(release: Mapping[str, float], factor: float) -> dict[str, Threshold]:
+    """Multiply the odds of a release's thresholds, as those of the class are. What reached one still does."""
+    return {
+        name: Threshold(factor * value / (factor * value + 1 - value), Origin.SCALED)
+        for name, (value, _) in keep_thresholds(release).items()
+    }
 
 
 def choose_thresholds(

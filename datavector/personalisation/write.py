@@ -8,24 +8,23 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import cast
 
-import numpy as np
-
-from datavector.evaluation.paired import PairedTest
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.evaluation.roc import OLD_THRESHOLD_NAMES
-from datavector.personalisation.choice import MASKED_LOGIT, ScoreSource
+from datavector.personalisation.advice import Subject, advise
+from datavector.personalisation.choice import METHOD_VERSION, ScoreSource, find_unchecked_classes
 from datavector.personalisation.cross_validation import FOLDS, CrossValidation
 from datavector.personalisation.fitting import PersonalisedModel
-from datavector.personalisation.overview import OWN_MODEL, PERSONALISED, RELEASE, Overview
+from datavector.personalisation.overview import Overview, predictions_of
 from datavector.release import CARD_FILE, DESCRIPTION_FILE, LABELS_FILE, REPORT_FILE, TRITON_CONFIG_FILE
 from datavector.release.checksums import write_checksums
 from datavector.release.formatting import model_warning
 from datavector.release.lineage import read_description, with_released_keys
-from datavector.release.personalised import personalised_version
+from datavector.release.personalised import log_factors, personalised_version
 from datavector.release.pooled_results import evaluate_reference_set
 from datavector.release.schema import ClassResults, ReleaseInfo
 from datavector.release.write import fsync_tree, save_model, write_probes
 from datavector.templates import render
+from datavector.utils.console import format_list
 from datavector.utils.fs import canonical_json, translate_disk_full, write_json
 
 RELEASE_CARD_FILE = "RELEASE_CARD.md"
@@ -51,7 +50,10 @@ def describe_model(model: PersonalisedModel) -> ReleaseInfo:
             "detector": model.detector_source.name.lower(),
         },
     }
-    digest = hashlib.sha256(canonical_json(description) + (model.detector.pack() if model.detector else b""))
+    if model.choice.odds_factors:
+        description["oddsFactors"] = dict(model.choice.odds_factors)
+    detector = model.detector.pack() if model.detector else b""
+    digest = hashlib.sha256(canonical_json([METHOD_VERSION, description]) + detector)
     return {**description, "version": personalised_version(release["version"], digest.hexdigest())}
 
 
@@ -59,10 +61,11 @@ def write_personalised_model(folder: Path, model: PersonalisedModel) -> None:
     """Write all files but the signature into a new folder, which only its owner can read."""
     description = describe_model(model)
     ensemble = model.ensemble
-    is_averaged = model.test.is_trained & (model.choice.scores is ScoreSource.MEAN)
+    is_averaged = model.test.is_averaged & (model.choice.scores is ScoreSource.MEAN)
+    offsets = log_factors(model.choice.odds_factors, description["classes"])
     with translate_disk_full(folder):
         folder.mkdir(mode=0o700)
-        save_model(folder, ensemble.build(is_averaged, model.detector), description)
+        save_model(folder, ensemble.build(is_averaged, offsets, model.detector), description)
         description["parity"] = asdict(write_probes(folder, ensemble.base.input))
         write_json(folder / DESCRIPTION_FILE, with_released_keys(description))
         for name in (LABELS_FILE, TRITON_CONFIG_FILE):
@@ -76,18 +79,15 @@ def write_personalised_model(folder: Path, model: PersonalisedModel) -> None:
 def _write_pages(folder: Path, model: PersonalisedModel, description: ReleaseInfo) -> None:
     test = model.test
     validation = CrossValidation.run(test)
-    logits = {RELEASE: test.release_logits, PERSONALISED: validation.logits}
-    is_shared = np.ones_like(test.is_trained)
-    if test.own_logits is not None and test.is_trained.any():
-        is_shared = test.is_trained
-        logits = {OWN_MODEL: np.where(is_shared, test.own_logits, MASKED_LOGIT), **logits}
+    overview = Overview.of(test, predictions_of(test, validation))
+    unchecked = find_unchecked_classes(test)
     values = {
         "release": description,
         "model": model,
         "validation": validation,
-        "overview": Overview(
-            PairedTest(test.classes, test.labels_without(validation.refused), test.patients, is_shared), logits
-        ),
+        "overview": overview,
+        "verdict": advise(overview, Subject.BUILT_MODEL),
+        "unchecked": format_list(unchecked, len(unchecked)) if model.detector else "",
         "noun": PatientIds.from_ids(test.patients).noun(test.classes.unit),
         "warning": model_warning(description.get("untrained", ()), is_provisional=False),
         "folds": FOLDS,

@@ -1,8 +1,10 @@
-"""The names by which clients know a hospital's personalised model. `datavector.personalisation` builds it."""
+"""What clients know of a hospital's personalised model. `datavector.personalisation` builds it."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping, Sequence
+from math import log
 
 PERSONALISED_FOLDER = "personalised"  # in an agent's state folder; `serve` can follow it
 SIGNER_FILE = "signer.crt"  # in that folder: the certificate of the key with which the agent signs
@@ -23,3 +25,8 @@ def release_of(version: str) -> str:
 
 def is_personalised(version: str) -> bool:
     return release_of(version) != version
+
+
+def log_factors(odds_factors: Mapping[str, float], labels: Sequence[str]) -> list[float]:
+    """Return what the model adds to each label's logit, from `oddsFactors` of its description."""
+    return [log(odds_factors.get(label, 1)) for label in labels]

@@ -258,6 +258,7 @@ class ReleaseInfo(Lineage):
     input: dict[str, Any]  # the input specification; see `datavector.artifacts.base_model`
     opset: int
     personalised: NotRequired[Personalisation]
+    oddsFactors: NotRequired[dict[str, float]]  # by class, what a personalised graph multiplies its odds by
     multilabel: NotRequired[bool]
     referenceCounts: NotRequired[list[tuple[int, int]]]  # like `trainingCounts`, for the reference set
     maxImages: NotRequired[int]  # case-level only: the maximum images per case; counts of images then count cases

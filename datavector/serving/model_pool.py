@@ -425,7 +425,7 @@ class ModelPool:
     def _add_server_fields(self, served: ServedModel, prediction: RawPrediction) -> RawPrediction:
         """Add the prevalence adjustment, the thresholds and the time of confirmation to a prediction."""
         return {
-            **adjust_for_prevalence(prediction, served.prevalence),
+            **adjust_for_prevalence(prediction, served.model, served.prevalence),
             "thresholds": served.model.by_class(served.model.thresholds),
             "confirmed": f"{self.confirmed:%Y-%m-%dT%H:%M:%SZ}" if self.confirmed else None,
         }

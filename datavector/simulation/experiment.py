@@ -12,6 +12,7 @@ import numpy as np
 
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE
 from datavector.errors import ArtifactError, DataVectorError
+from datavector.personalisation.choice import METHOD_VERSION
 from datavector.simulation import controls
 from datavector.simulation.fedavg import FedAvg
 from datavector.simulation.federation import Federation, Generation, NoModel
@@ -139,11 +140,12 @@ class Experiment:
 
     def logits(self, kinds: Collection[RowKind]) -> list[ModelLogits]:
         """Load the test logits of the finished rows, personalised models and local heads, in the table's order."""
-        models = [
-            ModelLogits(step.label, step.kind, np.load(step.result), step.hospital)
-            for step in self._steps(kinds)
-            if (step.kind or step.label in (PERSONALISED, LOCAL_HEADS)) and step.result.is_file()
-        ]
+        models = []
+        for step in self._steps(kinds):
+            if step.label == PERSONALISED and self._local_heads_file.is_file():
+                models.append(ModelLogits(LOCAL_HEADS, None, np.load(self._local_heads_file)))
+            if (step.kind or step.label == PERSONALISED) and step.result.is_file():
+                models.append(ModelLogits(step.label, step.kind, np.load(step.result), step.hospital))
         return sorted(models, key=lambda model: [*RowKind].index(model.kind or RowKind.MERGED))
 
     def pending_cost(self, kinds: Collection[RowKind]) -> float:
@@ -208,21 +210,21 @@ class Experiment:
     def _local_heads_file(self) -> Path:
         return self.federation.folder / "logits" / f"Local heads, generation {self.federation.last_generation}.npy"
 
-    def _fit_local_heads(self, _show: ProgressCallback) -> None:
-        logits = local_head_logits(self.federation, self.generation(self.federation.last_generation).weights)
-        with atomic_write(self._local_heads_file) as file:
-            np.save(file, logits)
-
     def _personalisation(self) -> Step:
         federation = self.federation
-        path = federation.folder / "logits" / f"Personalised, generation {federation.last_generation}.npy"
+        path = (
+            federation.folder / "logits" / f"Personalised {METHOD_VERSION}, generation {federation.last_generation}.npy"
+        )
 
         def run(_show: ProgressCallback) -> None:
-            logits = personalised_logits(federation, self.generation(federation.last_generation))
+            generation = self.generation(federation.last_generation)
+            with atomic_write(self._local_heads_file) as file:  # only the simulation's files show these
+                np.save(file, local_head_logits(federation, generation.weights))
+            logits = personalised_logits(federation, generation)
             with atomic_write(path) as file:
                 np.save(file, logits)
 
-        return Step(PERSONALISED, len(federation.evaluator.test.images), path, run)
+        return Step(PERSONALISED, MERGE_COST + len(federation.evaluator.test.images), path, run)
 
     def _title(self, hospital: str) -> str:
         return self.titles.get(hospital, hospital)
@@ -256,7 +258,6 @@ class Experiment:
             yield replace(step, uploads=partial(self._uploads, number))
         has_own_patients = any(map(federation.evaluator.test_indices, federation.hospitals))
         if RowKind.MERGED in kinds and federation.base.head and has_own_patients:
-            yield Step(LOCAL_HEADS, MERGE_COST, self._local_heads_file, self._fit_local_heads)
             yield self._personalisation()
         if RowKind.SUM in kinds:
             step = self._evaluation(RowKind.SUM, PLAIN_SUM, lambda: (controls.plain_sum(federation), []))

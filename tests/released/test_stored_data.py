@@ -21,13 +21,14 @@ from datavector.utils.fs import sha256_file
 from tests.integration.processes import ROOT, until
 from tests.released.conftest import RECORDED
 from tests.released.deployment import EVALUATOR, Deployment, stored_resources
-from tests.released.recording import RECORDINGS, SIMULATION
+from tests.released.recording import PERSONALISED_MODEL, RECORDINGS, SIMULATION
 
 KINDS_BY_NAME = {kind.kind_name: kind for kind in KINDS}
 ESSENTIAL_FIELDS = (("spec", "hospital"), ("spec", "consent"), ("spec", "artifact"), ("status", "phase"))
 WITHOUT_BACKUP = ("609bb02", "0d774f8", "5b3a581", "d6fc5a7", "fd211c7")
 WITHOUT_SIMULATION = (*WITHOUT_BACKUP, "0f5697a", "889db01", "f1e9f8d", "1ce9ec3", "2524efa")
 WITHOUT_EVALUATOR = (*WITHOUT_SIMULATION, "6ade160")
+WITHOUT_PERSONALISED_MODEL = (*WITHOUT_EVALUATOR, "9c8c35c")
 CANNOT_RESUME = {"609bb02": "its checkpoints carry a digest of settings that are gone"}
 
 
@@ -122,6 +123,15 @@ def test_upgrade_is_no_objection(recorded: Deployment, hospital: str):
     aggregator = recorded.start_aggregator(ROOT, suspend=True)
     recorded.run_hospital(ROOT, hospital, aggregator.address, "agent", "--once").succeed()
     assert (state.page.read_bytes(), Answers(state)._read().closed_entries > 0) == (report, False)
+
+
+@pytest.mark.parametrize("recording_name", [name for name in RECORDED if name[:7] not in WITHOUT_PERSONALISED_MODEL])
+def test_personalised_model_predicts_as_before(recorded: Deployment):
+    expected = [*map(json.loads, (recorded.folder / "personalised.jsonl").read_text().splitlines())]
+    assert expected
+    for now, before in zip(recorded.predict(ROOT, *PERSONALISED_MODEL), expected, strict=True):
+        assert (now["version"], now["above"]) == (before["version"], before["above"])
+        assert now["probabilities"] == pytest.approx(before["probabilities"], abs=1e-5)
 
 
 def test_operator_decodes_resources_written_by_released_version(recorded: Deployment):

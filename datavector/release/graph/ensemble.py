@@ -94,11 +94,14 @@ class Ensemble:
                 results[output] = pairs.reshape(len(images), -1)
         return results
 
-    def build(self, is_averaged: NDArray[np.bool_], detector: OodDetector | None) -> onnx.ModelProto:
+    def build(
+        self, is_averaged: NDArray[np.bool_], offsets: Sequence[float], detector: OodDetector | None
+    ) -> onnx.ModelProto:
         """Return a model with the release's inputs and outputs.
 
         Args:
             is_averaged: the classes that get the mean of both networks' logits.
+            offsets: added to the logits of the other outputs.
             detector: replaces the release's, unless it is None.
         """
         model = self._load()
@@ -110,7 +113,7 @@ class Ensemble:
         if is_averaged.any():
             self._add_own_network(graph)
             classes = self.base.classes
-            _average_logits(graph, is_averaged[classes.output_slice], is_multilabel=classes.is_multilabel)
+            _average_logits(graph, is_averaged[classes.output_slice], offsets, is_multilabel=classes.is_multilabel)
         _keep_only(graph, {*wanted, OOD_SCORE})
         return model
 
@@ -146,14 +149,17 @@ def holds_two_networks(release: Path, base: BaseModel) -> bool:
     return (release / MODEL_FILE).stat().st_size + base.trainable_layout.size <= MAX_PROTOBUF_BYTES
 
 
-def _average_logits(graph: onnx.GraphProto, is_averaged: NDArray[np.bool_], *, is_multilabel: bool) -> None:
-    """Replace the outputs by those of `datavector.personalisation.choice.mean_logits`."""
+def _average_logits(
+    graph: onnx.GraphProto, is_averaged: NDArray[np.bool_], offsets: Sequence[float], *, is_multilabel: bool
+) -> None:
+    """Replace the outputs by those of `datavector.personalisation.choice.Choice.logits`."""
     for node in graph.node:
         for names in (node.input, node.output):
             names[:] = [f"release.{name}" if name in ("logits", "probabilities") else name for name in names]
     constants: dict[str, NDArray[Any]] = {
         "mean.half": np.array(0.5, dtype=np.float32),
         "mean.mask": is_averaged,
+        "mean.offsets": np.array(offsets, dtype=np.float32),
         "mean.columns": np.flatnonzero(is_averaged).astype(np.int64),
         "mean.axis": np.array([1], dtype=np.int64),
     }
@@ -170,7 +176,7 @@ def _average_logits(graph: onnx.GraphProto, is_averaged: NDArray[np.bool_], *, i
     mean = add("Mul", add("Add", "release.logits", f"{OWN_PREFIX}logits"), "mean.half")
     if not is_multilabel:
         mean = add("Add", mean, add("Sub", log_total("release.logits"), log_total(mean)))
-    add("Where", "mean.mask", mean, "release.logits", output="logits")
+    add("Where", "mean.mask", mean, add("Add", "release.logits", "mean.offsets"), output="logits")
     add("Sigmoid" if is_multilabel else "Softmax", "logits", output="probabilities")
 
 

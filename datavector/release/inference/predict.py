@@ -83,6 +83,7 @@ class Model:
         intended_use: as the policy states it; "" if it does not.
         critical: the label that must not be overlooked; "" if there is none.
         is_provisional: whether its head is not yet fitted on the hospitals' statistics.
+        odds_factors: by label, for those that count less in a personalised model.
     """
 
     runtime: Runtime
@@ -97,6 +98,7 @@ class Model:
     intended_use: str = ""
     critical: str = ""
     is_provisional: bool = False
+    odds_factors: Mapping[str, float] = field(default_factory=dict)
 
     @classmethod
     def open(cls, release: Path, ca: Trust | None, *, use_gpu: bool = True, local_head: Path | None = None) -> Model:
@@ -130,6 +132,7 @@ class Model:
                 is_multilabel=properties.get("multilabel", False),
                 max_images=properties.get("maxImages", 1),
                 untrained=properties.get("untrained", ()),
+                odds_factors=properties.get("oddsFactors", {}),
             )
         except (KeyError, ValueError, TypeError, AttributeError, UsageError) as error:
             raise ReleaseError(
@@ -311,14 +314,14 @@ def predict_with_model(
         inspection = inspect_files(images)  # together, because only its series shows some scouts, and gaps
         predictions = (_classify(model, image, inspection) for image in images)
     return (
-        prediction if "error" in prediction else adjust_for_prevalence(prediction, prevalence)
+        prediction if "error" in prediction else adjust_for_prevalence(prediction, model, prevalence)
         for prediction in predictions
     )
 
 
-def adjust_for_prevalence(prediction: RawPrediction, prevalence: Prevalence | None) -> RawPrediction:
+def adjust_for_prevalence(prediction: RawPrediction, model: Model, prevalence: Prevalence | None) -> RawPrediction:
     """Add the prevalence-adjusted prediction under the key "adjusted", if the local prevalence is known."""
-    return cast(RawPrediction, prevalence.adjust(prediction)) if prevalence else prediction
+    return cast(RawPrediction, prevalence.adjust(prediction, model.odds_factors)) if prevalence else prediction
 
 
 class _InferenceMetadata(NamedTuple):

@@ -179,10 +179,13 @@ class Prevalence:
             counts[images, truth] = np.maximum(counts[images, truth] - 1, 0)
         return np.sqrt(counts + PSEUDO_COUNT)
 
-    def adjust(self, prediction: Mapping[str, Any]) -> dict[str, Any]:
+    def adjust(self, prediction: Mapping[str, Any], odds_factors: Mapping[str, float] | None = None) -> dict[str, Any]:
         """Return a prediction with its prevalence-adjusted counterpart added under the key `adjusted`.
 
         `adjusted` is None for out-of-distribution input. A finding without any local patients has the probability None.
+
+        Args:
+            odds_factors: those of a personalised model. They are divided out, or a class's rarity would count twice.
         """
         if "probabilities" not in prediction:  # an error
             return dict(prediction)
@@ -202,7 +205,7 @@ class Prevalence:
                 "findings": [label for label, value in adjusted.items() if (value or 0) >= FINDING_THRESHOLD]
             }
         else:
-            odds = probabilities * self.weights(classes)
+            odds = probabilities * self.weights(classes) / [(odds_factors or {}).get(label, 1) for label in labels]
             adjusted = dict(zip(labels, (odds / odds.sum()).tolist(), strict=True))
             decision = {"label": labels[odds.argmax()], "probability": adjusted[labels[odds.argmax()]]}
         patient_count = count_images(np.array([self.patients[label] for label in classes]), classes.softmax_size)

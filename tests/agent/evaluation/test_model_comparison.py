@@ -18,7 +18,7 @@ import torch
 from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import table_paths, write_tables
 from agent.evaluation.model_comparison import Comparison
-from agent.evaluation.prevalence_adjusted import BASE, describe_gain
+from agent.evaluation.prevalence_adjusted import BASE, LOCAL_HEAD, describe_gain
 from datavector.artifacts.vector import write_vector
 from datavector.backbones.factory import build_model, export_tensors, load_weights
 from datavector.labels import multilabel_classes
@@ -51,16 +51,14 @@ def make_comparison(**logits: np.ndarray) -> Comparison:
 def test_gain_over_local_model_is_reported_with_margin_of_error():
     better = make_comparison(release=confident_logits(90), local=confident_logits(60))
     assert better.gain() == (pytest.approx(1 / 3, abs=0.01), pytest.approx(0.1, abs=0.03))
-    assert better.verdict().title == "The release is better than your own model"
-    assert "+33.3 points" in better.verdict().text
-    assert (
-        "is WORSE than your own model"
-        in make_comparison(release=confident_logits(60), local=confident_logits(90)).verdict().title
-    )
-    unclear = make_comparison(release=confident_logits(90), local=confident_logits(89)).verdict()
-    assert "do not show whether the release or your own model is better" in unclear.title
-    assert "+1.1 points" in unclear.text
-    assert make_comparison(release=confident_logits(90)).verdict().title.startswith("There is no own model")
+    assert better.overview.gains[RELEASE, OWN_MODEL].is_clearly_better
+    assert "+33.3 points" in better.overview.differences[0]
+    worse = make_comparison(release=confident_logits(60), local=confident_logits(90))
+    assert "clearly loses to your own model" in worse.verdict().text
+    unclear = make_comparison(release=confident_logits(90), local=confident_logits(89))
+    assert "too few to tell whether it beats your own model" in unclear.verdict().text
+    assert "+1.1 points" in unclear.overview.differences[0]
+    assert make_comparison(release=confident_logits(90)).overview.differences == []
 
 
 @pytest.mark.parametrize("gain", [(0.021, 0.098), (0.021, 0.111), (-0.09, 0.095), (0.0, 0.001), (0.05, 0.05)])
@@ -97,10 +95,10 @@ def test_summary_lists_worst_class_first_and_majority_class_baseline():
         "Of 60 images with red, 54 were detected.",
     ]
     assert comparison.overall_sentences() == [
-        "The release is correct for 70 of 90 images.",
+        "The release is correct for 70 of 90 images, if a refusal counts as wrong.",
         "Always predicting red would be correct for 60.",
         "The release flags 2 of 90 images as out of distribution.",
-        "The models are compared on the other 88.",
+        "The tables below are of the other 88.",
     ]
 
 
@@ -140,7 +138,7 @@ def test_local_model_is_compared_only_on_classes_it_was_trained_on():
         (OWN_MODEL, 1, 2),
     ]
     assert [row.aurocs[1] is None for row in comparison.by_class()] == [False, False, True]
-    assert "+66.7" in replace(comparison, training_counts=()).verdict().text, (
+    assert "+66.7" in replace(comparison, training_counts=()).overview.differences[0], (
         "without training counts, all classes are compared"
     )
 
@@ -164,8 +162,10 @@ def test_prevalence_adjusted_accuracy_is_compared_between_models():
     assert "is better than your own model (+50.0 points of adjusted accuracy, from +39.5 to" in adjusted
     verdict = comparison.verdict()
     assert verdict.style == "warn"
-    assert "Of 81 images with red, none was detected." in verdict.text, "the box also names the worst class"
-    assert "+0.0 points" in verdict.text, "unadjusted, both models always predict dark"
+    assert "Of 81 images with red, none was detected." in comparison.decision_summary().text, (
+        "the box also names the worst class"
+    )
+    assert "+0.0 points" in comparison.overview.differences[0], "unadjusted, both models always predict dark"
     swapped = replace(comparison, logits={RELEASE: local_logits, OWN_MODEL: logits})
     assert "is WORSE than your own model" in swapped.adjusted.sentences()[0]
     assert [(row.true_positives, row.adjusted_true_positives) for row in comparison.by_class()] == [
@@ -175,7 +175,7 @@ def test_prevalence_adjusted_accuracy_is_compared_between_models():
     ]
     with_ood = replace(comparison, is_ood=np.arange(90) < 10)
     assert with_ood.adjusted.rows() == [(RELEASE, 9, 71), (OWN_MODEL, 9, 36)], "OOD images are excluded"
-    assert "10 got no prediction" in with_ood.verdict().text
+    assert "10 got no prediction" in with_ood.decision_summary().text
 
 
 def test_page_shows_models_subgroups_and_misclassified_images(tmp_path: Path):
@@ -233,7 +233,7 @@ def test_multilabel_comparison_scores_each_finding_separately(tmp_path: Path):
     assert without_nodules.adjusted.rows()[0] == (RELEASE, 86, 86), "the local model was not trained on nodules"
     assert without_nodules.by_class()[1].adjusted_true_positives == 10
     all_positive = replace(comparison, images=replace(images, labels=torch.ones_like(images.labels)))
-    assert "do not show whether" in all_positive.verdict().title, "there are no negatives"
+    assert "too few to tell" in all_positive.verdict().text, "there are no negatives"
     assert all_positive.class_sentences()[0].startswith("Of 90 images with effusion, 45 were detected")
     all_positive.write(tmp_path / "page.html")
     assert 'cx="nan"' not in (tmp_path / "page.html").read_text(encoding="utf-8")
@@ -296,7 +296,7 @@ def test_verdict_is_about_the_release_as_served_if_the_hospital_lacks_a_class():
         images=replace(IMAGES, labels=torch.from_numpy(labels)),
         training_counts=(9, 9, 0),
     )
-    assert (comparison.verdict().title, comparison.gain()[0]) == ("The release is WORSE than your own model", 0)
+    assert ("clearly loses to your own model" in comparison.verdict().text, comparison.gain()[0]) == (True, 0)
 
 
 def test_page_opens_with_the_three_models_and_shows_how_decisions_change(tmp_path: Path):
@@ -305,13 +305,21 @@ def test_page_opens_with_the_three_models_and_shows_how_decisions_change(tmp_pat
         training_counts=(9, 9, 9),
         points={CLASSES[0]: {"sensitivity95": {"threshold": 0.1}, "specificity90": {"threshold": 0.5}}},
         is_ood=np.zeros(90, dtype=bool),
-        may_personalise=True,
+        is_independent=True,
     )
     comparison.write(tmp_path / "page.html")
     page = text_of((tmp_path / "page.html").read_text(encoding="utf-8"))
-    assert re.search(r"of 90 mean AUROC your own model 5 .*? the release 20 .*? the personalised model 5 ", page)
+    assert re.search(r"of 90 images your own model 5 .*? the release 20 .*? the personalised model 5 ", page)
+    assert "colours-1 Serve the personalised model" in page
     assert "turn from positive to indeterminate" in page
-    assert len(replace(comparison, may_personalise=False).overview.rows) == 2
+    assert len(replace(comparison, is_independent=False).overview.rows) == 2
+
+
+def test_local_head_and_prevalence_adjustment_are_not_in_the_open_part_of_the_page(tmp_path: Path):
+    logits = dict.fromkeys((RELEASE, LOCAL_HEAD, OWN_MODEL), confident_logits(80))
+    Comparison("colours-1", CLASSES, IMAGES, logits, PREVALENCE).write(tmp_path / "page.html")
+    parts = (tmp_path / "page.html").read_text(encoding="utf-8").split("<details>")
+    assert [[word in part for word in ("local head", "prevalence")] for part in parts] == [[False] * 2, [True] * 2]
 
 
 def test_headline_gain_is_the_difference_in_the_table_despite_abstentions():

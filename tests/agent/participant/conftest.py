@@ -19,6 +19,7 @@ from aggregator.store.updates import UpdateRecords
 from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.factory import build_model
 from datavector.errors import Interrupted
+from datavector.labels import multilabel_classes
 from tests.conftest import build_once
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.files.graph_cache import write_graph_cached
@@ -27,15 +28,21 @@ from tests.peers.serving import policy_for_base
 
 
 @pytest.fixture
-def receiver(start_receiver, tmp_path_factory, monkeypatch):
+def task():
+    """A test may parametrise it with "multilabel"."""
+    return "multiclass"
+
+
+@pytest.fixture
+def receiver(start_receiver, tmp_path_factory, monkeypatch, task):
     def make(folder):
-        model = small_base(folder, CLASSES)
+        model = small_base(folder, multilabel_classes(CLASSES) if task == "multilabel" else CLASSES)
         write_graph_cached(model, build_model(model))
 
     register_tiny_dinov2(monkeypatch)
     monkeypatch.setattr("agent.training.image_watch.DAY", 0)
     monkeypatch.setattr("agent.consent.guard.ConsentGuard._wait_for_second_look", lambda _: None)
-    return start_receiver(BaseModel.load(build_once("recovery", tmp_path_factory, make)), poll_seconds=60)
+    return start_receiver(BaseModel.load(build_once(f"recovery-{task}", tmp_path_factory, make)), poll_seconds=60)
 
 
 class Hospital:
@@ -98,7 +105,7 @@ class Hospital:
 
 
 @pytest.fixture
-def hospital(receiver, connect, authority, tmp_path):
+def hospital(receiver, connect, authority, tmp_path, task):
     def make(name: str, *, watch: bool = True, epochs: int = 1) -> Hospital:
         draw_images(tmp_path / name, seed=ord(name[0]), images=48)
         settings = AgentSettings(
@@ -109,7 +116,8 @@ def hospital(receiver, connect, authority, tmp_path):
                 "key": authority / f"{name}.key",
                 "ca": authority / "ca.crt",
             },
-            data={"path": tmp_path / name, "watch": watch},
+            data={"path": tmp_path / name, "watch": watch}
+            | ({"assessed_findings": CLASSES} if task == "multilabel" else {}),
             training={"epochs": epochs, "device": "cpu"},
         )
         settings.state.mkdir()

@@ -1,6 +1,7 @@
 """Real agents keep their folder `personalised` at the served release, and a real server follows it."""
 
 import json
+import re
 import shutil
 from contextlib import nullcontext, suppress
 from functools import partial
@@ -12,6 +13,7 @@ from pydantic import ValidationError
 
 from agent.consent.guard import MODEL_IN_USE
 from agent.data.training_history import TrainingHistory
+from agent.evaluation.evaluate import evaluate
 from agent.participant import personalisation
 from agent.releases.personalised_folder import PersonalisedFolder
 from agent.settings import AgentSettings, Training
@@ -19,10 +21,11 @@ from agent.transport.disclosure_ledger import EntryKind
 from datavector.demo.deployment import write_toml
 from datavector.errors import DataVectorError
 from datavector.pki.authority import issue_hospital
-from datavector.release import DESCRIPTION_FILE
+from datavector.release import DESCRIPTION_FILE, REPORT_FILE
 from datavector.release.lineage import read_description
 from datavector.release.personalised import is_personalised, release_of
 from datavector.utils.fs import write_json
+from tests.datavector.release.pages.page_checks import text_of
 from tests.integration.processes import Process, until
 
 
@@ -157,6 +160,22 @@ def test_evaluator_gets_a_model_which_moves_the_thresholds_that_others_follow(me
     for hospital in (north, west):
         hospital.run(2)
         assert (folder_of(hospital).releases(), hospital.agent.state.personalised_outputs.exists()) == (set(), False)
+
+
+@pytest.mark.parametrize("task", ["multiclass", "multilabel"])
+def test_agents_page_the_models_report_and_evaluate_have_the_same_table(members, tmp_path, task):
+    north, _ = members
+    north.run_once()
+    folder = folder_of(north)
+    description = read_description(folder.current)
+    assert (description["personalised"]["scores"], "multilabel" in description) == ("mean", task == "multilabel")
+    pages = [north.agent.state.page, folder.current / REPORT_FILE, tmp_path / "release.html", tmp_path / "built.html"]
+    for model, page in zip((folder.root / release_of(folder.served), folder.current), pages[2:], strict=True):
+        evaluate(model, north.agent.settings, by=[], use_all=False, page=page, ca=None)
+    table = r"errors, of (\d+).*? your own model (\d+).*? the release (\d+).*? the personalised model (\d+)"
+    texts = [text_of(page.read_text(encoding="utf-8")) for page in pages]
+    assert len({re.search(f"Serve the personalised model.*?{table}", text).groups() for text in texts}) == 1
+    assert ["is a preview" in text for text in texts] == [True, False, True, False]
 
 
 def test_release_itself_is_served_while_it_is_provisional(north, receiver, caplog):

@@ -35,3 +35,12 @@ def test_copies_of_a_patients_image_narrow_no_interval():
     logits = np.random.default_rng(0).normal(size=(2, 60, 3))
     tripled = make_test(np.tile(labels, 3), 3 * [*map(str, range(60))]).gain(*np.tile(logits, (1, 3, 1)))
     np.testing.assert_allclose(tripled, make_test(labels).gain(*logits))
+
+
+def test_gain_is_the_difference_of_the_rows_also_where_scores_saturate():
+    labels = np.arange(60) % 3
+    first, second = np.eye(3)[labels] + np.random.default_rng(0).normal(size=(2, 60, 3))
+    second[:, 0] -= 30
+    test = make_test(labels)
+    difference = test.row("", first).auroc.value - test.row("", second).auroc.value
+    assert test.gain(first, second).auroc.value == pytest.approx(difference)

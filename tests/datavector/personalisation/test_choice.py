@@ -10,7 +10,14 @@ import pytest
 from datavector.data import ImageRecord
 from datavector.evaluation.patient_counts import softmax
 from datavector.labels import Classes, multilabel_classes
-from datavector.personalisation.choice import Choice, HeldOut, ScoreSource, find_trained_classes, mean_logits
+from datavector.personalisation.choice import (
+    Choice,
+    HeldOut,
+    ScoreSource,
+    find_trained_classes,
+    find_unchecked_classes,
+    mean_logits,
+)
 from datavector.personalisation.cross_validation import CrossValidation, find_transitions, split_into_folds
 from datavector.personalisation.detector import choose_images
 from datavector.personalisation.thresholds import Origin
@@ -33,7 +40,7 @@ def held_out(patients=300, seed=0):
     )
 
 
-def test_untrained_class_keeps_its_probability_and_thresholds_and_the_others_share_the_rest():
+def test_without_a_detector_an_untrained_class_keeps_its_probability_and_thresholds():
     test = held_out()
     kept = softmax(test.release_logits, 4)[:, 3:]
     shared = softmax((test.release_logits + test.own_logits)[:, :3] / 2, 3) * (1 - kept)
@@ -41,8 +48,46 @@ def test_untrained_class_keeps_its_probability_and_thresholds_and_the_others_sha
     assert Choice.fit(test).threshold_values["d"] == RELEASE
 
 
+def with_detector(test, **changes):
+    return replace(test, **{"release_refuses": np.zeros(len(test.labels), dtype=bool), **changes})
+
+
+@pytest.mark.parametrize("thresholds", [{"d": RELEASE}, {"d": {"confirming": 0.3}}, None])
+def test_odds_of_an_untrained_class_are_multiplied_by_the_factor(thresholds):
+    test = with_detector(held_out(), release_thresholds=thresholds)
+    before, after = (softmax(logits, 4)[:, 3] for logits in (test.release_logits, Choice.fit(test).logits(test)))
+    np.testing.assert_allclose(after / (1 - after), 0.3 * before / (1 - before), rtol=1e-5)
+
+
+@pytest.mark.parametrize("untrained", ["d", "cd"])
+def test_untrained_class_loses_no_positive_decision_and_gains_no_negative_one(untrained):
+    is_trained = np.array([label not in untrained for label in "abcd"])
+    choice = Choice.fit(with_detector(held_out(), is_trained=is_trained))
+    assert choice.odds_factors == dict.fromkeys(untrained, 0.3)
+    transitions = find_transitions(with_detector(held_out(3000, 1), is_trained=is_trained), choice)
+    rank = ["negative", "indeterminate", "positive"].index
+    changes = {rank(step.after) - rank(step.before) for label, step in transitions if label in untrained}
+    assert (min(changes), max(changes) > 0) == (0, len(untrained) > 1)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"release_refuses": None},
+        {"release_thresholds": {"d": {"sensitivity95": 0.1}}},
+        {"release_thresholds": {}},
+        {"suppressed": ["d"]},
+        {"own_logits": np.random.default_rng(5).normal(0, 4, (300, 4))},
+        {"classes": Classes("abcd", max_images=5)},
+    ],
+)
+def test_factor_needs_the_mean_and_a_class_that_can_be_positive(changes):
+    assert Choice.fit(with_detector(held_out(), **changes)).odds_factors == {}
+
+
 def test_trained_classes_need_a_competitor_and_a_place_in_the_release():
-    assert find_trained_classes(Classes("abcd"), [9, 9, 9, 4], ["c"]).tolist() == [True, True, False, False]
+    test = replace(held_out(), is_trained=find_trained_classes(Classes("abcd"), [9, 9, 9, 4]), suppressed=["c"])
+    assert test.is_averaged.tolist() == [True, True, False, False]
     assert find_trained_classes(multilabel_classes("xy"), [9, 9, 9, 0]).tolist() == [True, True, False, False]
 
 
@@ -94,6 +139,30 @@ def test_detector_that_refuses_many_test_images_is_not_used(refused, is_used):
     assert Choice.fit(replace(held_out(), local_refuses=np.arange(300) < refused)).has_local_detector == is_used
 
 
+@pytest.mark.parametrize("is_multilabel", [False, True])
+@pytest.mark.parametrize(
+    ("patients", "refused", "by_release", "is_used"),
+    [(12, 11, 0, False), (2, 2, 0, False), (3, 1, 0, True), (20, 2, 0, True), (12, 11, 10, True)],
+)
+def test_detector_may_not_refuse_a_rare_class(patients, refused, by_release, is_used, is_multilabel):
+    numbers = np.arange(600) // 2  # each patient has two images
+    test = replace(
+        held_out(600),
+        labels=np.where(numbers < patients, 3, numbers % 3),
+        patients=[*map(str, numbers)],
+        release_refuses=numbers < by_release,
+        local_refuses=numbers < refused,
+    )
+    if is_multilabel:
+        test = replace(test, classes=multilabel_classes("xy"), labels=np.stack([numbers % 2, numbers < patients], 1))
+    assert Choice.fit(test).has_local_detector == is_used
+    assert CrossValidation.run(test).refused.sum() == 2 * (refused if is_used else by_release)
+
+
+def test_class_with_one_test_patient_or_none_is_unchecked():
+    assert find_unchecked_classes(replace(held_out(), labels=np.repeat([0, 1, 2], [297, 2, 1]))) == ["c", "d"]
+
+
 def test_swapped_labels_or_a_tiny_test_split_rule_personalisation_out():
     test = held_out()
     swapped = replace(test, labels=np.array([1, 0, 2])[test.labels])
@@ -115,6 +184,7 @@ def test_cross_validation_keeps_patients_whole_and_does_not_flatter_thresholds()
 def test_refused_patients_are_counted_as_such():
     change = CrossValidation.run(replace(held_out(), release_refuses=np.arange(300) < 30)).changes[0]
     assert [(side.refused, side.total) for side in change.after[1:]] == [(10, 100), (20, 200)]
+    assert f"to {change.after.with_class.negative + 10};" in str(change), "they are misses"
 
 
 def test_detector_is_fitted_on_all_images_of_a_rare_class():

@@ -25,7 +25,8 @@ from datavector.personalisation.detector import DetectorSource
 from datavector.personalisation.fitting import OwnModel, fit_personalised_model
 from datavector.pki.authority import create_agent_signer
 from datavector.release.graph.ood import OodDetector
-from datavector.release.inference.predict import Model
+from datavector.release.inference.predict import Model, predict_with_model
+from datavector.release.inference.prevalence import Prevalence
 from datavector.release.personalised import release_of
 from datavector.release.signature import Signers
 from datavector.release.verify import verify_release
@@ -111,6 +112,7 @@ def folder(hospital):
 @pytest.mark.parametrize("kind", ["multiclass", "multilabel", "cases", "dinov2", "frozen"])
 def test_served_model_gives_the_scores_thresholds_and_refusals_that_were_fitted(tmp_path, monkeypatch, kind):
     register_tiny_dinov2(monkeypatch)
+    monkeypatch.setattr("datavector.personalisation.choice.TOLERATED_REFUSALS", 4)  # a class has only 12 patients
     if kind in KINDS:
         hospital = Hospital(tmp_path, base_of(tmp_path / "base", tiny(), classes=KINDS[kind]), tiny())
     else:
@@ -118,6 +120,7 @@ def test_served_model_gives_the_scores_thresholds_and_refusals_that_were_fitted(
         hospital = Hospital(tmp_path, base, build_model(base))
     model = hospital.fit()
     assert model.choice.scores is (ScoreSource.CASE_LEVEL if kind == "cases" else ScoreSource.MEAN)
+    assert model.choice.odds_factors == ({} if kind in ("multilabel", "cases") else {CLASSES[3]: 0.3})
     folder = hospital.install(model)
     trust = Signers(None, hospital.state.signer_certificate)
     assert [check for check in verify_release(folder, trust).checks if not check.ok] == []
@@ -156,6 +159,17 @@ def test_parts_of_the_release_stay_and_the_card_says_why(hospital, monkeypatch, 
     before, after = (Model.open(path, None).run(images) for path in (hospital.release, folder))
     is_kept = [np.allclose(before[name], after[name]) for name in ("logits", "unfamiliar")]
     assert is_kept == [scores is not ScoreSource.MEAN, detector is not DetectorSource.LOCAL]
+
+
+def test_prevalence_adjustment_divides_the_odds_factor_out(hospital, folder):
+    equally_common = Prevalence("here", dict.fromkeys(CLASSES, 10))
+    images = [hospital.test.records[0].path]
+    (before,), (after,) = (
+        predict_with_model(Model.open(path, None), images, equally_common, "") for path in (hospital.release, folder)
+    )
+    expected = before["probabilities"][CLASSES[3]]
+    assert after["adjusted"]["probabilities"][CLASSES[3]] == pytest.approx(expected, abs=1e-5)
+    assert after["probabilities"][CLASSES[3]] < 0.9 * expected
 
 
 def test_commands_accept_the_model_only_with_its_agents_certificate(hospital, folder, authority, tmp_path):
