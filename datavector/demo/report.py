@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import tempfile
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import redirect_stdout
 from pathlib import Path
@@ -77,6 +79,26 @@ def verdict(result: SimulationResult) -> str:
     controls = (row for row in result.rows if row.kind is RowKind.ZERO)
     comparisons += [_compare(released, row, "zero vectors, with which only the head is refitted") for row in controls]
     return "\n  ".join(["In points of balanced accuracy, the released model", *comparisons])
+
+
+def describe_errors_at_home(state_folders: Iterable[Path], version: str) -> str:
+    """Add up the errors in the hospitals' own reports on a version; "" if none compares it with an own model."""
+    errors = Counter[str]()
+    predictions = 0
+    for file in filter(Path.is_file, (folder / "evaluation.metrics.json" for folder in state_folders)):
+        report = json.loads(file.read_bytes())
+        rates = {figure["model"]: figure for figure in report["figures"] if figure["metric"] == "error_rate"}
+        if report["version"] == version and "own" in rates:
+            rates.setdefault("personalised", rates["release"])  # without one, the hospital serves the release
+            errors.update({model: round(rate["value"] * rate["samples"]) for model, rate in rates.items()})
+            predictions += rates["own"]["samples"]
+    if not predictions:
+        return ""
+    return (
+        f"At home, in {predictions} predictions on the hospitals' own test splits, the errors are\n"
+        f"  {errors['own']} with their own models, {errors['release']} with the released model, and "
+        f"{errors['personalised']} with personalised models, which combine the two"
+    )
 
 
 def _compare(model: Row, baseline: Row, description: str) -> str:

@@ -109,6 +109,8 @@ def run_demo(options: DemoOptions, user_images: DemoImages | None) -> None:
         print_detail(result.summary())
     report.write_report(result, steps.seconds, output)
     print_text(f"\n{report.verdict(result)}")
+    if at_home := report.describe_errors_at_home(map(deployment.state_folder, hospitals), model.name):
+        print_text(at_home)
     _print_outputs(output, deployment.state_folder(hospitals[-1]), sum(steps.seconds.values()))
     if example is not None:
         _print_predict_command(output, example)
