@@ -14,8 +14,8 @@ import csv
 import json
 import re
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
@@ -39,6 +39,7 @@ from datavector.simulation.report.within_hospitals import StratifiedSamples
 
 RESULTS = Path(__file__).with_name("results")
 FEDAVG = FedAvgOptions(rounds=10, learning_rate=2.5e-5).title
+SPLITS_FILE = "splits.csv"
 FULL_HEAD = "Head in all dimensions"  # see bench.models.full_head
 SHARED_MODELS = {
     ZERO_VECTORS: RowKind.ZERO,
@@ -66,12 +67,14 @@ class Recording:
         models: by name.
         classes: the names of the classes or findings.
         first_vectors: by hospital, the logits of its first vector's network, which is a part of its personalised model.
+        manifest: the rows of the data set.
     """
 
     test: StratifiedSamples
     models: Mapping[str, ModelLogits]
     classes: Sequence[str] = ()
     first_vectors: Mapping[str, FloatArray] = field(default_factory=dict)
+    manifest: Sequence[Mapping[str, str]] = ()
 
     @property
     def alone(self) -> dict[str, FloatArray]:
@@ -86,7 +89,7 @@ class Recording:
     @classmethod
     def load(cls, data: Path, recipe: str | None) -> Recording:
         folder = _recipe_folder(data, recipe)
-        rows = read_table(data / "manifest.csv")
+        rows = _read_manifest(data, folder)
         samples = [row for row in rows if row["split"] == "test"]
         is_multilabel = any(LABEL_SEPARATOR in row["label"] for row in rows)
         hospitals = sorted({row["hospital"] for row in rows} - {""})
@@ -111,7 +114,7 @@ class Recording:
         if not models:
             raise SystemExit(f"{folder} has no known model; add some with --add")
         first_vectors = {name: logits[model] for name in hospitals if (model := first_vector_name(name)) in logits}
-        return cls(_test_set(samples, classes, is_multilabel=is_multilabel), models, classes, first_vectors)
+        return cls(_test_set(samples, classes, is_multilabel=is_multilabel), models, classes, first_vectors, rows)
 
 
 def first_vector_name(hospital: str) -> str:
@@ -162,17 +165,39 @@ def add_models(simulation: Path, predictions: Path, data: Path) -> str:
     if _trained_epochs(simulation) != 2 * base.recipe.epochs:  # these rows' names do not say how long they trained
         for model in (PERSONALISED, LOCAL_HEADS, FEDAVG, POOLED_TRAINING):
             labels_by_model.pop(model, None)
-    recipe = f"{base.input.size}px-{base.recipe.epochs}-epochs-{base.recipe.min_steps}-steps"
+    recipe = recipe_name(base)
     folder = RESULTS / data.name / (f"{recipe}-seed-{seed}" if seed else recipe)
-    folder.mkdir(parents=True, exist_ok=True)
     for model, labels in labels_by_model.items():
-        with (folder / _file_name(model)).open("w", encoding="utf-8", newline="") as file:
-            writer = csv.writer(file, lineterminator="\n")
-            writer.writerow(["image", *labels])
-            for image, row in sorted(samples.items()):
-                writer.writerow([image, *(f"{float(row[f'{model}: {label}']):.7g}" for label in labels)])
-        print(f"recorded {folder / _file_name(model)}")
+        by_image = {image: [float(row[f"{model}: {label}"]) for label in labels] for image, row in samples.items()}
+        write_probabilities(folder, model, labels, by_image)
     return folder.name
+
+
+def recipe_name(base: BaseModel) -> str:
+    return f"{base.input.size}px-{base.recipe.epochs}-epochs-{base.recipe.min_steps}-steps"
+
+
+def write_probabilities(
+    folder: Path, model: str, labels: Sequence[str], by_image: Mapping[str, Iterable[float]]
+) -> None:
+    rows = ([image, *(f"{value:.7g}" for value in values)] for image, values in by_image.items())
+    write_rows(folder / _file_name(model), ["image", *labels], rows)
+
+
+def write_rows(path: Path, header: Sequence[str], rows: Iterable[list[str]]) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("w", encoding="utf-8", newline="") as file:
+        csv.writer(file, lineterminator="\n").writerows([header, *sorted(rows)])
+    print(f"recorded {path}")
+
+
+def _read_manifest(data: Path, folder: Path) -> list[dict[str, str]]:
+    """Read a data set's rows. A recording on the hospitals' own test splits says which image was where."""
+    rows = [{"patient": row["file"], **row} for row in read_table(data / "manifest.csv")]
+    if not (folder / SPLITS_FILE).is_file():
+        return rows
+    by_image = {Path(row["file"]).name: row for row in rows}
+    return [by_image[row["image"]] | row for row in read_table(folder / SPLITS_FILE)]
 
 
 def open_federation(simulation: Path, data: Path) -> Federation:

@@ -3,7 +3,8 @@
     python -m bench.models.personalised out/skin --foreign DATA/knee DATA/chest DATA/brain-mri
 
 The simulation needs the row `merged`. Each model is fitted by the agent's code. The own model is the network of the
-first vector.
+first vector. `--record DATA/SET` keeps the probabilities for `bench.models.recorded_personalised`. It is for a
+single-label data set whose test images name no hospital, and a simulation with the default settings.
 """
 
 from __future__ import annotations
@@ -20,16 +21,19 @@ from agent.data.last_result import cached_array
 from agent.data.splits import split_for_training
 from agent.settings import Data
 from agent.training.finetune import disclosable_counts
+from bench import recorded
 from bench.common.cli import create_parser
 from bench.common.tables import print_table
 from bench.models.personalised_tables import Comparison
+from bench.models.recorded_personalised import FINAL_MODEL
 from bench.safeguards.ood_margin import sample_images
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages, ImageDataset, ManifestOptions
-from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS
+from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, softmax
 from datavector.personalisation.fitting import OwnModel, PersonalisedModel, fit_personalised_model
 from datavector.release.graph.ensemble import Ensemble, Output
+from datavector.simulation.report.personalised import with_pooled_thresholds
 from datavector.simulation.report.within_hospitals import StratifiedSamples
 
 FOREIGN_IMAGES = 100  # of each data set
@@ -38,6 +42,7 @@ FOREIGN_IMAGES = 100  # of each data set
 @dataclass(frozen=True)
 class Hospital:
     name: str
+    dataset: ImageDataset
     images: DecodedImages
     model: PersonalisedModel
 
@@ -46,12 +51,13 @@ def main() -> None:
     parser = create_parser(__doc__)
     parser.add_argument("simulation", type=Path, help="its output folder")
     parser.add_argument("--foreign", type=Path, nargs="+", default=[], help="other data sets' folders")
+    parser.add_argument("--record", type=Path, help="the simulated data set's folder")
     arguments = parser.parse_args()
     hospitals = [*fit_models(arguments.simulation)]
     comparison = compare(hospitals, arguments.simulation / "work/personalised")
-    comparison.print_aurocs()
-    comparison.print_errors()
-    comparison.print_decisions()
+    if arguments.record:
+        record(hospitals, comparison, arguments.record)
+    comparison.print_tables()
     print_detectors(hospitals, arguments.foreign)
 
 
@@ -66,13 +72,15 @@ def fit_models(simulation: Path) -> Iterator[Hospital]:
         training, test = (images.subset(split).decode(base.input) for split in ("train", "test"))
         own_model = OwnModel(vector, "", disclosable_counts(training, base, MIN_CLASS_PATIENTS)[1])
         model = fit_personalised_model(simulation / "release", base, own_model, training, test)
-        print(f"{name}: scores: {model.choice.scores}; detector: {model.detector_source}. {model.test.why_unusable()}")
-        yield Hospital(name, test, model)
+        print(
+            f"{name}: scores: {model.choice.scores}; detector: {model.describe_detector()}. {model.test.why_unusable()}"
+        )
+        yield Hospital(name, images, test, model)
 
 
 def compare(hospitals: Sequence[Hospital], cache: Path) -> Comparison:
     """Run each own model on the test images of all hospitals."""
-    tests = {hospital.name: hospital.model.test for hospital in hospitals}
+    tests = with_pooled_thresholds({hospital.name: hospital.model.test for hospital in hospitals})
     samples = StratifiedSamples(
         np.concatenate([test.labels for test in tests.values()]),
         [record.group or str(record.path) for hospital in hospitals for record in hospital.images.records],
@@ -84,6 +92,18 @@ def compare(hospitals: Sequence[Hospital], cache: Path) -> Comparison:
         for hospital in hospitals
     }
     return Comparison(samples, np.concatenate([test.release_logits for test in tests.values()]), own_logits, tests)
+
+
+def record(hospitals: Sequence[Hospital], comparison: Comparison, data: Path) -> None:
+    base = hospitals[0].model.ensemble.base
+    folder = recorded.RESULTS / data.name / f"{recorded.recipe_name(base)}-own-splits"
+    splits = ([image.path.name, hospital.name, image.split] for hospital in hospitals for image in hospital.dataset)
+    recorded.write_rows(folder / recorded.SPLITS_FILE, ["image", "hospital", "split"], splits)
+    images = [image.path.name for hospital in hospitals for image in hospital.images.records]
+    models = {recorded.first_vector_name(name): logits for name, logits in comparison.own_logits.items()}
+    for model, logits in {FINAL_MODEL: comparison.release_logits, **models}.items():
+        by_image = dict(zip(images, softmax(logits, len(base.classes)), strict=True))
+        recorded.write_probabilities(folder, model, base.classes, by_image)
 
 
 def run_own(ensemble: Ensemble, pixels: NDArray[np.uint8]) -> FloatArray:

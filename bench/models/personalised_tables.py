@@ -6,7 +6,7 @@ Every decision, also the release's, uses thresholds from the other nine tenths o
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -14,21 +14,22 @@ import numpy as np
 
 from bench.common.tables import print_table
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.evaluation.decisions import DecisionCounts
-from datavector.evaluation.paired import PairedTest
-from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, PatientEvaluation, evaluate_logits
-from datavector.personalisation.choice import MASKED_LOGIT, Choice, HeldOut
+from datavector.evaluation.decisions import DecisionCounts, decide
+from datavector.evaluation.patient_counts import softmax
+from datavector.personalisation.choice import Choice, HeldOut, prefers_local_detector
 from datavector.personalisation.cross_validation import (
+    POSITIVE_TO_INDETERMINATE,
     CrossValidation,
     DecisionChange,
     Transition,
     find_transitions,
     split_into_folds,
 )
+from datavector.personalisation.overview import Overview, predictions_of
 from datavector.personalisation.thresholds import Origin
-from datavector.release.pooled_results import add_hospital_results, evaluate_reference_set
 from datavector.simulation.report.bootstrap import AUROC_WITHIN, Bootstrap
 from datavector.simulation.report.cross_site import logits_at_home
+from datavector.simulation.report.personalised import pool_thresholds
 from datavector.simulation.report.results import format_difference, format_estimate
 from datavector.simulation.report.within_hospitals import StratifiedSamples
 
@@ -58,6 +59,14 @@ class Comparison:
             logits[self.samples.is_at(name)] = CrossValidation.run(test).logits
         return logits
 
+    def print_tables(self) -> None:
+        self.print_aurocs()
+        self.print_errors()
+        self.print_decisions()
+        if self.samples.labels.ndim == 1:
+            self.print_untrained_classes()
+            self.print_changed_decisions()
+
     def print_aurocs(self) -> None:
         samples = self.samples
         at_home = logits_at_home(samples, self.own_logits), self.release_logits, self.personalised_at_home
@@ -81,29 +90,23 @@ class Comparison:
     def print_errors(self) -> None:
         errors = {}
         for name, test in self.tests.items():
-            is_home = self.samples.is_at(name)
-            own_logits = np.where(test.is_trained, self.own_logits[name][is_home], MASKED_LOGIT)
-            served = own_logits, test.release_logits, self.personalised_at_home[is_home]
-            paired = PairedTest(test.classes, test.labels, test.patients, test.is_trained)
-            errors[name] = [paired.predictions, *(paired.row("", logits).errors for logits in served)]
+            overview = Overview.of(test, predictions_of(test, CrossValidation.run(test)))
+            control = overview.test.row("", CrossValidation.run(_without_factors(test)).logits)
+            errors[name] = [overview.test.predictions, *(row.errors for row in (*overview.rows, control))]
         errors["All"] = np.sum([*errors.values()], axis=0).tolist()
         rows = {name: [*map(str, row)] for name, row in errors.items()}
-        print_table("Wrong top classes", ("Patients", *MODELS), rows)
+        print_table("Wrong top classes", ("Patients", *MODELS, "Without odds factors"), rows)
 
     def print_decisions(self) -> None:
         transitions = defaultdict[tuple[str, str], Counter[Transition]](Counter)
         local_folds = Counter[tuple[str, str]]()
-        for folds in zip(*map(split_into_folds, self.tests.values()), strict=True):
-            is_held = dict(zip(self.tests, folds, strict=True))
-            pooled = pool_thresholds({name: test.subset(~is_held[name]) for name, test in self.tests.items()})
-            for name, without_thresholds in self.tests.items():
-                test = replace(without_thresholds, release_thresholds=pooled)
-                choice = Choice.fit(test.subset(~is_held[name]))
-                for label, transition in find_transitions(test.subset(is_held[name]), choice):
-                    transitions[name, label][transition] += 1
-                for label, chosen in choice.thresholds.items():
-                    is_local = "specificity90" in chosen and chosen["specificity90"].origin is Origin.LOCAL
-                    local_folds[name, label] += is_local
+        for name, fitted_on, fold in self._folds():
+            choice = Choice.fit_with_detector(fitted_on, has_local_detector=prefers_local_detector(self.tests[name]))
+            for label, transition in find_transitions(fold, choice):
+                transitions[name, label][transition] += 1
+            for label, chosen in choice.thresholds.items():
+                is_local = "specificity90" in chosen and chosen["specificity90"].origin is Origin.LOCAL
+                local_folds[name, label] += is_local
         rows = {}
         for (name, label), counts in sorted(transitions.items()):
             change = DecisionChange(label, counts)
@@ -112,29 +115,57 @@ class Comparison:
                 str(local_folds[name, label]),
                 " -> ".join(f"{side.positive / max(side.total, 1):.1%}" for side in others),
                 *map("{} -> {}".format, change.before.with_class, change.after.with_class),
-                str(counts[Transition(True, "positive", "indeterminate")]),
+                str(counts[POSITIVE_TO_INDETERMINATE]),
             ]
         titles = ("Local folds", "False positives", *DecisionCounts._fields, "Positive to indeterminate")
         print_table("Decisions, release -> personalised. The counts are of patients with the class", titles, rows)
 
+    def print_untrained_classes(self) -> None:
+        """Show the price of the odds factors. A hospital has hardly any such images, so those of all are used."""
+        labels = self.samples.labels
+        counts = {}
+        for name, test in self.tests.items():
+            everywhere = replace(test, release_logits=self.release_logits, own_logits=self.own_logits[name])
+            is_untrained = ~test.is_trained[labels]
+            counts[name] = [int(is_untrained.sum())]
+            for choice in map(Choice.fit, (_without_factors(test), test)):
+                scores = softmax(choice.logits(everywhere), len(test.classes))
+                decisions = [
+                    decide(row[label], choice.threshold_values.get(test.classes[label], {}))
+                    for row, label in zip(scores[is_untrained], labels[is_untrained], strict=True)
+                ]
+                counts[name] += [
+                    int((scores.argmax(axis=1) == labels)[is_untrained].sum()),
+                    decisions.count("positive"),
+                ]
+        counts["All"] = np.sum([*counts.values()], axis=0).tolist()
+        titles = ("Images", "Most probable, without", "Positive, without", "Most probable, with", "Positive, with")
+        rows = {name: [*map(str, row)] for name, row in counts.items()}
+        print_table("Classes that a hospital has not trained, without and with odds factors", titles, rows)
 
-def pool_thresholds(tests: Mapping[str, HeldOut]) -> dict[str, dict[str, float]]:
-    """Choose the release's thresholds as the aggregator does, but without the agents' noise or a reference set."""
-    results = {
-        name: PatientEvaluation(
-            evaluate_logits(
-                test.labels,
-                test.release_logits,
-                test.patients,
-                min_patients=MIN_CLASS_PATIENTS,
-                is_ood=test.release_refuses,
-            )
-        )
-        for name, test in tests.items()
-    }
-    evaluation = add_hospital_results(evaluate_reference_set(None), results, frozenset())
-    labels = next(iter(tests.values())).classes.output_names
-    return {
-        label: {name: point["threshold"] for name, point in class_results["points"].items()}
-        for label, class_results in zip(labels, evaluation["byClass"], strict=True)
-    }
+    def print_changed_decisions(self) -> None:
+        """Count the decisions at home that the odds factors change. No image counts as refused."""
+        changes = defaultdict[str, Counter[bool]](Counter)
+        for _, fitted_on, fold in self._folds():
+            choices = map(Choice.fit, (_without_factors(fitted_on), fitted_on))
+            without, with_factors = (find_transitions(_without_factors(fold), choice) for choice in choices)
+            for (label, old), (_, new) in zip(without, with_factors, strict=True):
+                kind = "Trained" if fold.is_trained[fold.classes.index(label)] else "Untrained"
+                change = "unchanged" if old.after == new.after else f"{old.after} -> {new.after}"
+                changes[f"{kind} class, {change}"][old.has_class] += 1
+        rows = {title: [str(counts[True]), str(counts[False])] for title, counts in sorted(changes.items())}
+        print_table("Decisions at home, without -> with odds factors", ("With the class", "Without it"), rows)
+
+    def _folds(self) -> Iterator[tuple[str, HeldOut, HeldOut]]:
+        """Yield a hospital, nine tenths of its patients, and the rest, for which the release has unseen thresholds."""
+        for folds in zip(*map(split_into_folds, self.tests.values()), strict=True):
+            is_held = dict(zip(self.tests, folds, strict=True))
+            pooled = pool_thresholds({name: test.subset(~is_held[name]) for name, test in self.tests.items()})
+            for name, whole in self.tests.items():
+                test = replace(whole, release_thresholds=pooled)
+                yield name, test.subset(~is_held[name]), test.subset(is_held[name])
+
+
+def _without_factors(test: HeldOut) -> HeldOut:
+    """The control: a model without a detector gets no odds factors."""
+    return replace(test, release_refuses=None, local_refuses=None)

@@ -4,7 +4,8 @@
     python -m bench.models.recorded_personalised DATA/skin-sites-224 --add out/skin-sites-224
 
 An own model is the network of a first vector. `--add` records those of a simulation, for which
-`--rows merged --generations 0` is enough. Probabilities tell nothing of the detectors, so no image counts as refused.
+`--rows merged --generations 0` is enough. Probabilities tell nothing of the detectors, so each model is taken to have
+one that refuses nothing.
 """
 
 from __future__ import annotations
@@ -12,14 +13,20 @@ from __future__ import annotations
 from itertools import compress
 from pathlib import Path
 
+import numpy as np
+
+from bench import recorded
 from bench.accuracy import ALONE, score_on_all_patients
 from bench.common.cli import create_parser
 from bench.models.personalised_tables import Comparison
-from bench.recorded import Recording, add_logits, first_vector_name, open_federation, read_table
+from bench.recorded import Recording, add_logits, first_vector_name, open_federation, write_probabilities
+from datavector.evaluation.patient_counts import softmax
 from datavector.labels import Classes
 from datavector.personalisation.choice import HeldOut, find_trained_classes
 from datavector.simulation.experiment import merged_name
 from datavector.simulation.report.bootstrap import AUROC_WITHIN
+from datavector.simulation.report.cross_site import PERSONALISED
+from datavector.simulation.report.personalised import with_pooled_thresholds
 from datavector.simulation.report.results import format_difference
 
 FINAL_MODEL = merged_name(1)
@@ -34,9 +41,11 @@ def main() -> None:
     added = add_first_vectors(arguments.add, arguments.data) if arguments.add else None
     recording = Recording.load(arguments.data, arguments.recipe or added)
     comparison = compare(recording, arguments.data)
-    comparison.print_aurocs()
-    comparison.print_errors()
-    comparison.print_decisions()
+    if added:  # a simulation without retraining cannot record this row itself
+        images = [Path(row["file"]).name for row in recording.manifest if row["split"] == "test"]
+        by_image = dict(zip(images, softmax(comparison.personalised_at_home, len(recording.classes)), strict=True))
+        write_probabilities(recorded.RESULTS / arguments.data.name / added, PERSONALISED, recording.classes, by_image)
+    comparison.print_tables()
     if alone := score_on_all_patients(recording).get(ALONE):
         gain = recording.test.bootstrap(comparison.personalised_at_home) - alone
         print(f"\nPersonalised minus {ALONE!r}, at home: {format_difference(gain.estimate(AUROC_WITHIN))}")
@@ -54,7 +63,7 @@ def add_first_vectors(simulation: Path, data: Path) -> str:
     return add_logits(logits, federation, data)
 
 
-def compare(recording: Recording, data: Path) -> Comparison:
+def compare(recording: Recording, data: Path, *, has_detector: bool = True) -> Comparison:
     samples = recording.test
     if samples.labels.ndim > 1 or not samples.hospital_names:
         raise SystemExit(f"{data} is multi-label, or its test images name no hospital; use bench.models.personalised")
@@ -73,20 +82,21 @@ def compare(recording: Recording, data: Path) -> Comparison:
             [*compress(samples.patients, is_home)],
             release[is_home],
             recording.first_vectors[name][is_home],
-            find_trained_classes(classes, count_training_patients(data, name, classes)),
+            find_trained_classes(classes, count_training_patients(recording, name)),
+            release_refuses=np.zeros(is_home.sum(), dtype=np.bool_) if has_detector else None,
         )
         if reason := tests[name].why_unusable():
             raise SystemExit(f"{name} would get no personalised model: {reason}")
-    return Comparison(samples, release, recording.first_vectors, tests)
+    return Comparison(samples, release, recording.first_vectors, with_pooled_thresholds(tests))
 
 
-def count_training_patients(data: Path, hospital: str, classes: Classes) -> list[int]:
+def count_training_patients(recording: Recording, hospital: str) -> list[int]:
     """Count by class, in place of the vector's announced images.
 
     Both give the same trained classes if the hospital trains on all its rows of the split `train`.
     """
-    rows = [row for row in read_table(data / "manifest.csv") if (row["hospital"], row["split"]) == (hospital, "train")]
-    return [len({row["patient"] for row in rows if row["label"] == label}) for label in classes]
+    rows = [row for row in recording.manifest if (row["hospital"], row["split"]) == (hospital, "train")]
+    return [len({row["patient"] for row in rows if row["label"] == label}) for label in recording.classes]
 
 
 if __name__ == "__main__":

@@ -56,19 +56,20 @@ def test_recorded_personalised_models_have_the_scores_of_the_agents(data, tmp_pa
     with pytest.raises(SystemExit, match="no first vector is recorded"):
         recorded_personalised.compare(recorded.Recording.load(data, RECIPE), data)
 
+    simulated = recorded.Recording.load(data, RECIPE).shared[PERSONALISED]
     monkeypatch.setattr(sys, "argv", ["bench", str(data), "--add", str(output)])
     recorded_personalised.main()
     printed = capsys.readouterr().out
     assert all(part in printed for part in ("Elsewhere", "Wrong top classes", "Decisions", "Personalised minus"))
     recording = recorded.Recording.load(data, RECIPE)
-    comparison = recorded_personalised.compare(recording, data)
+    comparison = recorded_personalised.compare(recording, data, has_detector=False)  # there is no reference set
     fitted = personalised.compare([*personalised.fit_models(output)], tmp_path / "cache")
     for name, test in fitted.tests.items():
         assert comparison.tests[name].is_trained.tolist() == test.is_trained.tolist()
         aurocs = [source.samples.auroc(source.own_logits[name]) for source in (comparison, fitted)]
         assert aurocs[0] == pytest.approx(aurocs[1], abs=1e-3)
     probabilities = softmax(comparison.personalised_at_home, len(recording.classes))
-    assert probabilities == pytest.approx(np.exp(recording.shared[PERSONALISED]), abs=1e-5)
+    assert probabilities == pytest.approx(np.exp(simulated), abs=1e-5)
     assert probabilities != pytest.approx(np.exp(comparison.release_logits), abs=1e-2)
 
 
