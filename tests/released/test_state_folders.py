@@ -70,7 +70,7 @@ def test_upgrade_erases_nobody_by_mistake(recorded: Deployment, tmp_path_factory
     folder = recorded.folder / "data/north"
     files = sorted(folder.glob("*/*.png"))
     damaged = folder / "nevus/damaged.png"
-    damaged.write_bytes(files[0].read_bytes()[:200])
+    damaged.write_bytes(files[0].read_bytes()[: files[0].stat().st_size // 2])
     rows = [f"{file},{file.parent.name},{file.stem},XC,yes" for file in (*files, damaged)]
     rows.append(rows[0].replace(",XC,", ",US,"))
     address = recorded.start_aggregator(ROOT, suspend=True).address
