@@ -25,7 +25,7 @@ def test_base_model_without_a_reference_set_is_announced_and_in_the_status(tmp_p
 def test_detector_that_fails_its_test_on_the_base_model_is_announced(tmp_path, monkeypatch):
     register_tiny_dinov2(monkeypatch)
     monkeypatch.setattr("datavector.training.create_base.write_graph", write_graph_cached)
-    synthesise(tmp_path / "images", hospitals=2, images=60, test_images=10, size=42)
+    synthesise(tmp_path / "images", hospitals=2, images=20, test_images=5, size=42)
     base = create_and_warm_start(tmp_path / "base", images=tmp_path / "images", architecture=ARCHITECTURE, size=42)
     monkeypatch.setattr("datavector.release.graph.ood_self_test.MIN_FLAGGED_SHARE", 2)
     assert "probably make no decisions" in forecast_missing_decisions(base, "--images")
