@@ -1,0 +1,170 @@
+"""The agent's random histories with `personalised_model`, and with revocations, withdrawals and rejoins.
+
+- `current` is never an incomplete or unsigned personalised model, wherever the agent is killed.
+- No model is installed whose fit has read an excluded image, or has begun before a withdrawal.
+- No model outlives a revocation of which the agent has heard, or a withdrawal.
+- In the end, the newest release is personalised.
+"""
+
+import os
+
+import pytest
+
+from agent.participant import loop, personalisation
+from agent.releases.personalised_folder import PersonalisedFolder
+from agent.releases.revocation import end_models
+from agent.state_folder import AGENT, StateFolder
+from agent.transport.disclosure_ledger import EntryKind
+from agent.withdrawal import rejoin
+from aggregator.receiver.service import _describe_files
+from datavector.backbones.factory import build_model
+from datavector.errors import NotReady
+from datavector.release import LABELS_FILE
+from datavector.release.checksums import hash_files, read_checksums
+from datavector.release.personalised import is_personalised
+from datavector.release.signature import Signers, read_signature, write_signature
+from datavector.release.write import write_release
+from datavector.utils.fs import claim_folder
+from datavector.wire.v1.exchange_pb2 import DescribeReleaseReply
+from tests.agent.histories import test_agent_histories
+from tests.agent.histories.scripted_receiver import ScriptedReceiver
+from tests.agent.histories.test_agent_histories import MODES, History, serving  # noqa: F401
+from tests.agent.histories.witness import wrap
+from tests.datavector.release.samples import lineage
+from tests.files.graph_cache import write_graph_cached
+
+
+class ReleasingReceiver(ScriptedReceiver):
+    """Also serves the signed, final releases that the test chooses."""
+
+    def begin(self, base):
+        super().begin(base)
+        write_graph_cached(base, build_model(base))
+        self.revoked = set()
+        self.resources.revoked_among = lambda names: sorted(self.revoked.intersection(names))
+        self.serve(self.publish())
+
+    def serve(self, name):
+        head = {"kind": "hospitals", "hospitals": {"south": 80}, "images": 80, "note": ""}
+        store = self.store
+        folder = write_release(
+            store.release(name), base=self.base, weights=store.weights(name), lineage=lineage(name, head=head)
+        )
+        write_signature(folder, read_checksums(folder), certificate=store.signing.certificate, key=store.signing.key)
+        self.served = name
+
+    async def _describe_release(self, _request, _call):
+        if self.served in self.revoked:
+            raise NotReady("there is no release", remedy="wait")
+        return DescribeReleaseReply(version=self.served, files=await _describe_files(self._release_files(self.served)))
+
+
+class PersonalisedHistory(History):
+    def __init__(self, seed, serving, relay, authority, folder, monkeypatch):  # noqa: F811
+        super().__init__(seed, serving, relay, authority, folder, monkeypatch)
+        self.archive.add(30)  # ten test patients remain after all objections
+        self.settings = self.settings.model_copy(update={"personalised_model": True})
+        self.state = StateFolder(self.settings.state)
+        claim_folder(self.state.root, AGENT)
+        self.folder = PersonalisedFolder(self.state.personalised)
+        self.withdrawals = 0
+        self.events_until_rejoin = 0
+        wrap(monkeypatch, personalisation, "fit_personalised_model", self._fit)
+        wrap(monkeypatch, personalisation, "install_model", self._install)
+        wrap(monkeypatch, loop, "poll_aggregator", self._poll)
+
+    def happen(self):
+        super().happen()
+        if is_personalised(self.folder.served):
+            signed = read_signature(self.folder.current, Signers(None, self.state.signer_certificate))
+            assert signed.items() >= hash_files(self.folder.current).items()
+        self.events_until_rejoin -= 1
+        if self.events_until_rejoin == 0:
+            agent_thread = self._agent_thread
+            self._agent_thread = None  # it is another process
+            self._rejoin()
+            self._agent_thread = agent_thread
+
+    def _choose(self, *events):
+        # After a withdrawal, a hospital may begin with far fewer images. So the agent cannot miss a part of them.
+        return super()._choose(*(event for event in events if not (self.withdrawals and event == "archive away")))
+
+    def _request(self):
+        match self._choose("work", "work", "release", "release", "revocation", "withdrawal"):
+            case "release":
+                self.aggregator.serve(self.aggregator.publish())
+            case "revocation":
+                self.aggregator.revoked.add(self.aggregator.served)
+            case "withdrawal" if self.events_left > 5 and not self.archive.is_away:
+                self._withdraw()
+            case _:
+                super()._request()
+
+    def _withdraw(self):
+        self.withdrawals += 1
+        self.events_until_rejoin = self.random.randint(1, 5)
+        for labels in self.folder.root.glob(f"*.*/{LABELS_FILE}"):
+            os.utime(labels, (0, 0))  # a later fit can give an equal model
+        self.state.ledger.decide(EntryKind.WITHDRAWAL)
+        if self._choose("the command goes on", "the command is killed") == "the command goes on":
+            end_models(self.state)
+            self._assert_no_withdrawn_model()
+
+    def _rejoin(self):
+        rejoin(self.state, base_digest="")
+        self._assert_no_withdrawn_model()
+        if self.trains:  # a withdrawn vector is not accepted again, so the agent is restarted with another seed
+            training = self.settings.training.model_copy(update={"seed": 100 * self.withdrawals})
+            self.settings = self.settings.model_copy(update={"training": training})
+            self.archive.additions += 1  # for the witness, which wants a reason for a new vector
+
+    def run_agent(self, sleep):
+        settings = self.settings
+        super().run_agent(lambda seconds: sleep(seconds) or self.settings != settings)
+
+    def _assert_no_withdrawn_model(self):
+        assert all(labels.stat().st_mtime for labels in self.folder.root.glob(f"*/{LABELS_FILE}"))
+
+    def _poll(self, poll, *arguments, **options):
+        reply = poll(*arguments, **options)
+        self._assert_no_withdrawn_model()
+        assert self.folder.releases().isdisjoint(reply.revoked if self.mode == "offline" else self.aggregator.revoked)
+        return reply
+
+    def _fit(self, fit, release, base, own_model, training, test, run):
+        self._fitted = self.witness._scans(test), self.withdrawals
+        self.happen()
+        if self.events_left and self._choose("the fit goes on", "kill soon") == "kill soon":
+            self.writes_until_kill = self.random.randint(1, 30)  # up to the switch
+        return fit(release, base, own_model, training, test, run)
+
+    def _install(self, install, *arguments):
+        version = install(*arguments)
+        print("installed:", version)
+        scans, withdrawals = self._fitted
+        self.witness._assert_consent(scans)
+        assert withdrawals == self.withdrawals
+        return version
+
+    def _ask_for_everything(self):
+        version = super()._ask_for_everything()
+        self.aggregator.serve(version)
+        return version
+
+    def _has_contributed_to(self, version):
+        is_up_to_date = is_personalised(self.folder.served) and self.folder.releases() == {version}
+        return is_up_to_date and super()._has_contributed_to(version)
+
+
+@pytest.fixture(autouse=True)
+def releasing_receiver(monkeypatch):
+    monkeypatch.setattr(test_agent_histories, "ScriptedReceiver", ReleasingReceiver)
+
+
+SEEDS = [seed for seed in range(int(os.environ.get("HISTORIES", "6"))) if MODES[seed % len(MODES)] != "guest"]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_personalised_model_is_whole_ends_in_time_and_returns(seed, serving, connect, authority, tmp_path, monkeypatch):  # noqa: F811
+    relay = connect(serving.address, "serving", reading=True)
+    PersonalisedHistory(seed, serving, relay, authority, tmp_path, monkeypatch).run()
