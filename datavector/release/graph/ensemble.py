@@ -28,6 +28,7 @@ from datavector.release.graph.onnx_graph import (
     expose_features,
     extract_subgraph,
     prune,
+    remove_unused_initializers,
 )
 from datavector.release.graph.onnx_session import Runtime
 from datavector.release.graph.ood import OodDetector
@@ -183,7 +184,4 @@ def _average_logits(
 def _keep_only(graph: onnx.GraphProto, wanted: set[str]) -> None:
     """Remove the nodes and constants that the `wanted` tensors do not need."""
     prune(graph, wanted)
-    used = {name for node in graph.node for name in node.input}
-    for index in reversed(range(len(graph.initializer))):
-        if graph.initializer[index].name not in used:
-            del graph.initializer[index]
+    remove_unused_initializers(graph)

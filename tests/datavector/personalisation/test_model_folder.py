@@ -32,7 +32,7 @@ from datavector.release.signature import Signers
 from datavector.release.verify import verify_release
 from datavector.release.write import update_evaluation, write_release
 from datavector.training.inference import run_inference
-from tests.datavector.release.samples import CLASSES, FINDINGS, base_of, lineage, tiny
+from tests.datavector.release.samples import CLASSES, FINDINGS, base_of, lineage, loading_warnings, tiny
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.files.graph_cache import write_graph_cached
 
@@ -110,7 +110,7 @@ def folder(hospital):
 
 
 @pytest.mark.parametrize("kind", ["multiclass", "multilabel", "cases", "dinov2", "frozen"])
-def test_served_model_gives_the_scores_thresholds_and_refusals_that_were_fitted(tmp_path, monkeypatch, kind):
+def test_served_model_gives_the_scores_thresholds_and_refusals_that_were_fitted(tmp_path, monkeypatch, capfd, kind):
     register_tiny_dinov2(monkeypatch)
     monkeypatch.setattr("datavector.personalisation.choice.TOLERATED_REFUSALS", 4)  # a class has only 12 patients
     if kind in KINDS:
@@ -124,6 +124,7 @@ def test_served_model_gives_the_scores_thresholds_and_refusals_that_were_fitted(
     folder = hospital.install(model)
     trust = Signers(None, hospital.state.signer_certificate)
     assert [check for check in verify_release(folder, trust).checks if not check.ok] == []
+    assert [loading_warnings(path, capfd) for path in (hospital.release, folder)] == ["", ""]
 
     served = Model.open(folder, trust)
     logits, is_ood, _ = run_release(served, hospital.test)
