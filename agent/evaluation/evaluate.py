@@ -106,8 +106,6 @@ def evaluate(
     if not len(images):
         raise DataError(f"{data.path} has no image to evaluate on", remedy="give labelled images")
     logits, is_ood, key_images = run_release(model, images)
-    if model.runtime.gpu_failure:
-        print_line(f"{model.version} {model.runtime.description}")
     comparison = Comparison(
         model.version,
         classes,

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
@@ -27,6 +26,7 @@ from datavector.errors import DataError, DataErrorCode, NotFound, NotReady, Unre
 from datavector.labels import Classes
 from datavector.pacs.predictions import SamplePrediction, StudyPrediction
 from datavector.release import IMAGE_WEIGHTS
+from datavector.release.graph.gpu_check import is_allocation_failure
 from datavector.release.inference.outcome import ResultOutcome, read_outcomes, study_outcome
 from datavector.release.inference.predict import Model, adjust_for_prevalence
 from datavector.release.inference.prediction_types import RawPrediction, with_warnings
@@ -449,7 +449,7 @@ class ModelPool:
 
 def _explain_failure(error: Exception) -> NotReady | UsageError:
     """Blame the client for a failed batch, unless the server lacks its GPU or memory."""
-    if isinstance(error, MemoryError) or re.search("bad_alloc|Failed to allocate", str(error)):  # ONNX Runtime's words
+    if is_allocation_failure(error):
         error = NotReady("the server is out of memory", remedy="retry later, or send smaller images")
     if isinstance(error, NotReady):
         logger.error("%s", error.message)

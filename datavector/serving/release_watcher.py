@@ -171,7 +171,8 @@ class ReleaseWatcher:
             note = f", but without prevalence adjustment: {error}"
         self._loaded[link] = release, ServedModel(name, release.folder, model, prevalence)
         models.activate(self._loaded[link][1])
-        logger.info("%s %s", model.version, model.runtime.description)
+        if not model.runtime.gpu_failure:  # the runtime has warned of that
+            logger.info("%s %s", model.version, model.runtime.description)
         version = model.version  # a callback that held the model would keep it in memory after unloading
         model.runtime.on_fallback = lambda description: logger.warning("%s %s", version, description)
         self._log_once(link, f"{name}: {model.version} is served{note}", logging.WARNING if note else logging.INFO)

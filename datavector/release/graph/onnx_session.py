@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import io
+import logging
 import os
 import platform
 from collections.abc import Callable, Mapping, Sequence
@@ -12,18 +13,22 @@ from pathlib import Path
 from threading import Lock
 from typing import Any
 
+import numpy as np
 import onnxruntime
 
 from datavector.errors import NotReady, ReleaseError
-from datavector.release.graph.parity_probes import ImageArray, Logits
+from datavector.release.graph.gpu_check import compare_outputs, is_allocation_failure, require_parity
+from datavector.release.graph.parity_probes import ImageArray, Logits, Probes, compare_logits
 from datavector.utils import nvidia_driver
 from datavector.utils.cpu_memory import available_cores
 from datavector.utils.extras import install_remedy
 
+logger = logging.getLogger(__name__)
+
 CPU = "CPUExecutionProvider"
 CUDA = "CUDAExecutionProvider"
 FATAL = 4  # ONNX Runtime's log severity; hides its warnings about missing CUDA libraries
-REQUIRE_GPU_VARIABLE = "DATAVECTOR_REQUIRE_GPU"  # if it is 1, nothing falls back to the CPU
+REQUIRE_GPU_VARIABLE = "DATAVECTOR_REQUIRE_GPU"  # if it is 1, the CPU does not replace a failed GPU
 CUDNN = "libcudnn.so.9"
 # ONNX Runtime's default, TF32, rounds the factors of matrix products to 10 bits of mantissa. That exceeds the export's
 # parity tolerance, and a release's thresholds and signed figures are those of float32.
@@ -42,19 +47,35 @@ Provider = str | tuple[str, dict[str, str]]
 """An execution provider's name, alone or with its options."""
 
 
+def log_fallback(description: str) -> None:
+    logger.warning("the model %s", description)
+
+
 class Runtime:
     """Runs a model on the GPU if there is one, and switches to the CPU for good if the GPU fails. Threads may share it.
 
+    No result of a GPU is used before it has matched the release's probes, or else the CPU on a first batch.
+
+    Args:
+        read_probes: called only if there is a GPU to test. It may raise any error if the probes are unusable.
     Attributes:
         gpu_failure: why a GPU that is present goes unused, with a remedy; otherwise "".
-        on_fallback: called with `description` if the GPU fails during inference.
+        on_fallback: called with a line like `description` whenever the CPU takes over, for good or for one batch.
     Raises:
         ReleaseError: the model is missing or cannot be loaded, or REQUIRE_GPU_VARIABLE is set and no GPU works.
     """
 
-    def __init__(self, model: Path | bytes, *, use_gpu: bool = True) -> None:
-        self.on_fallback: Callable[[str], None] = lambda _: None
+    def __init__(
+        self,
+        model: Path | bytes,
+        *,
+        use_gpu: bool = True,
+        read_probes: Callable[[], Probes] | None = None,
+        on_fallback: Callable[[str], None] = log_fallback,
+    ) -> None:
+        self.on_fallback = on_fallback
         self.gpu_failure = ""
+        self._is_gpu_proven = False
         self._lock = Lock()
         self._cpu_session: onnxruntime.InferenceSession | None = None
         self._model = b""  # kept while the GPU is in use: the file may be replaced before a fallback
@@ -62,6 +83,7 @@ class Runtime:
         try:
             if use_gpu and nvidia_driver.has_gpu():
                 self.session = self._open_on_gpu(model)
+                self._is_gpu_proven = read_probes is not None and self._passes_probes(read_probes)
                 return
         except Exception as error:  # ONNX Runtime's exceptions have no narrower base class
             self.gpu_failure = _explain_gpu_failure(error)
@@ -70,7 +92,10 @@ class Runtime:
                 f"a GPU is required, but unusable: {self.gpu_failure or 'none is visible'}",
                 remedy=f"to use the CPU, unset {REQUIRE_GPU_VARIABLE} (with Helm, serving.gpu.enabled)",
             )
+        self._model = b""
         self.session = self._cpu_session = open_model(model)
+        if self.gpu_failure:
+            self.on_fallback(self.description)
 
     @property
     def description(self) -> str:
@@ -95,10 +120,12 @@ class Runtime:
         if self.is_broken:
             raise self._broken_error()
         session = self.session
+        is_on_cpu = session is self._cpu_session
         try:
-            return list(session.run(None, inputs))
+            outputs = list(session.run(None, inputs))
+            return outputs if is_on_cpu or self._is_gpu_proven else self._compare_with_cpu(inputs, outputs)
         except Exception as error:
-            if session is self._cpu_session:
+            if is_on_cpu:
                 raise
             return self._fall_back(inputs, error)
 
@@ -116,10 +143,48 @@ class Runtime:
         self._model = content
         return session
 
+    def _passes_probes(self, read_probes: Callable[[], Probes]) -> bool:
+        """Test the GPU, and raise its failure. Return False if the probes decide nothing."""
+        try:
+            _check_probes(self.session, read_probes())
+        except Exception as error:
+            if is_allocation_failure(error) or not self._are_probes_usable(read_probes):
+                return False
+            raise
+        return True
+
+    def _are_probes_usable(self, read_probes: Callable[[], Probes]) -> bool:
+        """Whether the CPU passes them. Missing or damaged probes, or another model's, are not the GPU's fault."""
+        try:
+            probes = read_probes()
+            _check_probes(open_model(self._model), probes)
+        except Exception:  # a damaged archive raises errors of many kinds
+            return False
+        return True
+
+    def _compare_with_cpu(self, inputs: Mapping[str, Any], gpu_outputs: Sequence[Any]) -> list[Any]:
+        """Return the CPU's outputs. Raise ReleaseError if the GPU's differ."""
+        with self._lock:
+            outputs = self._run_on_cpu(inputs)
+            # A client's NaN must neither prove the GPU nor fail it. Another thread may have failed it meanwhile.
+            is_comparable = all(output.size and np.isfinite(output).all() for output in outputs)
+            if is_comparable and not self.gpu_failure:
+                require_parity(compare_outputs(outputs, gpu_outputs))
+                self._is_gpu_proven = True
+                self._cpu_session = None  # frees a copy of the weights
+            return outputs
+
+    def _run_on_cpu(self, inputs: Mapping[str, Any]) -> list[Any]:
+        """The caller holds the lock."""
+        self._cpu_session = self._cpu_session or open_model(self._model)
+        return list(self._cpu_session.run(None, inputs))
+
     def _fall_back(self, inputs: Mapping[str, Any], failure: Exception) -> list[Any]:
         with self._lock:
-            self._cpu_session = self._cpu_session or open_model(self._model)
-            outputs = list(self._cpu_session.run(None, inputs))  # if this fails too, the input is at fault
+            outputs = self._run_on_cpu(inputs)  # if this fails too, the input is at fault
+            if is_allocation_failure(failure):
+                self.on_fallback(f"ran one batch on {CPU}, as the GPU is full: {_explain_gpu_failure(failure)}")
+                return outputs
             if self._requires_gpu:
                 self.gpu_failure = _explain_gpu_failure(failure)
                 raise self._broken_error() from failure
@@ -153,6 +218,11 @@ def open_model(model: Path | bytes, *, optimised: bool = True) -> onnxruntime.In
 def onnx_logits(session: onnxruntime.InferenceSession, batches: Sequence[ImageArray]) -> list[Logits]:
     """The logits of ONNX Runtime: one array of shape (images, classes) for each batch of images of one shape."""
     return [session.run(["logits"], {"images": images})[0] for images in batches]
+
+
+def _check_probes(session: onnxruntime.InferenceSession, probes: Probes) -> None:
+    images, logits = probes
+    require_parity(compare_logits(logits, onnx_logits(session, images)))
 
 
 def _session(model: Path | bytes, providers: list[Provider], *, optimised: bool) -> onnxruntime.InferenceSession:

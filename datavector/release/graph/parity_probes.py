@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,6 +21,8 @@ from datavector.errors import ReleaseError
 ImageArray = NDArray[Any]
 """uint8, shape (batch, height, width, 3); for raw values such as Hounsfield units float32, without the 3."""
 Logits = NDArray[np.float32]
+Probes = tuple[list[ImageArray], list[Logits]]
+"""Batches of images, and the logits of each."""
 
 SHAPES = ((128, 128), (61, 147), (224, 168))  # height, width
 IMAGES_PER_SHAPE = 3
@@ -97,7 +99,7 @@ def save_probes(path: Path, images: Sequence[ImageArray], logits: Sequence[Logit
     np.savez_compressed(path, **arrays)
 
 
-def load_probes(path: Path) -> tuple[list[ImageArray], list[Logits]]:
+def load_probes(path: Path | BinaryIO) -> Probes:
     """Read the images and logits that `save_probes` wrote.
 
     Raises:

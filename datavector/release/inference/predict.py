@@ -9,6 +9,7 @@ DICOM files.
 from __future__ import annotations
 
 import hashlib
+import io
 import json
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -37,10 +38,12 @@ from datavector.release import (
     MODEL_FILE,
     OOD_OUTPUT_DECLARATION,
     OOD_SCORE,
+    PROBES_FILE,
     local_model_path,
 )
 from datavector.release.formatting import model_warning
-from datavector.release.graph.onnx_session import Runtime
+from datavector.release.graph.onnx_session import Runtime, log_fallback
+from datavector.release.graph.parity_probes import Probes, load_probes
 from datavector.release.inference.legacy_format import Prediction, to_legacy
 from datavector.release.inference.prediction_types import (
     DecisiveImage,
@@ -101,7 +104,15 @@ class Model:
     odds_factors: Mapping[str, float] = field(default_factory=dict)
 
     @classmethod
-    def open(cls, release: Path, ca: Trust | None, *, use_gpu: bool = True, local_head: Path | None = None) -> Model:
+    def open(
+        cls,
+        release: Path,
+        ca: Trust | None,
+        *,
+        use_gpu: bool = True,
+        local_head: Path | None = None,
+        on_fallback: Callable[[str], None] = log_fallback,
+    ) -> Model:
         """Load a release, on a GPU if one works. Raise ReleaseError if it fails verification or cannot be loaded.
 
         Args:
@@ -109,6 +120,7 @@ class Model:
             ca: a PEM file of the CA whose signature is required; None skips the signature check.
             use_gpu: if False, run on the CPU.
             local_head: the file of a `LocalHead`, which is used if it exists; by default the one beside the release.
+            on_fallback: see `Runtime`.
         """
         signed_digests = None if ca is None else read_signature(release, ca)
         release_metadata = _read_metadata(release, signed_digests)  # refuses a newer format
@@ -116,7 +128,12 @@ class Model:
         if release_metadata and release_metadata.has_ood_score:
             # Protobuf merges concatenated messages, so this adds the OOD score to the graph's outputs.
             model = (model.read_bytes() if isinstance(model, Path) else model) + OOD_OUTPUT_DECLARATION
-        runtime = Runtime(_with_local_head(model, local_head or local_model_path(release)), use_gpu=use_gpu)
+        runtime = Runtime(
+            _with_local_head(model, local_head or local_model_path(release)),
+            use_gpu=use_gpu,
+            read_probes=lambda: _read_probes(release, signed_digests),
+            on_fallback=on_fallback,
+        )
         model_meta = runtime.session.get_modelmeta()
         metadata = model_meta.custom_metadata_map
         try:
@@ -276,23 +293,27 @@ def predict(
     release: Path, images: Sequence[Path], ca: Path | None = None, *, series: str = "", frequencies: Path | None = None
 ) -> Iterator[Prediction | FailedPrediction]:
     """Load a release at once, and classify files lazily, in the legacy format. `frequencies` is the prevalence file."""
-    model, prevalence = open_with_prevalence(release, ca, frequencies, on_provider=lambda _: None)
+    model, prevalence = open_with_prevalence(release, ca, frequencies)
     return map(to_legacy, predict_with_model(model, images, prevalence, series))
 
 
 def open_with_prevalence(
-    release: Path, ca: Trust | None, prevalence_file: Path | None, on_provider: Callable[[str], None]
+    release: Path, ca: Trust | None, prevalence_file: Path | None, on_provider: Callable[[str], None] | None = None
 ) -> tuple[Model, Prevalence | None]:
     """Load a release and the local class counts for a command.
 
     Args:
         ca: a PEM file of the CA whose signature is required; None skips the signature check.
         prevalence_file: by default the file beside the release; if that is unusable, a warning goes to standard error.
-        on_provider: called with a line that names the execution provider, and again if that changes.
+        on_provider: called with a line that names the execution provider, and again whenever the CPU takes over.
+            By default, only the latter is logged.
     """
-    model = Model.open(release, ca)
-    on_provider(f"{model.version} {model.runtime.description}")
-    model.runtime.on_fallback = lambda description: on_provider(f"{model.version} {description}")
+    if on_provider is None:
+        model = Model.open(release, ca)
+    else:
+        model = Model.open(release, ca, on_fallback=lambda _: None)  # the next line reports it, with the version
+        on_provider(f"{model.version} {model.runtime.description}")
+        model.runtime.on_fallback = lambda description: on_provider(f"{model.version} {description}")
     try:
         prevalence = Prevalence.find(release, prevalence_file, model.classes)
     except UsageError as error:
@@ -371,6 +392,12 @@ def _with_local_head(model: Path | bytes, path: Path) -> Path | bytes:
     except (ReleaseError, OSError) as error:
         print(f"warning: {path.name} is not used: {error}", file=sys.stderr)
         return model
+
+
+def _read_probes(release: Path, signed_digests: Mapping[str, str] | None) -> Probes:
+    if signed_digests is None:
+        return load_probes(release / PROBES_FILE)
+    return load_probes(io.BytesIO(_read_signed(release, PROBES_FILE, signed_digests)))
 
 
 def _read_signed(release: Path, name: str, signed_digests: Mapping[str, str]) -> bytes:

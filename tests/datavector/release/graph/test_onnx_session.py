@@ -17,14 +17,28 @@ from onnxruntime.capi.onnxruntime_pybind11_state import Fail, InvalidArgument
 from PIL import Image
 from typer.testing import CliRunner
 
+from datavector import load_release
 from datavector.commands.main import command_line
 from datavector.errors import NotReady, ReleaseError, UsageError
-from datavector.release import MODEL_FILE
-from datavector.release.inference.predict import Model
+from datavector.release import MODEL_FILE, PROBES_FILE
+from datavector.release.checksums import hash_files
+from datavector.release.graph.ensemble import Ensemble, Output
+from datavector.release.graph.parity_probes import load_probes, save_probes
+from datavector.release.inference.predict import Model, predict
+from datavector.release.signature import write_signature
 from datavector.serving.model_pool import ModelPool
 from datavector.serving.release_watcher import ReleaseWatcher
 
 CPU, CUDA = "CPUExecutionProvider", "CUDAExecutionProvider"
+IMAGES = np.full((1, 9, 9, 3), 90, np.uint8)
+ALLOCATION_ERRORS = {
+    "arena": "Failed to allocate memory for requested buffer of size 144000000",
+    "cudaMalloc": "CUDA failure 2: out of memory",
+    "cuBLAS memory": "CUBLAS failure 3: CUBLAS_STATUS_ALLOC_FAILED",
+    "cuDNN memory": "CUDNN_STATUS_INTERNAL_ERROR_DEVICE_ALLOCATION_FAILED",
+}
+RUN_ERRORS = {"inference": "CUDA error cudaErrorNoKernelImageForDevice", **ALLOCATION_ERRORS}
+OFFSETS = {"rounding": 1e-5, "values": 0.01, "NaN": np.nan}  # added to every output
 
 
 @dataclass
@@ -34,10 +48,12 @@ class Gpu:
     Attributes:
         fails_at: the stage at which it fails; "" if it works.
         options: the CUDA provider's options in the last session.
+        runs: how many batches it has computed.
     """
 
     fails_at: str = ""
     options: dict[str, str] | None = None
+    runs: int = 0
 
 
 @pytest.fixture
@@ -78,9 +94,13 @@ def gpu(monkeypatch: pytest.MonkeyPatch) -> Gpu:
             return [CUDA, CPU] if self.on_gpu else [CPU]
 
         def run(self, *arguments: Any) -> Any:
-            if self.on_gpu and gpu.fails_at == "inference":
-                raise Fail("CUDA error cudaErrorNoKernelImageForDevice")
-            return super().run(*arguments)
+            outputs = super().run(*arguments)
+            if not self.on_gpu:
+                return outputs
+            if gpu.fails_at in RUN_ERRORS:
+                raise Fail(RUN_ERRORS[gpu.fails_at])
+            gpu.runs += 1
+            return [output + OFFSETS.get(gpu.fails_at, 0) for output in outputs]
 
     monkeypatch.setattr(ctypes, "CDLL", load_driver)
     monkeypatch.setattr(
@@ -114,6 +134,8 @@ def run_predict(release: Path, image: Path) -> tuple[dict[str, Any], str]:
         ("provider", CUDA, "pip install '.[gpu]'"),
         ("session", "CUBLAS_STATUS_ALLOC_FAILED", "nvidia-smi"),
         ("inference", "cudaErrorNoKernelImageForDevice", "nvidia-smi"),
+        ("values", "differ from the CPU's by 0.01", "another driver"),
+        ("arena", "Failed to allocate", "nvidia-smi"),
     ],
 )
 def test_predict_falls_back_to_the_cpu_and_logs_cause_and_remedy(
@@ -128,7 +150,7 @@ def test_predict_falls_back_to_the_cpu_and_logs_cause_and_remedy(
     assert remedy in log.partition(cause)[2]
 
 
-@pytest.mark.parametrize("stage", ["no driver", "package", "session"])
+@pytest.mark.parametrize("stage", ["no driver", "package", "session", "inference", "values", "NaN"])
 def test_required_gpu_that_is_unusable_is_an_error(gpu: Gpu, tiny_release: Path, monkeypatch, stage: str):
     monkeypatch.setenv("DATAVECTOR_REQUIRE_GPU", "1")
     assert CUDA in Model.open(tiny_release, None).runtime.description
@@ -185,3 +207,80 @@ def test_corrupt_model_raises_release_error_with_gpu_present(gpu: Gpu, tmp_path:
     (tmp_path / MODEL_FILE).write_bytes(b"no model")
     with pytest.raises(ReleaseError, match="cannot load"):
         Model.open(tmp_path, None)
+
+
+def spoil_probes(release: Path, damage: str) -> None:
+    path = release / PROBES_FILE
+    images, logits = load_probes(path)
+    if damage == "missing":
+        path.unlink()
+    elif damage == "truncated":
+        path.write_bytes(path.read_bytes()[:1000])
+    else:
+        save_probes(path, images, [rows + 1 for rows in logits])
+
+
+@pytest.mark.parametrize("damage", ["missing", "truncated", "another model's"])
+@pytest.mark.parametrize(("stage", "provider"), [("rounding", CUDA), ("values", CPU), ("NaN", CPU)])
+def test_without_usable_probes_the_first_image_is_compared_with_the_cpu(gpu, release_copy, damage, stage, provider):
+    expected = Model.open(release_copy, None, use_gpu=False).run(IMAGES)["logits"]
+    spoil_probes(release_copy, damage)
+    gpu.fails_at = stage
+    model = Model.open(release_copy, None)
+    assert np.array_equal(model.run(IMAGES)["logits"], expected)
+    assert model.session.get_providers()[0] == provider
+    assert np.array_equal(model.run(IMAGES)["logits"], expected) == (provider == CPU)
+
+
+def test_signed_release_tests_the_gpu_only_with_its_signed_probes(gpu, release_copy, authority):
+    signer = {"certificate": authority / "releases.crt", "key": authority / "releases.key"}
+    write_signature(release_copy, hash_files(release_copy), **signer)
+    gpu.fails_at = "values"
+    assert Model.open(release_copy, authority / "ca.crt").runtime.gpu_failure
+    images, logits = load_probes(release_copy / PROBES_FILE)
+    save_probes(release_copy / PROBES_FILE, images, [rows + OFFSETS["values"] for rows in logits])
+    model = Model.open(release_copy, authority / "ca.crt")
+    model.run(IMAGES)
+    assert model.runtime.gpu_failure
+
+
+@pytest.mark.parametrize("stage", ALLOCATION_ERRORS)
+async def test_cpu_answers_one_request_while_a_required_gpu_is_full(gpu, tiny_release, monkeypatch, caplog, stage):
+    monkeypatch.setenv("DATAVECTOR_REQUIRE_GPU", "1")
+    models = ModelPool()
+    await ReleaseWatcher(tiny_release, None).poll(models)
+    gpu.fails_at = stage
+    gpu.runs = 0
+    by_cpu = await models.find().infer(IMAGES)
+    gpu.fails_at = ""
+    by_gpu = await models.find().infer(IMAGES)
+    assert np.array_equal(by_cpu["logits"], by_gpu["logits"])
+    assert (gpu.runs, models.live, models.ready) == (1, True, True)
+    (warning,) = (record.getMessage() for record in caplog.records if record.levelname == "WARNING")
+    assert ALLOCATION_ERRORS[stage] in warning
+
+
+def test_gpu_that_was_too_full_for_the_probes_must_still_prove_itself(gpu, tiny_release, monkeypatch):
+    monkeypatch.setenv("DATAVECTOR_REQUIRE_GPU", "1")
+    gpu.fails_at = "arena"
+    model = Model.open(tiny_release, None)
+    model.run(IMAGES)
+    gpu.fails_at = "values"
+    with pytest.raises(NotReady, match="differ from the CPU's"):
+        model.run(IMAGES)
+
+
+@pytest.mark.parametrize("stage", ["provider", "inference", "values", "arena"])
+@pytest.mark.parametrize("caller", ["load_release", "predict", "personalisation"])
+def test_no_fallback_is_silent(gpu, tiny_release, base, image, caplog, caller, stage):
+    ensemble = Ensemble(tiny_release, base, vector=None, block=0)
+    pixels = np.zeros((1, 3, base.input.size, base.input.size), np.uint8)
+    compute = {
+        "load_release": lambda: load_release(tiny_release).classify(image),
+        "predict": lambda: [*predict(tiny_release, [image], ca=None)],
+        "personalisation": lambda: ensemble.run(pixels, [Output.RELEASE_LOGITS], use_gpu=True),
+    }[caller]
+    expected = compute()
+    gpu.fails_at = stage
+    np.testing.assert_equal(compute(), expected)
+    assert [record.levelname for record in caplog.records if CPU in record.getMessage()] == ["WARNING"]
