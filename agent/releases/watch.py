@@ -99,6 +99,8 @@ def watch_releases(
                     _poll_for_agent(agent, PersonalisedFolder(output))
                 elif _poll(agent, output, verify, server, newest=newest):
                     pause = 0
+                if failing_since:  # otherwise the error would stay the last line until there is a new release
+                    logger.info("polling succeeds again")
                 agent.status.clear("poll")
                 failing_since = None
             except Interrupted:

@@ -157,6 +157,7 @@ def test_server_is_not_ready_during_an_outage_or_a_restore_or_for_a_mistyped_pol
     hold.touch()
     start_receiver(objects, consortium, address)
     replica.process.wait_for("no release is offered")
+    replica.process.wait_for("polling succeeds again")
     assert not replica.is_ready()
 
     hold.unlink()
