@@ -1,7 +1,7 @@
 """Exclude the images of a manifest's refusals (see `row_rules`), even if accepted rows list them too.
 
-A refusal is never validated, and has no say in how accepted rows resolve. If it is ambiguous, it covers every image
-that it may mean.
+A refusal needs no valid file or label, and has no say in how accepted rows resolve. If it is ambiguous, it covers
+every image that it may mean.
 """
 
 from __future__ import annotations

@@ -138,7 +138,11 @@ class Witness:
         has_training = not isinstance(review.roster.state, Untrained)
         assert not (has_training and changes == self._changes_at_roster), "a vector is replaced for no reason"
         self._first_training = None
+        # An edit can end a training whose new images must wait by now. They leave the roster, so their work goes too.
+        postpones_images = bool(review.relabelled) and listed.records == review.history.last_samples(review.current)
+        self._changes_at_check -= postpones_images
         draw_up(consent_guard, review, listed, assigned)
+        self._changes_at_check += postpones_images
         has_all_images = len(listed) == len(archive.consenting) and not archive.failing
         self._changes_at_roster = changes if has_all_images else None
 
