@@ -39,25 +39,27 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
     remember_mounts()
     redact_labels()
     exit_on_signal(exit_code=1 if once else 0)
-    if not once:
-        require_connection(settings, "with `offline_dir` the agent needs --once")
+    has_started = False
     try:
-        try:
-            check_this_machine(settings, preflight.log_check)
-        except DataVectorError:
-            _check_models_without_starting(settings)
-            raise
+        if not once:
+            require_connection(settings, "with `offline_dir` the agent needs --once")
+        check_this_machine(settings, preflight.log_check)
         with lock_state_folder(StateFolder(settings.state)), open_agent(settings) as agent:
             loop = Loop(Participant(agent, trains=trains, scans=not once), once=once)
             if settings.metrics_port:
                 serve_metrics(agent.metrics.registry, settings.metrics_port, is_ready=loop.is_ready)
             with agent.client.single_attempts():
                 repeat_withdrawals(agent)
+            has_started = True
             loop.run()
     except Interrupted as stopped:
         if once:
             raise
         logger.info("%s; %s", stopped.message, stopped.remedy)  # a signal is the normal end of a daemon
+    except DataVectorError:
+        if not has_started:
+            _check_models_without_starting(settings)
+        raise
 
 
 def _check_models_without_starting(settings: AgentSettings) -> None:

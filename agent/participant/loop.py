@@ -186,6 +186,7 @@ class Loop:
                 self._retries.clear()
                 self._participant.stand_by()
             case Reaction.EXIT:
+                check_held_models(self._agent)  # the failed task may have taken hours
                 if isinstance(error, AlreadyWithdrawn):
                     self._replace_withdrawn_model()
                 raise error

@@ -10,7 +10,7 @@ from agent.identity import Identity
 from agent.participant.notices import report_notices
 from agent.releases.confirmation import write_confirmation
 from agent.releases.personalised_folder import PersonalisedFolder
-from agent.releases.revocation import act_on_revocations, versions_for_poll
+from agent.releases.revocation import act_on_revocations, end_models, versions_for_poll
 from agent.runtime import Agent
 from datavector.errors import ArtifactError, DiskFull, InternalError, Refused, TryAgain, Unreachable
 from datavector.wire.poll_reply import PollReply
@@ -55,14 +55,13 @@ def poll_aggregator(
     if ledger and poll.withdrawn_vectors is not None:
         for sha256 in ledger.record_aggregator_withdrawals(poll.withdrawn_vectors):
             logger.warning("the aggregator has withdrawn vector %s of this hospital", sha256[:16])
-            act_on_revocations(agent, poll.revoked)
+            end_models(agent.state)  # a personalised model may have its network
         unconfirmed = set(ledger.vectors(withdrawn=True)) - poll.withdrawn_vectors
         unconfirmed -= Identity.read(agent.state).former_vectors
         has_withdrawn_results = not poll.evaluated.isdisjoint(ledger.withdrawn_results())
         agent.withdrawal_replay.update(is_missing=bool(unconfirmed) or has_withdrawn_results)
-    if (
-        PersonalisedFolder(agent.state.personalised).releases() and not settings.offline_dir
-    ):  # a bundle may be weeks old
+    is_fresh_reply = not settings.offline_dir  # a bundle may be weeks old
+    if is_fresh_reply and PersonalisedFolder(agent.state.personalised).releases():
         with suppress(DiskFull, OSError):
             write_confirmation(agent.state.personalised)
     report_notices(agent, poll.notices)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import shutil
 from collections.abc import Collection
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from pathlib import Path
 
 from agent.consent.erasure import erase_local_heads
@@ -44,14 +44,13 @@ def end_models(
     Returns:
         The revoked versions that are still in a fetched folder.
     """
-    # A failure in the caller's own folder is raised: a server must not go on with a revoked model.
     personalised = PersonalisedFolder(state.personalised)
-    if output and (output / SIGNER_FILE).is_file():
-        PersonalisedFolder(output).erase_revoked(revoked)
-    elif output:
-        _remove_watched_release(output / CURRENT_LINK, revoked)
-    with suppress(OSError) if output else nullcontext():
+    if output is None:
         personalised.erase_revoked(revoked)
+    else:
+        _erase_from_served_folder(output, revoked)
+        with suppress(OSError):  # this command may not be the agent's user
+            personalised.erase_revoked(revoked)
 
     fetched = fetched_releases(state) | versions_in([output] if output else [])
     for version in sorted({*revoked} - {*reported}):
@@ -69,9 +68,13 @@ def end_models(
     return {*fetched.values()} & {*revoked}
 
 
-def _remove_watched_release(current: Path, revoked: Collection[str]) -> None:
+def _erase_from_served_folder(folder: Path, revoked: Collection[str]) -> None:
+    """Take a revoked model away from the server that follows this folder. A fetched release has no link, and stays."""
+    current = folder / CURRENT_LINK
     version = linked_version(current)
-    if version in revoked:
+    if (folder / SIGNER_FILE).is_file():
+        PersonalisedFolder(folder).erase_revoked(revoked)
+    elif version in revoked:
         _delete(local_model_path(current))
         current.unlink()
         shutil.rmtree(current.with_name(version), ignore_errors=True)  # the watcher's next poll deletes any remains
@@ -84,6 +87,7 @@ def _act_on_withdrawals(state: StateFolder, personalised: PersonalisedFolder) ->
     if not ledger.decisions():
         return
     if personalised.erase_withdrawn(ledger):
+        _delete(state.last_fit)
         shutil.rmtree(state.personalised_outputs, ignore_errors=True)
     vector = read_stored(state.announcement, VectorInfo()) or VectorInfo()
     if ledger.active_withdrawal(vector.base_digest):

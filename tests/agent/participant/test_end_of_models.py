@@ -1,6 +1,7 @@
 """Each way to hear of a model's end, against each kind of model that a hospital derives from a release."""
 
 import shutil
+import socket
 from contextlib import suppress
 
 import pytest
@@ -57,6 +58,10 @@ class Holder:
     def watch(self, until="installed release: "):
         self.follow("release", "fetch", "--watch", "--output=downloads/watched", "--set=log_level=debug", until=until)
 
+    def start_on_a_used_port(self):
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            self.command("agent", f"--set=metrics_port={server.getsockname()[1]}", exit_code=2)
+
     def ways(self):
         once = ("agent", "--once")
         serve = ("serve", self.state.personalised, "--listen=127.0.0.1:0")
@@ -107,6 +112,7 @@ def test_every_way_to_hear_of_a_revocation_ends_every_kind_of_model(north, membe
     assert north.survivors_of(lambda: north.command("check", north.hospital.folder)) == KINDS
     ways = north.ways() | {
         "release fetch": lambda: north.command("release", "fetch", "--output=downloads/fetched", exit_code=1),
+        "a start without its port": north.start_on_a_used_port,
         "a bundle": carry_bundles,
     }
     assert {name: north.survivors_of(way) for name, way in ways.items()} == {name: [] for name in ways}
