@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import compress
 from pathlib import Path
 
 import numpy as np
@@ -117,20 +118,27 @@ def print_detectors(hospitals: Sequence[Hospital], foreign: Sequence[Path]) -> N
         folder.name: ensemble.run(sample_images(folder, ensemble.base.input, FOREIGN_IMAGES), outputs)
         for folder in foreign
     }
+    on_all_tests = ensemble.run(np.concatenate([hospital.images.images.numpy() for hospital in hospitals]), outputs)
+    labels = [record.labels for hospital in hospitals for record in hospital.images.records for _ in record.image_refs]
     rows = {}
     for hospital in hospitals:
         model = hospital.model
+        trained = {*compress(model.test.classes, model.test.is_trained)}
+        is_lacking = [not trained.issuperset(names) for names in labels]
+        lacking = {output: values[is_lacking] for output, values in on_all_tests.items()}
         inverted = ensemble.run(255 - hospital.images.images.numpy()[:FOREIGN_IMAGES], outputs)
         before = [model.test.release_refuses]
         after = [model.choice.refuses(model.test)]
-        for values in (inverted, *shared.values()):
+        for values in (lacking, inverted, *shared.values()):
             before.append(values[Output.OOD_SCORE] < 1 if Output.OOD_SCORE in values else None)
             after.append(model.detector.distances(values[Output.FEATURES]) < 1 if model.detector else before[-1])
         for title, masks in (("release", before), ("personalised", after)):
             rows[f"{hospital.name}, {title}"] = [
                 "" if mask is None else f"{mask.sum()} of {mask.size}" for mask in masks
             ]
-    print_table("Detectors", ("Own refused", *(f"{name} accepted" for name in ("Inverted", *shared))), rows)
+    print_table(
+        "Detectors", ("Own refused", *(f"{name} accepted" for name in ("Untrained classes", "Inverted", *shared))), rows
+    )
 
 
 if __name__ == "__main__":
