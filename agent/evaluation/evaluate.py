@@ -96,7 +96,7 @@ def evaluate(
     )
     if by and not any(record.subgroups for record in selected.records):
         raise UsageError(f"{data.path} has no columns for subgroups", remedy="give a manifest, or leave out --by")
-    is_independent = not (caveats or use_all) and is_test_split_independent(dataset.records)
+    is_independent = not caveats and is_test_split_independent(dataset.records)
     if is_personalised(model.version):
         caveats.append(CHOSEN_ON_TEST_SPLIT)
     for caveat in caveats:
@@ -220,7 +220,7 @@ def run_release(
     is_ood = np.empty(len(images), np.bool_) if OOD_SCORE in model.outputs else None
     case_key_images: list[NDArray[np.int64]] = []
     first_image = 0
-    with progress("running the release") as on_progress:
+    with progress(f"running {model.version}") as on_progress:
         for index, record in enumerate(images.records):
             if model.classes.is_case_level:
                 output = model.run(ImageDataset([record]).load_case(model.input).images)

@@ -127,7 +127,7 @@ class Comparison:
         explain: computes the release's heat map for a network input and the index of an output; None omits the maps.
         critical: the class that must not be overlooked; "" if there is none, or it is unknown.
         suppressed: the classes that the release never predicts.
-        is_independent: whether the images are a test split on which nothing was trained.
+        is_independent: whether no model was trained on these patients.
         odds_factors: those of the evaluated model, if it is personalised.
         source_release: the predictions of such a model's release, if that is at hand.
     """
@@ -455,13 +455,17 @@ class Comparison:
 
     @cached_property
     def overview(self) -> Overview:
+        test = self._held_out
         if self._kind is not Subject.BUILT_MODEL:
-            return Overview.of(self._held_out, predictions_of(self._held_out, self.personalised))
-        release = {RELEASE: self.source_release} if self.source_release else {}
-        return Overview.of(self._held_out, release | {PERSONALISED: Predictions(self.logits[RELEASE], self.is_ood)})
+            return Overview.of(test, predictions_of(test, self.personalised))
+        servable = {PERSONALISED: Predictions(self.logits[RELEASE], self.is_ood)}  # see `subject`
+        if release := self.source_release:
+            test = replace(test, release_logits=release.logits, release_refuses=release.refused)
+            servable = {RELEASE: release, **servable}
+        return Overview.of(test, servable)
 
     def verdict(self) -> Verdict:
-        return advise(self.overview, self._kind)
+        return advise(self.overview, self._kind, is_independent=self.is_independent)
 
     @property
     def _kind(self) -> Subject:

@@ -10,7 +10,8 @@ from datavector.evaluation.paired import PairedGain
 from datavector.personalisation.overview import OWN_MODEL, PERSONALISED, RELEASE, Overview
 
 NEGLIGIBLE_DIFFERENCE = 0.02  # if the intervals end within this, two models are level, and more patients would not help
-PREVIEW = "This is a preview: the setting personalised_model builds the model, which may get a detector of its own."
+PREVIEW = "This is a preview: set personalised_model = true to build the model, and then read its own report."
+NOT_INDEPENDENT = "These images may have been trained on: check this advice on others."
 TURN_OFF = "The agent keeps the personalised model in use until you turn personalised_model off."
 
 
@@ -33,7 +34,7 @@ class Subject(Enum):
     BUILT_MODEL = auto()
 
 
-def advise(overview: Overview, subject: Subject) -> Verdict:
+def advise(overview: Overview, subject: Subject, *, is_independent: bool = True) -> Verdict:
     """Say which model to serve. Even the best may miss many patients, so the box is never green."""
     if overview.contradiction:
         title = f"Serve nothing, as here {overview.contradiction}"
@@ -43,17 +44,20 @@ def advise(overview: Overview, subject: Subject) -> Verdict:
     model, title = _choose_model(overview)
     caveats = ", and ".join(_caveats(overview, model))
     sentences = [f"But {caveats}."] if caveats else []
+    if not is_independent:
+        sentences.append(NOT_INDEPENDENT)
+    style = "warn" if sentences else "plain"
     if subject is Subject.FINAL_RELEASE and PERSONALISED in overview.models:
         sentences.append(PREVIEW)
     if subject is Subject.BUILT_MODEL and model == RELEASE:
         sentences.append(TURN_OFF)
-    return Verdict("warn" if caveats else "plain", title, " ".join(sentences))
+    return Verdict(style, title, " ".join(sentences))
 
 
 def _choose_model(overview: Overview) -> tuple[str, str]:
     """Return the model's name, and the advice."""
     if PERSONALISED not in overview.models:
-        return RELEASE, f"Serve {RELEASE}, as these patients give no personalised model"
+        return RELEASE, f"Serve {RELEASE}, as no personalised model can be judged on these patients"
     gain = overview.gains.get((PERSONALISED, RELEASE))
     if gain and gain.is_clearly_worse:
         return RELEASE, f"Serve {RELEASE}, as {PERSONALISED} is clearly worse"

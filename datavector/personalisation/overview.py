@@ -102,9 +102,11 @@ class Overview:
         classes = self.test.classes
         error = "finding at a threshold of 0.5" if classes.is_multilabel else "most probable class"
         text = f"An error is a wrong {error}, whether or not the model refuses the {classes.unit}."
+        if OWN_MODEL in self.models:
+            text += " Your own model cannot be served."
         if lacking := [*compress(classes.output_names, ~self.test.is_shared[classes.output_slice])]:
             figures = "both figures leave" if classes.is_multilabel else "the AUROC leaves"
-            text += f" Your own model has not learnt {format_list(lacking)}, which {figures} out."
+            text += f" It has not learnt {format_list(lacking)}, which {figures} out."
         return text
 
     @property

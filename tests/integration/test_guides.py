@@ -42,6 +42,7 @@ GUIDES = {
 }
 CLASS = "|".join([*LABELS, r"kl\d"])
 OUTCOMES = (
+    r"(?:Whether j|J)oining (?:helps|has|does|gives).*",
     rf"(?:{CLASS})(?:(?:,| and) (?:{CLASS}))*",
     "positive|indeterminate|negative|unknown|true|false",
     "not clearly better or worse|better|worse",

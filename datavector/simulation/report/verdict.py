@@ -53,7 +53,9 @@ def _answer_in_short(result: SimulationResult) -> str:
     if losses:
         return f"Joining does not help: against training alone, it loses {losses}{unclear}."
     patients = format_count(result.test_patients, f"test {result.patient_ids.noun(result.unit)}")
-    return f"Whether joining helps is not clear: {patients} are too few to show a difference from training alone."
+    return (
+        f"Whether joining helps is not clear: any difference from training alone is too small for {patients} to show."
+    )
 
 
 def _gains_over_alone(result: SimulationResult, merged: Row) -> dict[str, Estimate]:

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from datavector.labels import Classes
-from datavector.personalisation.advice import PREVIEW, TURN_OFF, Subject, advise
+from datavector.personalisation.advice import NOT_INDEPENDENT, PREVIEW, TURN_OFF, Subject, advise
 from datavector.personalisation.choice import HeldOut
 from datavector.personalisation.overview import PERSONALISED, RELEASE, Overview, Predictions
 
@@ -50,6 +50,7 @@ def test_release_is_advised_only_if_final_and_a_preview_says_that_it_is_one():
     assert advise(compare(30, 10, None), Subject.PROVISIONAL_RELEASE).title.startswith("Serve nothing")
     assert advise(compare(30, 10, None), Subject.FINAL_RELEASE).title.startswith("Serve the release")
     assert advise(compare(30, 10, 10), Subject.FINAL_RELEASE).text == PREVIEW
+    assert advise(compare(30, 10, 10), Subject.BUILT_MODEL, is_independent=False).text == NOT_INDEPENDENT
 
 
 def test_errors_of_refused_patients_count_and_refusals_have_their_own_column():

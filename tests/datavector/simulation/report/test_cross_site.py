@@ -54,7 +54,7 @@ def test_verdict_is_a_tie_at_home_and_a_gain_elsewhere():
         ([*ALONE, model("merged", LABELS - 5)], TEST, "Joining has a price"),
         ([*ALONE, model("merged", IS_NORTH)], TEST, "Joining gives no useful model"),
         ([model("alone", LABELS, "north"), model("merged", LABELS - 5)], TEST, "Joining does not help"),
-        ([model("alone", LABELS, "north"), model("merged", LABELS)], TEST, "Whether joining helps is not clear: 100"),
+        ([model("alone", LABELS, "north"), model("merged", LABELS)], TEST, "Whether joining helps is not clear"),
         ([model("merged", LABELS)], TEST, "Whether joining helps cannot be answered"),
     ],
 )
