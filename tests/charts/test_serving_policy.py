@@ -55,6 +55,23 @@ def test_autoscaler_owns_the_number_of_replicas(helm):
     assert "replicas" not in find(objects, "Deployment", autoscaler["scaleTargetRef"]["name"])["spec"]
 
 
+def test_preferred_anti_affinity_adds_to_the_spread_over_zones(helm):
+    preferred = "preferredDuringSchedulingIgnoredDuringExecution"
+    term = {"weight": 1, "podAffinityTerm": {"topologyKey": "rack"}}
+    values = {"serving": VALUES["serving"] | {"affinity": {"podAntiAffinity": {preferred: [term]}}}}
+    terms = pod(render(helm, "aggregator", values), "serving")["spec"]["affinity"]["podAntiAffinity"][preferred]
+    assert [term["podAffinityTerm"]["topologyKey"] for term in terms] == ["topology.kubernetes.io/zone", "rack"]
+
+
+def test_required_pod_affinity_is_refused_only_for_servers_that_mount_the_store(helm):
+    affinity = {"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": "rack"}]}
+    values = {"serving": {"enabled": True, "affinity": {"podAffinity": affinity}}}
+    objects = render(helm, "aggregator", values, "--set=serving.policy=trial")
+    assert pod(objects, "serving")["spec"]["affinity"]["podAffinity"] == affinity
+    with pytest.raises(HelmFailed, match="beside the volume"):
+        render(helm, "aggregator", values)
+
+
 def test_service_accounts_get_only_their_own_annotations(helm):
     objects = render(helm, "aggregator", VALUES)
     accounts = [manifest["metadata"] for manifest in objects if manifest["kind"] == "ServiceAccount"]

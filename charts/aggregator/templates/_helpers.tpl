@@ -153,7 +153,7 @@ automountServiceAccountToken: {{ eq .part "operator" }}
 {{- if include "aggregator.mountsStore" . }}
 {{- $scheduling = dict "affinity" (include "aggregator.besideStore" .root | fromYaml) }}
 {{- end }}
-{{- with merge (deepCopy (get .root.Values .part).affinity) $scheduling.affinity }}
+{{- with merge $scheduling.affinity (deepCopy (get .root.Values .part).affinity) }}
 affinity:
   {{- toYaml . | nindent 2 }}
 {{- end }}
@@ -181,6 +181,10 @@ affinity:
           topologyKey: topology.kubernetes.io/zone
           labelSelector: {matchLabels: {{ $selector }}}
           matchLabelKeys: [pod-template-hash]
+      {{- /* The user's terms, because `merge` does not join lists. */}}
+      {{- range ((get .root.Values .part).affinity.podAntiAffinity).preferredDuringSchedulingIgnoredDuringExecution }}
+      - {{ toJson . }}
+      {{- end }}
 {{- end -}}
 
 {{/* Image pull secrets, including those of the deprecated top-level value. */}}

@@ -4,8 +4,8 @@
 {{- if and .tls.secret $issuer }}{{ fail "tls.secret and tls.certManager.issuerRef.name exclude one another: set tls.secret if you have a Secret, otherwise only the issuer" }}{{ end -}}
 {{- if and .service.nodePort (eq .service.type "ClusterIP") }}{{ fail "service.nodePort needs service.type NodePort or LoadBalancer" }}{{ end -}}
 {{- if has "ReadWriteOncePod" .store.accessModes }}{{ fail "store.accessModes has ReadWriteOncePod, but receiver, operator and Jobs share the volume: use ReadWriteOnce, which one node can mount, or ReadWriteMany" }}{{ end -}}
-{{- range list .receiver .operator .serving }}
-{{- if dig "podAffinity" "requiredDuringSchedulingIgnoredDuringExecution" "" .affinity }}{{ fail "affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution is the chart's own, which keeps Pods beside the volume: use nodeAffinity, nodeSelector, or preferredDuringSchedulingIgnoredDuringExecution" }}{{ end -}}
+{{- range include "aggregator.storeParts" $ | fromJsonArray }}
+{{- if dig "podAffinity" "requiredDuringSchedulingIgnoredDuringExecution" "" (get $.Values .).affinity }}{{ fail "affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution is the chart's own, which keeps Pods beside the volume: use nodeAffinity, nodeSelector, or preferredDuringSchedulingIgnoredDuringExecution" }}{{ end -}}
 {{- end -}}
 {{- if include "aggregator.reader" $ -}}
 {{- if .serving.web }}{{ fail "serving.web reads the aggregator's status from the store, which servers with serving.policy do not mount: set only one of them" }}{{ end -}}
