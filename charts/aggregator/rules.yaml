@@ -395,8 +395,8 @@ groups:
             The oldest vector of policy {{ $labels.policy }} in namespace {{ $labels.namespace }} has waited for
             {{ $value | humanizeDuration }}. The column WAITING-FOR of `kubectl -n {{ $labels.namespace }} get
             mergepolicies` gives the cause: too few hospitals (ask them, or lower trigger.minHospitals); too small a
-            cohort (another hospital must send a new vector: ask one whose agent is 0.4.0 or later and may retrain); a
-            suspended policy; or a failure.
+            cohort (another hospital must send a new vector: ask one whose agent is 0.4.0 or later and may retrain);
+            missing expectedMembers, for whom a first update waits ten days; a suspended policy; or a failure.
           runbook: docs/kubernetes.md#status
 
       - alert: DataVectorBackupOld
