@@ -5,6 +5,7 @@ An accepted file has the one ID that the split gives it. A refusal has every ID 
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence, Set
 from contextlib import suppress
@@ -21,9 +22,10 @@ from datavector.data.index.study_lookup import SCIENTIFIC_NOTATION
 from datavector.data.input_errors import ROUNDED_ID, UNKNOWN_OBJECTOR, Problem, raise_row_problems
 from datavector.data.io.dicom import hash_identifier
 from datavector.data.io.formats import RASTER_EXTENSIONS, VIDEO_EXTENSIONS, VOLUME_EXTENSIONS, extension
-from datavector.utils.names import normalize_patient_id
+from datavector.utils.names import fold_case, normalize_patient_id
 
 HEADERLESS_EXTENSIONS = (*RASTER_EXTENSIONS, *VIDEO_EXTENSIONS, *VOLUME_EXTENSIONS)
+NUMBER_OR_WORD = re.compile(r"\d+|[^\W\d_]+")
 
 
 class AcceptedFile(NamedTuple):
@@ -44,15 +46,23 @@ class RefusingRow(NamedTuple):
     target: RowTarget
 
 
-def patient_key(patient: str) -> str:
-    """Return what all spellings of an ID have in common, as `DicomInfo.normalized_patient` does; "" for no ID."""
-    return patient and hash_identifier(normalize_patient_id(normalize("NFKC", patient)) or "0")
+def spelling_keys(patient: str) -> set[str]:
+    """Return an ID's keys, of which any two of its spellings share one. An empty ID has none.
+
+    One ignores separators, as `DicomInfo.normalized_patient` does. The other ignores each number's leading zeros, as
+    in `P-007` and `P7`. A single key that ignored both would take `1-011` for `11-01`.
+    """
+    if not patient:
+        return set()
+    text = normalize("NFKC", patient)
+    unpadded = " ".join(part.lstrip("0") or "0" for part in NUMBER_OR_WORD.findall(fold_case(text)))
+    return {hash_identifier(spelling or "0") for spelling in (normalize_patient_id(text), unpadded)}
 
 
 def find_objectors_rows(patients: Mapping[int, str], objections: Set[int]) -> set[int]:
     """Return all rows of the patients who object. They need not be valid: their files may be deleted already."""
-    objectors = {patient_key(patients[number]) for number in objections} - {""}
-    return {number for number, patient in patients.items() if objectors and patient_key(patient) in objectors}
+    objectors = {key for number in objections for key in spelling_keys(patients[number])}
+    return {number for number, patient in patients.items() if objectors and spelling_keys(patient) & objectors}
 
 
 class RefusingPatients:
@@ -83,10 +93,10 @@ class RefusingPatients:
         self._listed_keys = defaultdict[object, set[str]](set)  # by file, and by the keys of its header
         for path, patient, _ in accepted:
             for link in (path, *self._header_keys(path)) if patient and must_infer else ():
-                self._listed_keys[link].add(patient_key(patient))
+                self._listed_keys[link] |= spelling_keys(patient)
         self._files_by_key = defaultdict[str, set[Path]](set)
         for path, patient, study in accepted:
-            keys = {patient_key(patient)} if patient else self._inferred_keys(path)
+            keys = spelling_keys(patient) or self._inferred_keys(path)
             for key in keys or _case_keys(study):
                 self._files_by_key[key].add(path)
 
@@ -121,7 +131,7 @@ class RefusingPatients:
         return bool(row.name) and (is_legible or not self._has_ids_from_headers)
 
     def _keys(self, row: RefusingRow) -> set[str]:
-        keys = {*map(patient_key, (row.patient, *PATIENT_FOLDER.findall(row.name)))} - {""}
+        keys = spelling_keys(row.patient).union(*map(spelling_keys, PATIENT_FOLDER.findall(row.name)))
         keys |= _case_keys(row.study)
         for path in self._files_of_study(row):
             if not row.patient:
@@ -146,7 +156,7 @@ class RefusingPatients:
         owner = self._owners.get(path)
         if owner is None:
             return set()
-        return {patient_key(owner.name), self._headers[path].normalized_patient if owner.is_patient else ""} - {""}
+        return {*spelling_keys(owner.name), self._headers[path].normalized_patient if owner.is_patient else ""} - {""}
 
 
 def _case_keys(study: str) -> set[str]:

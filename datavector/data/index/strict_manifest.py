@@ -30,7 +30,7 @@ from datavector.data.index.refusing_patients import (
     RefusingPatients,
     RefusingRow,
     find_objectors_rows,
-    patient_key,
+    spelling_keys,
 )
 from datavector.data.index.row_rules import (
     READER_COLUMNS,
@@ -167,7 +167,7 @@ def _collect_refusals(
 
     def is_own(refusal: int, record: ImageRecord) -> bool:
         if refusal in judged.objections:
-            return patient_key(patients[refusal]) == patient_key(record.group)
+            return bool(spelling_keys(patients[refusal]) & spelling_keys(record.group))
         return patients[refusal] == record.group
 
     for number, records in records_by_row.items():

@@ -54,6 +54,15 @@ def test_objection_excludes_the_patient_in_any_spelling(read, accepted, refused,
 
 
 @also_for_guests
+@pytest.mark.parametrize(
+    ("accepted", "refused", "another"), [("P-006", "p 6", "P-060"), ("P.6", "P06", "Q6"), ("1-11", "1-011", "11-01")]
+)
+def test_objection_ignores_the_leading_zeros_of_each_number_in_an_id(read, accepted, refused, another, strict):
+    rows = f"a.png,x,{accepted},yes", f"gone.png,x,{accepted},yes", f",,{refused},no", f"c.png,x,{another},yes"
+    assert kept(read(*rows, strict=strict)) == "c"
+
+
+@also_for_guests
 @pytest.mark.parametrize("column", ["reader", "SeriesDescription", "Einwilligung"])
 def test_name_of_the_consent_column_makes_no_difference(read, column, strict):
     options = {"header": f"file,label,patient,{column}", "consent": {column: "yes"}, "classes": CASES}
