@@ -38,6 +38,7 @@ class Refusals:
         self._listed = set[ImageRef]()
         self._excluded = defaultdict[int, dict[ImageRef, list[int]]](dict)  # by refusal: images, with their rows
         self._filtered_patients: Mapping[int, set[Path]] = {}
+        self._anonymous_objections = list[int]()
 
     def add(self, row_number: int, target: RowTarget, frame_cell: str) -> None:
         """Add a refusal. It covers whole files, unless it names one file and a valid frame."""
@@ -50,6 +51,7 @@ class Refusals:
         for number, files in patients.files_by_row(self._judged.objections).items():
             self.add(number, RowTarget([(file, 0) for file in files], is_group=True), "")
         self._filtered_patients = patients.files_by_row(filter(self._fails_filter, self._judged.broken_rules))
+        self._anonymous_objections = patients.find_anonymous(self._judged.objections)
 
     def rows_against(self, record: ImageRecord) -> list[int]:
         """Return the row numbers of the refusals that cover a record's image, or a part of it."""
@@ -93,6 +95,7 @@ class Refusals:
         for note in notes:
             add_note(note)
         self._warn_of_both_answers(add_note)
+        self._warn_of_anonymous_objections(add_note)
 
     def _require_plausible(self, location: str, objections: Iterable[int]) -> None:
         total = len(self._listed) + len(self._judged.objections)  # each objection stands for an image of its own
@@ -113,6 +116,12 @@ class Refusals:
             rows = format_rows([f"row {number}" for number in numbers])
             text = f"{subject} data.filter on {self._columns(numbers)} ({rows}), but their other images are used."
             add_note(WarningNote(f"{text} {MOVE_FILTER}"))
+
+    def _warn_of_anonymous_objections(self, add_note: AddNote) -> None:
+        if rows := [f"row {number}" for number in self._anonymous_objections]:
+            text = f"A refusal without a patient ID excludes only the images that it names: {format_rows(rows)}."
+            advice = "If the patient has others, give all their rows one ID in a column patient (see data.columns)."
+            add_note(WarningNote(f"{text} {advice}"))
 
     def _fails_filter(self, number: int) -> bool:
         return self._judged.broken_rules[number].setting == FILTER

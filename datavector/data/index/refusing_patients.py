@@ -112,6 +112,12 @@ class RefusingPatients:
             files[first_rows[key]] |= self._files_by_key[key]
         return files
 
+    def find_anonymous(self, numbers: Set[int]) -> list[int]:
+        """Return those of the refusals that have no patient, although accepted files have some."""
+        if not self._files_by_key:
+            return []
+        return [row.number for row in self._rows if row.number in numbers and not self._keys(row)]
+
     def require_known(self, location: str, objections: Set[int]) -> None:
         """Raise UnreadableData if the patient of an objection cannot be told."""
         problems = defaultdict[Problem, list[int]](list)

@@ -173,6 +173,17 @@ def test_without_ids_consent_is_read_for_each_image(read):
     dataset = read("a.png,x,yes", "b.png,x,no", header="file,label,consent", others="{}.png,y,yes")
     assert kept(dataset) == "a"
     assert "for each image, as there are no patient IDs" in dataset.consent
+    assert not warnings(dataset)
+
+
+@pytest.mark.parametrize(
+    ("column", "rows"), [("patient", "a.png,x,P1,yes b.png,x,,no"), ("MRN", "patient1,x,7,yes patient2,x,7,no")]
+)
+def test_objection_without_an_id_warns_if_other_images_have_one(read, column, rows):
+    dataset = read(*rows.split(), header=f"file,label,{column},consent")
+    (warning,) = warnings(dataset)
+    assert kept(dataset) == "a"
+    assert all(words in warning for words in ("without a patient ID", "row 3"))
 
 
 @also_for_guests
