@@ -9,12 +9,8 @@ from pathlib import Path
 from agent.runtime import Agent
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
-from datavector.errors import (
-    DataVectorError,
-)
-from datavector.release import (
-    local_model_path,
-)
+from datavector.errors import DataVectorError
+from datavector.release import local_model_path
 from datavector.release.inference.prevalence import Prevalence
 from datavector.release.lineage import read_description
 

@@ -14,14 +14,8 @@ from agent.releases.fetched import register_release, versions_in
 from agent.releases.revocation import ask_what_has_ended
 from agent.runtime import open_agent
 from agent.settings import AgentSettings
-from datavector.errors import (
-    NotFound,
-    ReleaseError,
-    UsageError,
-)
-from datavector.release import (
-    DESCRIPTION_FILE,
-)
+from datavector.errors import NotFound, ReleaseError, UsageError
+from datavector.release import DESCRIPTION_FILE
 from datavector.release.checksums import compare_checksums
 from datavector.utils.console import print_line
 

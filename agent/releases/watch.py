@@ -23,19 +23,8 @@ from agent.runtime import Agent, connect, open_agent, require_connection
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from agent.transport.client import Client, safe_join
-from datavector.errors import (
-    CertificateError,
-    DataVectorError,
-    Denied,
-    Interrupted,
-    NotReady,
-    TryAgain,
-    UsageError,
-)
-from datavector.release import (
-    CURRENT_LINK,
-    local_model_path,
-)
+from datavector.errors import CertificateError, DataVectorError, Denied, Interrupted, NotReady, TryAgain, UsageError
+from datavector.release import CURRENT_LINK, local_model_path
 from datavector.release.personalised import SIGNER_FILE
 from datavector.utils.fs import claim_folder, replace_symlink
 from datavector.utils.log import configure_logging
