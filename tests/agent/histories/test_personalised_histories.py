@@ -102,9 +102,11 @@ class PersonalisedHistory(History):
 
     def _withdraw(self):
         self.withdrawals += 1
+        self.archive.additions += 1  # for the witness, which wants a reason for a new vector
         self.events_until_rejoin = self.random.randint(1, 5)
-        for labels in self.folder.root.glob(f"*.*/{LABELS_FILE}"):
-            os.utime(labels, (0, 0))  # a later fit can give an equal model
+        for labels in self.folder.root.glob(f"*/{LABELS_FILE}"):
+            if is_personalised(labels.parent.name.removesuffix(".partial")):
+                os.utime(labels, (0, 0))  # a later fit can give an equal model
         self.state.ledger.decide(EntryKind.WITHDRAWAL)
         if self._choose("the command goes on", "the command is killed") == "the command goes on":
             end_models(self.state)
@@ -116,7 +118,7 @@ class PersonalisedHistory(History):
         if self.trains:  # a withdrawn vector is not accepted again, so the agent is restarted with another seed
             training = self.settings.training.model_copy(update={"seed": 100 * self.withdrawals})
             self.settings = self.settings.model_copy(update={"training": training})
-            self.archive.additions += 1  # for the witness, which wants a reason for a new vector
+            self.archive.additions += 1
 
     def run_agent(self, sleep):
         settings = self.settings

@@ -139,7 +139,9 @@ class Witness:
         assert not (has_training and changes == self._changes_at_roster), "a vector is replaced for no reason"
         self._first_training = None
         # An edit can end a training whose new images must wait by now. They leave the roster, so their work goes too.
-        postpones_images = bool(review.relabelled) and listed.records == review.history.last_samples(review.current)
+        has_other_seed = review.roster.settings not in ("", guard.vector_settings_digest(consent_guard._settings))
+        is_edit = bool(review.relabelled) or has_other_seed
+        postpones_images = is_edit and listed.records == review.history.last_samples(review.current)
         self._changes_at_check -= postpones_images
         draw_up(consent_guard, review, listed, assigned)
         self._changes_at_check += postpones_images
