@@ -206,7 +206,13 @@ class Comparison:
         """The accuracy of all models, with and without prevalence adjustment."""
         logits = {name: self.model_logits(name) for name in self.logits}
         return AdjustedAccuracy.compute(
-            self._labels, self.patients, self.classes, logits, self.prevalence, self._is_trained(), self.odds_factors
+            self._labels,
+            self.patients,
+            self.classes,
+            logits,
+            self.prevalence,
+            self._held_out.own_classes,
+            self.odds_factors,
         )
 
     @cached_property
@@ -382,7 +388,7 @@ class Comparison:
 
     def untrained_classes(self) -> list[str]:
         """List the classes or findings that the local model was not trained on."""
-        is_trained = self._is_trained()[self.classes.output_slice]
+        is_trained = self._held_out.own_classes[self.classes.output_slice]
         return [label for label, trained in zip(self.classes.output_names, is_trained, strict=True) if not trained]
 
     def subgroups(self) -> list[tuple[str, int, Estimate | None, int]]:
@@ -567,21 +573,16 @@ class Comparison:
             is_labelled = patients.labels // softmax_size == index // softmax_size
             yield self.classes[index], patients.labels[is_labelled] == index, probabilities[is_labelled, index]
 
-    def _is_trained(self) -> NDArray[np.bool_]:
-        """Per class, whether the local model was trained on it; all True if that is unknown."""
-        is_trained = self._held_out.is_trained
-        return is_trained if is_trained.any() else np.ones_like(is_trained)
-
     def model_logits(self, name: str) -> FloatArray:
         """Return a model's logits, for the local model with its untrained classes masked."""
         return self._mask_untrained(self.logits[name]) if name == OWN_MODEL else self.logits[name]
 
     def _mask_untrained(self, logits: FloatArray) -> FloatArray:
-        return np.where(self._is_trained(), logits, MASKED_LOGIT)
+        return np.where(self._held_out.own_classes, logits, MASKED_LOGIT)
 
     def _restrict_to_trained(self) -> Comparison:
         """Restrict the labels, and the predictions of release and local model, to the local model's classes."""
-        labels = torch.from_numpy(keep_classes(self._labels, self._is_trained()))
+        labels = torch.from_numpy(keep_classes(self._labels, self._held_out.own_classes))
         logits = {name: self._mask_untrained(self.logits[name]) for name in (RELEASE, OWN_MODEL)}
         return replace(self, images=replace(self.images, labels=labels), logits=logits)
 

@@ -65,6 +65,11 @@ class HeldOut:
     suppressed: Collection[str] = ()
 
     @property
+    def own_classes(self) -> Mask:
+        """Per class, whether the own model may predict it. Older agents have announced no counts, so then all."""
+        return self.is_trained if self.is_trained.any() else np.ones_like(self.is_trained)
+
+    @property
     def is_averaged(self) -> Mask:
         """Per class, whether both models have learnt it, so that it can get the mean of their logits."""
         is_shared = self.is_trained & [label not in self.suppressed for label in self.classes]

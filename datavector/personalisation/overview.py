@@ -60,8 +60,7 @@ class Overview:
         models = dict(servable)
         is_shared = np.ones_like(test.is_trained)
         if test.own_logits is not None:
-            if test.is_trained.any():  # older agents have announced no class counts
-                is_shared = test.is_trained
+            is_shared = test.own_classes
             models = {OWN_MODEL: Predictions(np.where(is_shared, test.own_logits, MASKED_LOGIT)), **models}
         return cls(test, PairedTest(test.classes, test.labels, test.patients, is_shared), models)
 
