@@ -3,6 +3,7 @@
 import json
 import shutil
 from contextlib import suppress
+from datetime import timedelta
 from math import inf
 
 import pytest
@@ -15,7 +16,7 @@ from aggregator.control.planning.input_status import mark_quarantined
 from aggregator.pipeline.head_refit import MergedModel
 from aggregator.pipeline.screening import StatisticsRule
 from aggregator.resources.common import utc_now
-from aggregator.store.backup_layout import format_backup_time
+from aggregator.store.backup_layout import BACKUP_NAME_FORMAT, format_backup_time
 from aggregator.store.inbox import View
 from aggregator.store.updates import UpdateRecords
 from datavector.commands.main import command_line
@@ -136,7 +137,9 @@ def test_withdrawal_erases_results_also_in_backups_and_spares_those_after_a_rejo
     before = consortium.evaluation
     consortium.connect(consortium.west)
     run_command("backup", "--store", store.root, "--to", tmp_path / "backup")
-    (older,) = (tmp_path / "backup/copies").iterdir()
+    (manifest,) = (tmp_path / "backup/copies").iterdir()
+    # A backup is named by its second, so the next one could otherwise replace this one.
+    older = manifest.rename(manifest.with_stem(f"{utc_now() - timedelta(minutes=1):{BACKUP_NAME_FORMAT}}"))
     assert consortium.withdraw_west().results == [consortium.name]
     assert (consortium.evaluation, store.evaluators(consortium.name)) == (before, {"north", "south"})
 
