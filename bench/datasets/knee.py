@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from dataclasses import replace
 
 from bench.datasets.dataset import MANIFEST, Dataset, Manifests, Sample
 from bench.datasets.repository import Repository, RepositoryFile, Source
-from bench.datasets.splits import label_skew_split, shuffled
+from bench.datasets.splits import label_skew_split, shuffled, stratified_split
 
 CASE_MANIFEST = "cases.csv"
 PATIENTS_BY_SPLIT = {"train": 1100, "val": 80, "test": 400}
@@ -59,6 +60,16 @@ def select(repository: Repository) -> Manifests:
     return {MANIFEST: images, CASE_MANIFEST: cases}
 
 
+def select_for_sixteen(repository: Repository) -> Manifests:
+    """Select the same images, and split each hospital's patients at random into four hospitals, such as north-1."""
+    images = select(repository)[MANIFEST]
+    hospitals = {image.row["patient"]: image.row["hospital"] for image in images if image.row["hospital"]}
+    quarters = stratified_split(hospitals, dict.fromkeys("1234", 1), "sixteen hospitals")
+    names = {patient: f"{hospital}-{quarters[patient]}" for patient, hospital in hospitals.items()}
+    rows = [{**image.row, "hospital": names.get(image.row["patient"], "")} for image in images]
+    return {MANIFEST: [Sample(image.original, row) for image, row in zip(images, rows, strict=True)]}
+
+
 def _grade(file: RepositoryFile) -> str:
     return f"kl{file.path.parent.name}"
 
@@ -70,4 +81,10 @@ KNEE = Dataset(
     mode="L",
     longest_side=224,
     credits=CREDITS,
+)
+KNEE_16 = replace(
+    KNEE,
+    name="knee-16",
+    select=select_for_sixteen,
+    credits=f"{CREDITS}- **In this set,** each hospital is split into four, and there is no `cases.csv`.\n",
 )

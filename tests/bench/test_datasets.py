@@ -137,6 +137,7 @@ def mirrors(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mirrors]:
                 commit(folder / source.name, {next(iter(files)): b"changed later"})
             patch.setitem(DATASETS, name, replace(dataset, sources=sources))
         patch.setitem(DATASETS, "skin-sites-224", replace(skin.SKIN_224, sources=DATASETS["skin-sites"].sources))
+        patch.setitem(DATASETS, "knee-16", replace(knee.KNEE_16, sources=DATASETS["knee"].sources))
         patch.setitem(knee.PATIENTS_BY_SPLIT, "train", 15)
         patch.setattr(repository, "FILES_PER_FETCH", 20)
         yield Mirrors(folder)
@@ -177,6 +178,13 @@ def test_knee_images_have_the_pixels_and_grade_of_their_source(data: Path):
         assert np.abs(np.asarray(Image.open(data / "knee" / row["file"])) - original).mean() < 10
 
 
+def test_sixteen_knee_hospitals_are_quarters_of_the_four(data: Path):
+    quartered = read_rows(data / "knee-16/manifest.csv")
+    joined = [row | {"hospital": row["hospital"].rpartition("-")[0]} for row in quartered]
+    assert joined == read_rows(data / "knee/manifest.csv")
+    assert {row["hospital"].rpartition("-")[2] for row in quartered} == {"", "1", "2", "3", "4"}
+
+
 def test_knee_case_has_both_knees_and_the_worse_grade(data: Path):
     cases = list(ImageDataset.read(data / "knee/cases.csv", ManifestOptions(classes=Classes((), max_images=2))))
     assert len(cases) == 22
@@ -213,7 +221,7 @@ def test_chest_keeps_eight_findings_and_eight_images_of_one_detector(data: Path)
     assert [row["hospital"] for row in rows if row["split"] == "test"] == ["detector-139"]
 
 
-@pytest.mark.parametrize("name", ["knee", "skin-sites", "chest"])
+@pytest.mark.parametrize("name", ["knee", "knee-16", "skin-sites", "chest"])
 def test_patient_is_in_one_split_and_one_hospital(data: Path, name: str):
     rows = read_rows(data / name / "manifest.csv")
     assignments = {(row["patient"], row["split"], row["hospital"]) for row in rows}

@@ -105,3 +105,17 @@ def test_hospital_without_an_own_model_is_not_scored_as_guessing():
     north = ModelLogits("north alone", RowKind.ALONE, np.eye(2)[labels], "north")
     column = accuracy.score_on_all_patients(recorded.Recording(test, {north.model: north}))
     assert column.keys() == {accuracy.BEST_ALONE}
+
+
+def test_data_set_with_the_same_test_images_is_subtracted(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(recorded, "RESULTS", tmp_path / "results")
+    rows = [f"{index}.png,{'ab'[index % 2]},test," for index in range(40)]
+    for name, confidence in (("perfect", 0.9), ("guessing", 0.5)):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "manifest.csv").write_text("\n".join(["file,label,split,hospital", *rows]))
+        by_image = {f"{index}.png": np.roll([confidence, 1 - confidence], index % 2) for index in range(40)}
+        recorded.write_probabilities(recorded.RESULTS / name / RECIPE, merged_name(1), "ab", by_image)
+    arguments = [tmp_path / "perfect", "--recipe", RECIPE, "--against-data", tmp_path / "guessing"]
+    monkeypatch.setattr(sys, "argv", ["bench", *map(str, arguments)])
+    accuracy.main()
+    assert "+50.0" in capsys.readouterr().out.partition("Minus guessing")[2]
