@@ -288,10 +288,17 @@ def _find_refusing_patients(
     """
     columns = sheet.columns
     name_column = columns["file"] or columns["study"]
-    rows = [
-        RefusingRow(number, stated[number], cell_text(row, name_column), cell_text(row, columns["case"]), target)
-        for (number, row), target in zip(sheet.rows.refused, targets, strict=True)
-    ]
+    subjects = {
+        number: (cell_text(row, name_column), cell_text(row, columns["case"])) for number, row in sheet.rows.all
+    }
+    ids_by_subject = defaultdict[tuple[str, str], set[str]](set)
+    for number, (name, study) in subjects.items():
+        if name:
+            ids_by_subject[name, study].add(stated[number])
+    rows = []
+    for (number, _), target in zip(sheet.rows.refused, targets, strict=True):
+        other_ids = set() if stated[number] else ids_by_subject[subjects[number]]
+        rows.append(RefusingRow(number, stated[number], *subjects[number], target, other_ids))
     patients = RefusingPatients(accepted, rows)
     patients.require_known(sheet.location, sheet.rows.objections)
     return patients

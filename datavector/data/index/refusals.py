@@ -77,7 +77,7 @@ class Refusals:
         objections = self._excluded.keys() & self._judged.objections
         filtered = {*filter(self._fails_filter, self._excluded)}
         unanswered = self._excluded.keys() - objections - filtered
-        self._require_plausible(location, objections)
+        self._require_plausible(location)
         notes = []
         if objections:
             notes.append(self._describe(objections, "the patient refuses consent in another row"))
@@ -96,11 +96,14 @@ class Refusals:
             add_note(note)
         self._warn_of_both_answers(add_note)
         self._warn_of_anonymous_objections(add_note)
+        self._note_unmatched_objections(add_note)
 
-    def _require_plausible(self, location: str, objections: Iterable[int]) -> None:
-        total = len(self._listed) + len(self._judged.objections)  # each objection stands for an image of its own
-        for number in sorted(objections):
-            count = len(self._excluded[number])
+    def _require_plausible(self, location: str) -> None:
+        heirs = self._judged.heirs
+        # Each objection, and each row that would have inherited its yes, stands for an image of its own.
+        total = len(self._listed) + len(self._judged.objections) + sum(heirs.values())
+        for number in sorted(self._judged.objections):
+            count = len(self._excluded.get(number, ())) + heirs.get(number, 0)
             if count > MAX_OBJECTION_FRACTION * total:
                 raise DataError(
                     f"{location}, row {number}: this refusal would exclude {format_count(count, 'image')} of other "
@@ -122,6 +125,13 @@ class Refusals:
             text = f"A refusal without a patient ID excludes only the images that it names: {format_rows(rows)}."
             advice = "If the patient has others, give all their rows one ID in a column patient (see data.columns)."
             add_note(WarningNote(f"{text} {advice}"))
+
+    def _note_unmatched_objections(self, add_note: AddNote) -> None:
+        """This is no warning, as the images of a patient who refuses are often not exported at all."""
+        heirs = self._judged.heirs
+        if rows := [f"row {number}" for number in sorted(heirs) if not heirs[number] and number not in self._excluded]:
+            text = f"A refusal without a file excludes no further image: {format_rows(rows)}."
+            add_note(f"{text} If the patient has images, check the ID.")
 
     def _fails_filter(self, number: int) -> bool:
         return self._judged.broken_rules[number].setting == FILTER

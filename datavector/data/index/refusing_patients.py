@@ -37,13 +37,19 @@ class AcceptedFile(NamedTuple):
 
 
 class RefusingRow(NamedTuple):
-    """What a refusal says of its patient. `name` is its cell for the file or study; any cell may be empty."""
+    """What a refusal says of its patient. Any cell may be empty.
+
+    Attributes:
+        name: its cell for the file or study.
+        other_ids: if it has no patient, those of all rows with its name and study, selected or not.
+    """
 
     number: int
     patient: str
     name: str
     study: str
     target: RowTarget
+    other_ids: Set[str] = frozenset()
 
 
 def spelling_keys(patient: str) -> set[str]:
@@ -89,15 +95,16 @@ class RefusingPatients:
                 for study in {"", header.study, header.accession} if header else {""}:
                     self._refused_files[name, study].append(path)
 
-        # 3. Index the accepted files. As in the split, one without a patient shares that of files with its header's ID.
-        self._listed_keys = defaultdict[object, set[str]](set)  # by file, and by the keys of its header
-        for path, patient, _ in accepted:
-            for link in (path, *self._header_keys(path)) if patient and must_infer else ():
+        # 3. Index the accepted files. As in the split, one without a patient shares that of files with its header's ID,
+        # or else that of its case.
+        self._listed_keys = defaultdict[object, set[str]](set)  # by file, by the keys of its header, and by its case
+        for path, patient, study in accepted:
+            for link in (path, *self._header_keys(path), *_case_keys(study)) if patient and must_infer else ():
                 self._listed_keys[link] |= spelling_keys(patient)
         self._files_by_key = defaultdict[str, set[Path]](set)
         for path, patient, study in accepted:
             keys = spelling_keys(patient) or self._inferred_keys(path)
-            for key in keys or _case_keys(study):
+            for key in keys or self._with_listed_keys(_case_keys(study)):
                 self._files_by_key[key].add(path)
 
     def files_by_row(self, numbers: Iterable[int]) -> Mapping[int, set[Path]]:
@@ -137,7 +144,8 @@ class RefusingPatients:
         return bool(row.name) and (is_legible or not self._has_ids_from_headers)
 
     def _keys(self, row: RefusingRow) -> set[str]:
-        keys = spelling_keys(row.patient).union(*map(spelling_keys, PATIENT_FOLDER.findall(row.name)))
+        ids = (*row.other_ids, *PATIENT_FOLDER.findall(row.name))
+        keys = spelling_keys(row.patient).union(*map(spelling_keys, ids))
         keys |= _case_keys(row.study)
         for path in self._files_of_study(row):
             if not row.patient:
@@ -154,8 +162,10 @@ class RefusingPatients:
         return next(filter(None, candidates), ())
 
     def _inferred_keys(self, path: Path) -> set[str]:
-        keys = self._header_keys(path)
-        return keys.union(*(self._listed_keys.get(link, ()) for link in (path, *keys)))
+        return self._with_listed_keys(self._header_keys(path)).union(self._listed_keys.get(path, ()))
+
+    def _with_listed_keys(self, keys: set[str]) -> set[str]:
+        return keys.union(*(self._listed_keys.get(key, ()) for key in keys))
 
     def _header_keys(self, path: Path) -> set[str]:
         """The hashed ID, as `check --write-manifest` writes it, and the PatientID itself."""

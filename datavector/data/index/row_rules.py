@@ -11,6 +11,7 @@ The last two are *refusals*, and the last is an *objection*. Next, `refusals` an
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from functools import cached_property
@@ -62,6 +63,7 @@ class JudgedRows(NamedTuple):
         patient_rows: those that list no image, and only hold a patient's consent, as in an export of REDCap.
         objections: the numbers of the refusals that exclude a patient.
         broken_rules: by the number of each refusal, a rule that it fails.
+        heirs: by the number of each objection that lists no image, how many rows would have inherited its yes.
     """
 
     all: NumberedRows
@@ -70,6 +72,7 @@ class JudgedRows(NamedTuple):
     patient_rows: NumberedRows
     objections: Set[int]
     broken_rules: Mapping[int, Rule]
+    heirs: Mapping[int, int]
 
 
 def column_rules(options: ManifestOptions, header: Sequence[str] = ()) -> list[Rule]:
@@ -136,7 +139,10 @@ def judge_rows(
         accepted = _leave_out(location, accepted, failing.keys(), rule, add_note)
     refused = [(number, row) for number, row in rows if number in broken_rules]
     consents = [(number, row) for number, row in patient_rows.items() if number not in broken_rules]
-    return JudgedRows(rows, accepted, refused, consents, objections, broken_rules)
+    unanswered = Counter(cell_text(row, columns["group"]) for number, row in refused if number not in objections)
+    objectors = {number: cell_text(patient_rows[number], columns["group"]) for number in objections & {*patient_rows}}
+    heirs = {number: unanswered[patient] for number, patient in objectors.items()}
+    return JudgedRows(rows, accepted, refused, consents, objections, broken_rules, heirs)
 
 
 def _is_patient_row(row: Row, columns: Mapping[str, str]) -> bool:

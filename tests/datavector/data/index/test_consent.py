@@ -221,3 +221,25 @@ def test_selected_series_do_not_widen_those_of_a_filter():
     assert (series("T1|T2"), series("T1|T2", SeriesDescription="t2|DWI")) == ("T1|T2", "T2")
     with pytest.raises(DataError, match="different series"):
         series("T1", SeriesDescription="T2")
+
+
+def test_refusal_without_an_id_takes_the_patient_of_an_unselected_row_for_its_file(read):
+    rows = "a.png,x,P1,yes,PA", "b.png,x,P1,yes,LL", "b.png,x,,no,LL", "c.png,x,P2,yes,PA"
+    dataset = read(*rows, header=f"{HEADER},view", others="{0}.png,y,{0},yes,PA", select={"view": "PA"})
+    assert kept(dataset) == "c"
+
+
+def test_objection_excludes_the_images_without_an_id_in_the_patients_case(read):
+    rows = "a.png,x,P1,yes,S1", "b.png,x,,yes,S1", "c.png,x,P1,no,S2"
+    assert kept(read(*rows, header=f"{HEADER},study", others="{0}.png,y,{0},yes,{0}", classes=CASES)) == ""
+
+
+def test_rows_that_would_inherit_a_yes_count_towards_the_fifth(read):
+    with pytest.raises(DataError, match=r"row 2: .* 5 images .*over a fifth"):
+        read(",,unknown,no", *(f"{file},x,unknown," for file in FILES))
+
+
+def test_refusal_without_a_file_that_matches_nobody_is_named(read):
+    dataset = read(",,Q1,no", ",,P2,no", ",,P3,no", "a.png,x,P1,yes", "b.png,x,P2,yes", "c.png,x,P3,")
+    assert kept(dataset) == "a"
+    assert any("excludes no further image: row 2." in note for note in dataset.notes)
