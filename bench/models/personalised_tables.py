@@ -16,7 +16,7 @@ from bench.common.tables import print_table
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.evaluation.decisions import DecisionCounts, decide
 from datavector.evaluation.patient_counts import softmax
-from datavector.personalisation.choice import Choice, HeldOut, prefers_local_detector
+from datavector.personalisation.choice import Choice, HeldOut
 from datavector.personalisation.cross_validation import (
     POSITIVE_TO_INDETERMINATE,
     CrossValidation,
@@ -53,10 +53,10 @@ class Comparison:
 
     @cached_property
     def personalised_at_home(self) -> FloatArray:
-        """The cross-validated logits of each sample, from its hospital's personalised model."""
+        """The logits of each sample, from its hospital's personalised model."""
         logits = self.release_logits.copy()
         for name, test in self.tests.items():
-            logits[self.samples.is_at(name)] = CrossValidation.run(test).logits
+            logits[self.samples.is_at(name)] = Choice.fit(test).logits(test)
         return logits
 
     def print_tables(self) -> None:
@@ -101,7 +101,7 @@ class Comparison:
         transitions = defaultdict[tuple[str, str], Counter[Transition]](Counter)
         local_folds = Counter[tuple[str, str]]()
         for name, fitted_on, fold in self._folds():
-            choice = Choice.fit_with_detector(fitted_on, has_local_detector=prefers_local_detector(self.tests[name]))
+            choice = Choice.fit(self.tests[name]).with_thresholds_from(fitted_on)
             for label, transition in find_transitions(fold, choice):
                 transitions[name, label][transition] += 1
             for label, chosen in choice.thresholds.items():

@@ -127,13 +127,11 @@ class Choice:
 
     @classmethod
     def fit(cls, test: HeldOut) -> Choice:
-        return cls.fit_with_detector(test, has_local_detector=prefers_local_detector(test))
+        choice = cls(choose_scores(test), prefers_local_detector(test))
+        return replace(choice, odds_factors=_choose_odds_factors(test, choice)).with_thresholds_from(test)
 
-    @classmethod
-    def fit_with_detector(cls, test: HeldOut, *, has_local_detector: bool) -> Choice:
-        choice = cls(choose_scores(test), has_local_detector)
-        choice = replace(choice, odds_factors=_choose_odds_factors(test, choice))
-        return replace(choice, thresholds=_choose_all_thresholds(test, choice))
+    def with_thresholds_from(self, test: HeldOut) -> Choice:
+        return replace(self, thresholds=_choose_all_thresholds(test, self))
 
     @property
     def threshold_values(self) -> dict[str, dict[str, float]]:

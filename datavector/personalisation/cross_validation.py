@@ -1,4 +1,4 @@
-"""Evaluates a personalised model on the test split that it is chosen on: each patient by a choice made without them."""
+"""Evaluates a personalised model on the test split that it is chosen on: each patient by the others' thresholds."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from datavector.artifacts.safetensors_io import FloatArray
 from datavector.evaluation.decisions import ClassDecisions, DecisionCounts, decide
 from datavector.evaluation.paired import number_patients
 from datavector.evaluation.patient_counts import PatientIndex, softmax
-from datavector.personalisation.choice import Choice, HeldOut, Mask, prefers_local_detector
+from datavector.personalisation.choice import Choice, HeldOut, Mask
 
 FOLDS = 10
 
@@ -68,10 +68,13 @@ class DecisionChange(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class CrossValidation:
-    """The out-of-fold results of a personalised model.
+    """The results of a personalised model, with out-of-fold decisions.
+
+    Every fold has the scores and the detector of the served model. Folds that chose their own would describe a mixture
+    that nobody serves, and the report's advice could contradict that of `evaluate`.
 
     Attributes:
-        refused: per sample; None without a detector. This is what the served model refuses, in every fold.
+        refused: per sample; None without a detector.
         changes: for the classes that have thresholds.
     """
 
@@ -81,18 +84,14 @@ class CrossValidation:
 
     @classmethod
     def run(cls, test: HeldOut) -> CrossValidation:
-        logits = np.empty_like(test.release_logits)
-        has_local_detector = prefers_local_detector(test)
-        refused = test.local_refuses if has_local_detector else test.release_refuses
+        served = Choice.fit(test)
         transitions = defaultdict[str, Counter[Transition]](Counter)
         for is_held in split_into_folds(test):
-            choice = Choice.fit_with_detector(test.subset(~is_held), has_local_detector=has_local_detector)
-            fold = test.subset(is_held)
-            logits[is_held] = choice.logits(fold)
-            for label, transition in find_transitions(fold, choice):
+            choice = served.with_thresholds_from(test.subset(~is_held))
+            for label, transition in find_transitions(test.subset(is_held), choice):
                 transitions[label][transition] += 1
         changes = [DecisionChange(label, transitions[label]) for label in test.classes if label in transitions]
-        return cls(logits, refused, changes)
+        return cls(served.logits(test), served.refuses(test), changes)
 
 
 def split_into_folds(test: HeldOut) -> Iterator[Mask]:

@@ -1,4 +1,4 @@
-"""Each hospital's personalised model on its own test patients, with the agent's choice of scores cross-validated."""
+"""Each hospital's personalised model on its own test patients, with the scores that its agent would choose."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ import numpy as np
 
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, PatientEvaluation, evaluate_logits
-from datavector.personalisation.choice import HeldOut, find_trained_classes
-from datavector.personalisation.cross_validation import CrossValidation
+from datavector.personalisation.choice import Choice, HeldOut, find_trained_classes
 from datavector.release.graph.ensemble import holds_two_networks
 from datavector.release.lineage import has_provisional_head, read_description
 from datavector.release.pooled_results import add_hospital_results, evaluate_reference_set
@@ -45,7 +44,7 @@ def personalised_logits(federation: Federation, generation: Generation) -> Float
         )
     for name, test in with_pooled_thresholds(tests).items():
         if not test.why_unusable():
-            logits[evaluator.test_indices(name)] = CrossValidation.run(test).logits
+            logits[evaluator.test_indices(name)] = Choice.fit(test).logits(test)
     return logits
 
 

@@ -181,6 +181,16 @@ def test_cross_validation_keeps_patients_whole_and_does_not_flatter_thresholds()
     assert out_of_fold > in_sample
 
 
+@pytest.mark.parametrize("seed", range(6))
+def test_report_has_the_scores_of_the_served_model_even_if_folds_would_choose_others(seed):
+    random = np.random.default_rng(seed)
+    labels = np.arange(150) % 3
+    release = (2 * np.eye(3)[labels] + random.normal(size=(150, 3))).astype(np.float32)
+    weak = (np.eye(3)[labels] + 1.2 * random.normal(size=(150, 3))).astype(np.float32)
+    test = HeldOut(Classes("abc"), labels, [*map(str, range(150))], release, weak, np.ones(3, bool))
+    assert np.array_equal(CrossValidation.run(test).logits, Choice.fit(test).logits(test))
+
+
 def test_refused_patients_are_counted_as_such():
     change = CrossValidation.run(replace(held_out(), release_refuses=np.arange(300) < 30)).changes[0]
     assert [(side.refused, side.total) for side in change.after[1:]] == [(10, 100), (20, 200)]
