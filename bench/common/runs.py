@@ -19,8 +19,9 @@ from bench.common.cli import create_training_parser
 from bench.common.consortia import CONSORTIA, Consortium
 from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel
 from datavector.artifacts.local_layers import local_layers_path
+from datavector.backbones.create_base import NetworkOptions
 from datavector.backbones.dinov2 import CPU_INPUT_PIXELS, DINOV2_CONFIGS
-from datavector.backbones.factory import DEFAULT, NetworkOptions
+from datavector.backbones.factory import DEFAULT
 from datavector.data import DecodedImages, ImageDataset, ImageRecord
 from datavector.data.index.manifest import write_manifest
 from datavector.simulation.evaluator import Evaluator

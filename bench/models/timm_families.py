@@ -17,7 +17,8 @@ import torch
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.timm_spec import TIMM_PREFIX, ModelArguments
 from datavector.artifacts.vector import write_vector
-from datavector.backbones.factory import build_model, create_base, load_weights
+from datavector.backbones.create_base import create_base
+from datavector.backbones.factory import build_model, load_weights
 from datavector.data import DecodedImages, ImageRecord
 from datavector.errors import DataVectorError
 from datavector.merge import MergeInput, merge_vectors

@@ -28,7 +28,8 @@ from bench.common.tables import print_table
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import full_fine_tuning_recipe
-from datavector.backbones.factory import build_model, create_base
+from datavector.backbones.create_base import create_base
+from datavector.backbones.factory import build_model
 from datavector.data import ImageDataset, ManifestOptions
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS
 from datavector.head.linear import LinearHead

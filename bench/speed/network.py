@@ -21,7 +21,8 @@ from torch.nn import functional
 from bench.common.resources import fastest_seconds, resident_mib
 from bench.common.tables import print_table
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
-from datavector.backbones.factory import build_model, create_base, preprocess
+from datavector.backbones.create_base import create_base
+from datavector.backbones.factory import build_model, preprocess
 from datavector.data import DecodedImages, ImageRecord
 from datavector.release.graph.onnx_graph import fill_graph
 from datavector.release.graph.onnx_session import open_model

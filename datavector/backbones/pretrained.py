@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -17,11 +16,10 @@ from datavector.artifacts.checkpoints import (
     load_checkpoint,
     split_key,
 )
+from datavector.backbones.efficientnet_lite import EFFICIENTNET_LITE0, needs_lite0_packages
 from datavector.backbones.hub import Snapshot, open_snapshot
 from datavector.errors import ArtifactError, BaseModelError
-from datavector.utils.extras import requires_extra
 
-EFFICIENTNET_LITE0 = "efficientnet_lite0"
 RANDOM_WEIGHTS = "random"  # the value of --weights that selects random initialisation
 DEFAULT_REPOSITORIES = {
     "dinov2_small": "facebook/dinov2-small@ed25f3a31f01632728cabb09d1542f84ab7b0056",
@@ -125,11 +123,6 @@ def with_folder_metadata(weights: PretrainedWeights) -> PretrainedWeights:
     mean, std = _read_normalisation(folder) or (None, None)
     licence = weights.origin.licence or _read_licence(folder / MODEL_CARD_FILE)
     return replace(weights, origin=Origin(weights.origin.source, licence), mean=mean, std=std)
-
-
-def needs_lite0_packages() -> AbstractContextManager[None]:
-    """Return a context in which a failed import names the extra that provides EfficientNet-Lite0."""
-    return requires_extra("efficientnet", f"{EFFICIENTNET_LITE0} needs packages that are not installed")
 
 
 def _with_key(name: str, key: str) -> str:

@@ -9,8 +9,9 @@ from pathlib import Path
 
 from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.dinov2 import CPU_INPUT_PIXELS, DINOV2_CONFIGS
+from datavector.backbones.efficientnet_lite import EFFICIENTNET_LITE0
 from datavector.backbones.factory import DEFAULT
-from datavector.backbones.pretrained import EFFICIENTNET_LITE0, find_weights
+from datavector.backbones.pretrained import find_weights
 from datavector.data.index.manifest import write_manifest
 from datavector.demo.options import DemoOptions
 from datavector.demo.sources import DemoImages

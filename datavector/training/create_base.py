@@ -13,7 +13,8 @@ from typing import Unpack
 import torch
 
 from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, WRITTEN_FORMATS, BaseModel
-from datavector.backbones.factory import NetworkOptions, build_model, create_base
+from datavector.backbones.create_base import NetworkOptions, create_base
+from datavector.backbones.factory import build_model
 from datavector.data import ManifestOptions, is_no_finding_label
 from datavector.data.index.class_list import read_classes
 from datavector.errors import UsageError

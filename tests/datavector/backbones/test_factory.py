@@ -9,10 +9,10 @@ from torch import nn
 from torchvision import models
 
 from datavector.artifacts.base_model import BaseModel
+from datavector.backbones.create_base import create_base
 from datavector.backbones.factory import (
     batchnorm_modules,
     build_model,
-    create_base,
     export_tensors,
     list_architectures,
     load_weights,

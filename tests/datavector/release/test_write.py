@@ -19,7 +19,7 @@ from PIL import ExifTags, Image
 from torch import nn
 
 from datavector.artifacts.base_model import BASE_GRAPH_FILE, BASE_WEIGHTS_FILE, BaseModel
-from datavector.backbones.factory import create_base
+from datavector.backbones.create_base import create_base
 from datavector.errors import ReleaseError
 from datavector.evaluation.patient_counts import EvaluationResults, PatientEvaluation
 from datavector.release import MODEL_FILE

@@ -12,7 +12,8 @@ from safetensors.torch import save_file
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.artifacts.training_recipe import LAST_BLOCKS_RECIPE
 from datavector.artifacts.vector import open_vector, write_vector
-from datavector.backbones.factory import build_model, create_base, load_weights
+from datavector.backbones.create_base import create_base
+from datavector.backbones.factory import build_model, load_weights
 from datavector.errors import Interrupted
 from datavector.merge import MergeInput, gram_matrix, merge_vectors
 from datavector.merge.apply_vector import write_local_weights

@@ -10,7 +10,8 @@ from timm.optim import param_groups_layer_decay
 from aggregator.control.planning.slot_table import last_generation
 from aggregator.resources.policy import MergePolicy
 from datavector.artifacts.vector import write_vector
-from datavector.backbones.factory import build_model, create_base, load_weights
+from datavector.backbones.create_base import create_base
+from datavector.backbones.factory import build_model, load_weights
 from datavector.data import DecodedImages
 from datavector.errors import Interrupted
 from datavector.labels import Classes, multilabel_classes
