@@ -22,10 +22,10 @@ from agent.data.splits import identify_for_history, split_for_training
 from agent.settings import Data
 from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import BaseModel, Input, InputOptions
-from datavector.backbones.create_base import create_base
 from datavector.backbones.dinov2 import DEFAULT_INPUT_PIXELS
 from datavector.backbones.factory import IMAGENET_MEAN, IMAGENET_STD
-from datavector.backbones.pretrained import RANDOM_WEIGHTS
+from datavector.base_creation.create_base import create_base
+from datavector.base_creation.pretrained import RANDOM_WEIGHTS
 from datavector.data import CheckResult, DataSummary, ImageDataset, ImageRecord, check_dataset, is_image_folder
 from datavector.data.checks.csv_report import require_writable_report_path, write_csv_report
 from datavector.data.checks.html_report import write_html_report

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from datavector.backbones.create_base import NetworkOptions
+from datavector.base_creation.create_base import NetworkOptions
 from datavector.data import ImageRecord, ManifestOptions
 from datavector.data.index.manifest import read_manifest
 from datavector.data.records import collect_classes

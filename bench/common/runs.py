@@ -19,9 +19,10 @@ from bench.common.cli import create_training_parser
 from bench.common.consortia import CONSORTIA, Consortium
 from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel
 from datavector.artifacts.local_layers import local_layers_path
-from datavector.backbones.create_base import NetworkOptions
 from datavector.backbones.dinov2 import CPU_INPUT_PIXELS, DINOV2_CONFIGS
 from datavector.backbones.factory import DEFAULT
+from datavector.base_creation.create_and_warm_start import create_and_warm_start
+from datavector.base_creation.create_base import NetworkOptions
 from datavector.data import DecodedImages, ImageDataset, ImageRecord
 from datavector.data.index.manifest import write_manifest
 from datavector.simulation.evaluator import Evaluator
@@ -29,7 +30,6 @@ from datavector.simulation.federation import Federation
 from datavector.simulation.inputs.hospital import Hospital
 from datavector.simulation.inputs.partition import Partition
 from datavector.simulation.options import PolicyOptions, load_agent_settings
-from datavector.training.create_base import create_and_warm_start
 from datavector.training.device import choose_device
 
 POLICY = PolicyOptions(name="bench")

@@ -17,13 +17,13 @@ import torch
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.timm_spec import TIMM_PREFIX, ModelArguments
 from datavector.artifacts.vector import write_vector
-from datavector.backbones.create_base import create_base
 from datavector.backbones.factory import build_model, load_weights
+from datavector.base_creation.create_base import create_base
+from datavector.base_creation.trace_base_model import write_graph
 from datavector.data import DecodedImages, ImageRecord
 from datavector.errors import DataVectorError
 from datavector.merge import MergeInput, merge_vectors
 from datavector.release.graph.onnx_graph import extract_features
-from datavector.release.graph.trace_base_model import write_graph
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train

@@ -19,8 +19,8 @@ from bench.common.cli import create_parser
 from bench.common.tables import print_table
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
+from datavector.base_creation.create_and_warm_start import create_and_warm_start
 from datavector.data import ImageDataset, ManifestOptions
-from datavector.training.create_base import create_and_warm_start
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 

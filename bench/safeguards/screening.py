@@ -28,8 +28,9 @@ from bench.common.tables import print_table
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import full_fine_tuning_recipe
-from datavector.backbones.create_base import create_base
 from datavector.backbones.factory import build_model
+from datavector.base_creation.create_base import create_base
+from datavector.base_creation.warm_start import HELD_OUT_FRACTION
 from datavector.data import ImageDataset, ManifestOptions
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS
 from datavector.head.linear import LinearHead
@@ -40,7 +41,6 @@ from datavector.release import MODEL_FILE
 from datavector.release.graph.onnx_graph import read_head_and_features
 from datavector.simulation.report.within_hospitals import StratifiedSamples
 from datavector.training.inference import run_inference
-from datavector.training.warm_start import HELD_OUT_FRACTION
 from datavector.utils.console import progress
 
 REFERENCE_IMAGES = 100

@@ -26,8 +26,8 @@ from agent.state_folder import StateFolder
 from bench.common.cli import create_parser
 from bench.common.tables import print_table
 from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.create_base import create_base
 from datavector.backbones.dinov2 import DINOV2_CONFIGS, Dinov2Config
+from datavector.base_creation.create_base import create_base
 from datavector.commands.main import command_line
 from datavector.data import ImageDataset, ManifestOptions
 from datavector.simulation.api import simulate

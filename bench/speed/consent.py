@@ -33,8 +33,8 @@ from bench.common.cli import create_parser
 from bench.common.tables import print_table
 from bench.speed.archive import ARCHITECTURE, CLASSES, SHAPE, SIZE
 from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.create_base import create_base
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
+from datavector.base_creation.create_base import create_base
 from datavector.config import load_settings
 from datavector.data import ImageDataset
 

@@ -29,9 +29,9 @@ from bench.common.resources import Usage, measure_command
 from bench.common.tables import print_table
 from bench.speed.network import BATCH_SIZE, CLASSES, random_images
 from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.create_base import create_base
 from datavector.backbones.dinov2 import CPU_INPUT_PIXELS
 from datavector.backbones.factory import build_model
+from datavector.base_creation.create_base import create_base
 from datavector.training.device import CPU
 from datavector.training.precision import training_dtype
 from datavector.training.settings import TrainSettings

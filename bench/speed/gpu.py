@@ -20,8 +20,8 @@ from bench.common.resources import fastest_seconds
 from bench.speed.network import BATCH_SIZE, CLASSES, export_model, print_columns, random_images
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.vector import write_vector
-from datavector.backbones.create_base import NetworkOptions, create_base
 from datavector.backbones.factory import build_model, preprocess
+from datavector.base_creation.create_base import NetworkOptions, create_base
 from datavector.data import DecodedImages
 from datavector.merge import MergeInput, merge_vectors
 from datavector.release.graph.onnx_session import Runtime, open_model

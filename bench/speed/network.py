@@ -21,12 +21,12 @@ from torch.nn import functional
 from bench.common.resources import fastest_seconds, resident_mib
 from bench.common.tables import print_table
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
-from datavector.backbones.create_base import create_base
 from datavector.backbones.factory import build_model, preprocess
+from datavector.base_creation.create_base import create_base
+from datavector.base_creation.trace_base_model import write_graph
 from datavector.data import DecodedImages, ImageRecord
 from datavector.release.graph.onnx_graph import fill_graph
 from datavector.release.graph.onnx_session import open_model
-from datavector.release.graph.trace_base_model import write_graph
 from datavector.training.inference import run_inference
 from datavector.training.precision import autocast, training_dtype
 from datavector.training.settings import TrainSettings

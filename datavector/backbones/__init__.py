@@ -1,1 +1,1 @@
-"""Network architectures and their pretrained weights."""
+"""Network architectures. `datavector.base_creation` finds and loads their pretrained weights."""

@@ -119,10 +119,10 @@ def base_create(
     """Create the base model that the aggregator distributes to every hospital."""
     from datavector.artifacts.base_model import BASE_GRAPH_FILE
     from datavector.artifacts.local_layers import describe_head_disclosure
+    from datavector.base_creation.create_and_warm_start import create_and_warm_start
     from datavector.data import ManifestOptions
     from datavector.labels import Classes
     from datavector.release.missing_decisions import forecast_missing_decisions
-    from datavector.training.create_base import create_and_warm_start
 
     if (output / BASE_GRAPH_FILE).is_file():
         raise UsageError(f"{output} holds a base model already", remedy="give another folder, or remove this one")
@@ -179,7 +179,7 @@ def base_graph(folder: Annotated[Path, typer.Argument(help="Folder of a base mod
     """Add graph.onnx, which merging requires, to a base model from an older version."""
     from datavector.artifacts.base_model import BaseModel
     from datavector.backbones.factory import build_model
-    from datavector.release.graph.trace_base_model import write_graph
+    from datavector.base_creation.trace_base_model import write_graph
 
     base = BaseModel.load(folder)
     typer.echo(write_graph(base, build_model(base)))

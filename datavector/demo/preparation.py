@@ -11,14 +11,14 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.dinov2 import CPU_INPUT_PIXELS, DINOV2_CONFIGS
 from datavector.backbones.efficientnet_lite import EFFICIENTNET_LITE0
 from datavector.backbones.factory import DEFAULT
-from datavector.backbones.pretrained import find_weights
+from datavector.base_creation.create_and_warm_start import create_and_warm_start
+from datavector.base_creation.pretrained import find_weights
 from datavector.data.index.manifest import write_manifest
 from datavector.demo.options import DemoOptions
 from datavector.demo.sources import DemoImages
 from datavector.demo.steps import print_detail
 from datavector.errors import BaseModelError
 from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital, issue_releases
-from datavector.training.create_base import create_and_warm_start
 
 SYNTHETIC_INPUT_PIXELS = 56  # DINOv2 then sees 16 patches instead of 256
 QUIET_SECONDS = 2

@@ -1,7 +1,7 @@
 """Releases: an ONNX model that takes raw images, with its provenance, evaluation and signature.
 
-`write` exports merged weights as a release, `verify` checks it and `inference` runs it. `graph.trace_base_model`
-converts a base model to ONNX, once, and is the only module that needs torch.
+`write` exports merged weights as a release, `verify` checks it and `inference` runs it. None of them needs torch:
+`datavector.base_creation` converts a base model to ONNX, once.
 
 A release is one folder. It is a valid entry of a Triton model repository, and can be packed into a container image for
 KServe (a "modelcar"). The constants below name its files.

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from agent.evaluation.evaluate import run_release
 from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.create_base import NetworkOptions
+from datavector.base_creation.create_base import NetworkOptions
 from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.errors import DataVectorError, UsageError
 from datavector.labels import Classes

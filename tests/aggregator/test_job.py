@@ -33,9 +33,9 @@ from datavector.artifacts.safetensors_io import TensorFile
 from datavector.artifacts.training_recipe import CNN_RECIPE
 from datavector.artifacts.vector import open_vector
 from datavector.backbones.factory import build_model
+from datavector.base_creation.trace_base_model import write_graph
 from datavector.evaluation.classification import accuracy
 from datavector.release.graph.onnx_graph import extract_features
-from datavector.release.graph.trace_base_model import write_graph
 from datavector.release.inference.predict import Model
 from datavector.release.lineage import read_description
 from datavector.release.verify import verify_release

@@ -13,7 +13,7 @@ from bench.common.consortia import CONSORTIA, KNEE
 from bench.recorded import RESULTS
 from datavector import simulate
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
-from datavector.backbones.pretrained import DEFAULT_REPOSITORIES
+from datavector.base_creation.pretrained import DEFAULT_REPOSITORIES
 from datavector.demo.images.synthetic import synthesise
 from tests.datavector.training.dinov2 import TINY_SHAPE
 from tests.files.graph_cache import write_graph_cached
@@ -93,7 +93,7 @@ def test_benchmark_prints_its_table(name, data, tiny_release, monkeypatch, capsy
     for constant, value in constants.items():
         monkeypatch.setattr(module, constant, value)
     monkeypatch.setitem(DINOV2_CONFIGS, "dinov2_small", TINY_SHAPE)
-    monkeypatch.setattr("datavector.training.create_base.write_graph", write_graph_cached)
+    monkeypatch.setattr("datavector.base_creation.create_and_warm_start.write_graph", write_graph_cached)
     monkeypatch.setattr("bench.privacy.pool_attack.SOFT_RANK", 8)
     monkeypatch.delitem(DEFAULT_REPOSITORIES, "dinov2_small")
     monkeypatch.setitem(CONSORTIA, "knee", replace(KNEE, aggregator_images=60, sizes={"north": 150, "south": 150}))

@@ -51,7 +51,7 @@ def test_plain_pytorch_example_exports_the_sum_and_beats_each_hospital(tmp_path,
 def test_simulation_and_prediction(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     register_tiny_dinov2(monkeypatch)
-    monkeypatch.setattr("datavector.training.create_base.write_graph", write_graph_cached)
+    monkeypatch.setattr("datavector.base_creation.create_and_warm_start.write_graph", write_graph_cached)
     simulate = datavector.simulate
     quick = partial(simulate, architecture=ARCHITECTURE, weights="random", size=42, epochs=2)
     monkeypatch.setattr(datavector, "simulate", quick)

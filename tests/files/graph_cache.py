@@ -10,7 +10,7 @@ import onnx
 from torch import nn
 
 from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel
-from datavector.release.graph import trace_base_model
+from datavector.base_creation import trace_base_model
 from datavector.utils.fs import atomic_write
 
 

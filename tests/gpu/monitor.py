@@ -13,6 +13,11 @@ PRODUCTS = {"addmm", "bmm", "conv2d", "convolution", "linear", "matmul", "mm"}
 COPIES = {"_to_copy", "copy_"}
 INDEXING = {"index", "index_put", "index_put_", "_index_put_impl_"}
 READ_BACK = {"_local_scalar_dense", "_unique2", "bincount", "equal", "masked_select", "nonzero", "unique_dim"}
+TRAINING_MODULES = (
+    "datavector.training.",
+    "datavector.base_creation.create_and_warm_start",
+    "datavector.base_creation.warm_start",
+)
 CPU_ONLY_FUNCTIONS = ("compute_probe_features", "write_graph", "TimmClassifier.__init__")  # They describe a network.
 OUT_OF_MEMORY = "CUDA out of memory. Tried to allocate 20.00 MiB. GPU 0 has a total capacity of 14.58 GiB"
 
@@ -22,7 +27,7 @@ class GpuMonitor(TorchDispatchMode):
 
     Attributes:
         dtypes: The number of matrix products and convolutions on the GPU, by type.
-        cpu_products: Those that datavector/training/ ran on the CPU instead, by "file:line".
+        cpu_products: Those that TRAINING_MODULES ran on the CPU instead, by "file:line".
         syncs: Operations that made the host wait for the GPU, by "file:line".
         failures: How many of the next matrix products on the GPU run out of memory.
     """
@@ -79,10 +84,10 @@ def _synchronizes(name: str, args, kwargs) -> bool:
 
 
 def _training_caller() -> str:
-    """Return "file:line" of the innermost caller in datavector/training/; "" within CPU_ONLY_FUNCTIONS."""
+    """Return "file:line" of the innermost caller in TRAINING_MODULES; "" within CPU_ONLY_FUNCTIONS."""
     frame = sys._getframe()
     while frame and frame.f_code.co_qualname not in CPU_ONLY_FUNCTIONS:
-        if frame.f_globals.get("__name__", "").startswith("datavector.training."):
+        if frame.f_globals.get("__name__", "").startswith(TRAINING_MODULES):
             return f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}"
         frame = frame.f_back
     return ""

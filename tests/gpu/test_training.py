@@ -12,8 +12,8 @@ import pytest
 import torch
 
 from datavector.artifacts.base_model import is_batchnorm_statistic
-from datavector.backbones.create_base import create_base
 from datavector.backbones.factory import build_model
+from datavector.base_creation.create_base import create_base
 from datavector.data import DecodedImages
 from datavector.errors import ArtifactError, GpuBusy, Interrupted
 from datavector.labels import Classes, multilabel_classes

@@ -30,7 +30,8 @@ THIRD_PARTY_MODULES = (
 PROJECT_MODULES = (
     "datavector.commands.main", "agent.commands", "aggregator.commands", "agent.main", "agent.training.finetune",
     "agent.training.retraining", "agent.evaluation.evaluator", "aggregator.embedded.main",
-    "aggregator.pipeline.builder", "datavector.release.inference.predict", "datavector.training.create_base",
+    "aggregator.pipeline.builder", "datavector.release.inference.predict",
+    "datavector.base_creation.create_and_warm_start",
 )  # fmt: skip
 GC_THRESHOLD = 20_000  # allocations between garbage collections; Python's default is 700
 MALLOC_PARAMETERS = {-1: 1 << 30, -2: 16 << 20, -3: 32 << 20}  # M_TRIM_THRESHOLD, M_TOP_PAD, M_MMAP_THRESHOLD, in bytes
@@ -76,7 +77,7 @@ def reuse_onnx_registry() -> None:
     """Build the ONNX exporter's registry of operators once per opset. Each export would spend a second on it."""
     from torch.onnx._internal.exporter._registration import ONNXRegistry
 
-    from datavector.release.graph.trace_base_model import OPSET
+    from datavector.base_creation.trace_base_model import OPSET
 
     ONNXRegistry.from_torchlib = staticmethod(cache(ONNXRegistry.from_torchlib))
     ONNXRegistry.from_torchlib(opset_version=OPSET)

@@ -41,7 +41,7 @@ def patch_process(program: Sequence[str], worker_program: Sequence[str] = ()) ->
     if {"create", "simulate", "demo"} & set(sys.argv):
         from tests.files.graph_cache import write_graph_cached  # which is slow to import
 
-        patch("datavector.training.create_base.write_graph", write_graph_cached).start()
+        patch("datavector.base_creation.create_and_warm_start.write_graph", write_graph_cached).start()
 
 
 if __name__ == "__main__":

@@ -182,7 +182,7 @@ def _socket_name(server: str) -> str:
 
 
 def pytest_collection_finish() -> None:
-    if "datavector.release.graph.trace_base_model" in sys.modules:
+    if "datavector.base_creation.trace_base_model" in sys.modules:
         fork_server.reuse_onnx_registry()
     gc.freeze()  # spares later garbage collections the imported modules, such as torch
 

@@ -7,7 +7,7 @@ from PIL import Image
 from typer.testing import CliRunner
 
 from datavector import load_release, simulate
-from datavector.backbones.pretrained import find_weights
+from datavector.base_creation.pretrained import find_weights
 from datavector.commands.main import command_line
 from datavector.errors import BaseModelError
 from tests.integration.conftest import draw_images

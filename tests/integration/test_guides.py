@@ -10,7 +10,7 @@ import shutil
 import pytest
 
 from datavector.backbones.factory import DEFAULT
-from datavector.backbones.pretrained import find_weights
+from datavector.base_creation.pretrained import find_weights
 from datavector.demo.images.lesions import LABELS
 from datavector.demo.images.synthetic import synthesise
 from datavector.errors import BaseModelError

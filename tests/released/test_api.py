@@ -71,7 +71,7 @@ def test_public_function_keeps_parameters_and_defaults(name: str):
 
 
 def test_simulate_keeps_base_model_options():
-    from datavector.backbones.create_base import NetworkOptions
+    from datavector.base_creation.create_base import NetworkOptions
 
     assert "network" in inspect.signature(datavector.simulate).parameters
     assert NetworkOptions.__annotations__.keys() >= NETWORK_OPTIONS

@@ -13,7 +13,8 @@ from typing import Any
 from agent.settings import AgentSettings
 from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel
 from datavector.artifacts.checkpoints.locate import split_key
-from datavector.backbones.create_base import NetworkOptions
+from datavector.base_creation.create_and_warm_start import create_and_warm_start
+from datavector.base_creation.create_base import NetworkOptions
 from datavector.data import ImageDataset, ManifestOptions, describe_training_minimum
 from datavector.data.index.manifest import write_manifest
 from datavector.errors import DataError, UsageError
@@ -22,7 +23,6 @@ from datavector.simulation.federation import Federation
 from datavector.simulation.inputs.hospital import Hospital, decode
 from datavector.simulation.inputs.partition import Partition, prefix_data_errors
 from datavector.simulation.options import PolicyOptions
-from datavector.training.create_base import create_and_warm_start
 from datavector.training.device import choose_device
 from datavector.training.precision import feature_dtype
 from datavector.training.settings import TrainSettings

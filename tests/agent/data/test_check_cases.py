@@ -11,8 +11,8 @@ from PIL import Image
 from agent.data.dataset_check import run_check
 from agent.settings import Data
 from datavector.artifacts.base_model import Input
-from datavector.backbones.create_base import create_base
 from datavector.backbones.factory import IMAGENET_MEAN, IMAGENET_STD
+from datavector.base_creation.create_base import create_base
 from datavector.labels import Classes
 from datavector.training.settings import TrainSettings
 from tests.agent.data.checking import check_images

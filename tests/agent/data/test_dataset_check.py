@@ -14,9 +14,9 @@ from PIL import Image
 from agent.data.dataset_check import run_check
 from agent.settings import Data
 from datavector.artifacts.base_model import save_base
-from datavector.backbones.create_base import create_base
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.backbones.factory import DEFAULT
+from datavector.base_creation.create_base import create_base
 from datavector.data import CheckResult
 from datavector.data.io.dicom import read_dicom_info
 from datavector.errors import UsageError

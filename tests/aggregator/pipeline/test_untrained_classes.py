@@ -37,7 +37,7 @@ def test_other_classes_are_released_and_the_rare_one_is_named(
     tmp_path, monkeypatch, labels, pictures, has_reference_set
 ):
     register_tiny_dinov2(monkeypatch)
-    monkeypatch.setattr("datavector.training.create_base.write_graph", write_graph_cached)
+    monkeypatch.setattr("datavector.base_creation.create_and_warm_start.write_graph", write_graph_cached)
     north, south, test = (
         write_manifest(tmp_path / name, seed, pictures, amyloid=2, blue=count, red=count)
         for seed, (name, count) in enumerate({"north": 24, "south": 24, "test": 5}.items())

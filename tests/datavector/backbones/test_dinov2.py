@@ -8,8 +8,8 @@ import torch
 from safetensors.torch import save_file
 from torch.nn import functional
 
-from datavector.backbones.create_base import create_base
 from datavector.backbones.factory import build_model, preprocess
+from datavector.base_creation.create_base import create_base
 from datavector.errors import BaseModelError, UsageError
 from datavector.labels import Classes, multilabel_classes
 from datavector.training.inference import run_inference

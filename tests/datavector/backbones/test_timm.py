@@ -11,8 +11,8 @@ from safetensors.torch import save_file
 
 from datavector.artifacts.base_model import BaseModel, _description_digest
 from datavector.backbones import timm_network
-from datavector.backbones.create_base import create_base
 from datavector.backbones.factory import build_model
+from datavector.base_creation.create_base import create_base
 from datavector.errors import BaseModelError, UsageError
 from tests.datavector.backbones.timm_samples import IMAGES, as_transformers_vit, random_model
 

@@ -3,10 +3,10 @@
 import pytest
 
 from aggregator.control.status.decision_notices import describe_missing_decisions
+from datavector.base_creation.create_and_warm_start import create_and_warm_start
 from datavector.demo.images.synthetic import synthesise
 from datavector.release.missing_decisions import NO_REFERENCE_SET, forecast_missing_decisions, why_no_decisions
 from datavector.simulation.report.notes import forecast_decisions
-from datavector.training.create_base import create_and_warm_start
 from tests.datavector.release.samples import CLASSES, lineage
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2, small_base
 from tests.files.graph_cache import write_graph_cached
@@ -24,7 +24,7 @@ def test_base_model_without_a_reference_set_is_announced_and_in_the_status(tmp_p
 
 def test_detector_that_fails_its_test_on_the_base_model_is_announced(tmp_path, monkeypatch):
     register_tiny_dinov2(monkeypatch)
-    monkeypatch.setattr("datavector.training.create_base.write_graph", write_graph_cached)
+    monkeypatch.setattr("datavector.base_creation.create_and_warm_start.write_graph", write_graph_cached)
     synthesise(tmp_path / "images", hospitals=2, images=20, test_images=5, size=42)
     base = create_and_warm_start(tmp_path / "base", images=tmp_path / "images", architecture=ARCHITECTURE, size=42)
     monkeypatch.setattr("datavector.release.graph.ood_self_test.MIN_FLAGGED_SHARE", 2)

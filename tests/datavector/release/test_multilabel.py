@@ -13,13 +13,13 @@ from PIL import Image
 
 from aggregator.control.planning.release_gate import _ClassScores
 from datavector.artifacts.base_model import BaseModel
+from datavector.base_creation.trace_base_model import ServedNetwork, torch_logits
 from datavector.errors import UsageError
 from datavector.evaluation.patient_counts import EvaluationResults, PatientEvaluation, evaluate_logits, softmax
 from datavector.release import CARD_ITEMS_FILE, DESCRIPTION_FILE, MODEL_FILE
 from datavector.release.graph.onnx_graph import extract_features
 from datavector.release.graph.onnx_session import open_model
 from datavector.release.graph.parity_probes import generate_probes
-from datavector.release.graph.trace_base_model import ServedNetwork, torch_logits
 from datavector.release.inference.predict import Model, predict
 from datavector.release.inference.prevalence import Prevalence
 from datavector.release.lineage import left_out_results, read_description, thresholds

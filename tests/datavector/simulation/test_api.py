@@ -39,7 +39,7 @@ def images(tmp_path_factory):
 @pytest.fixture
 def simulate(images, tmp_path, monkeypatch):
     register_tiny_dinov2(monkeypatch)
-    monkeypatch.setattr("datavector.training.create_base.write_graph", write_graph_cached)
+    monkeypatch.setattr("datavector.base_creation.create_and_warm_start.write_graph", write_graph_cached)
 
     def run(data=tuple(images / name for name in HOSPITALS), **options):
         return datavector.simulate(

@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.create_base import create_base
 from datavector.backbones.dinov2 import DINOV2_CONFIGS, Dinov2Config
+from datavector.base_creation.create_base import create_base
 
 ARCHITECTURE = "dinov2_tiny"
 TINY_SHAPE = Dinov2Config(width=24, blocks=3, heads=2)

@@ -7,7 +7,7 @@ from pathlib import Path
 import torch
 
 from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.create_base import create_base
+from datavector.base_creation.create_base import create_base
 from datavector.data import DecodedImages, ImageRecord
 from datavector.labels import Classes
 

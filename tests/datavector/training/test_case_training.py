@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.create_base import create_base
 from datavector.backbones.factory import build_model, load_weights
+from datavector.base_creation.create_base import create_base
 from datavector.data import DecodedImages
 from datavector.errors import Interrupted
 from datavector.labels import Classes

@@ -1,7 +1,7 @@
 import pytest
 import torch
 
-from datavector.backbones.create_base import create_base
+from datavector.base_creation.create_base import create_base
 from datavector.training.cpu_time import warn_if_slow
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
 

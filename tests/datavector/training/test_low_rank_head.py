@@ -9,10 +9,10 @@ import pytest
 
 from datavector.artifacts.local_layers import read_local_layers, write_vector_for_upload
 from datavector.artifacts.training_recipe import INITIAL_HEAD_DIMENSIONS, Mode
+from datavector.base_creation.warm_start import LabelledSplit, warm_start_base
 from datavector.training.head_init import Probe, solve_initial_head
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
-from datavector.training.warm_start import LabelledSplit, warm_start_base
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.datavector.training.samples import CLASSES, noisy_colours
 

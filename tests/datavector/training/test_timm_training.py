@@ -10,19 +10,19 @@ from timm.optim import param_groups_layer_decay
 from aggregator.control.planning.slot_table import last_generation
 from aggregator.resources.policy import MergePolicy
 from datavector.artifacts.vector import write_vector
-from datavector.backbones.create_base import create_base
 from datavector.backbones.factory import build_model, load_weights
+from datavector.base_creation.create_base import create_base
+from datavector.base_creation.trace_base_model import write_graph
+from datavector.base_creation.warm_start import LabelledSplit, warm_start_base
 from datavector.data import DecodedImages
 from datavector.errors import Interrupted
 from datavector.labels import Classes, multilabel_classes
 from datavector.merge import MergeInput, merge_vectors
 from datavector.release.graph.onnx_graph import extract_features, fill_graph
-from datavector.release.graph.trace_base_model import write_graph
 from datavector.training.inference import run_inference
 from datavector.training.lr_schedule import parameter_groups
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
-from datavector.training.warm_start import LabelledSplit, warm_start_base
 from tests.datavector.training.samples import CLASSES, SIZE, noisy_colours
 
 SETTINGS = TrainSettings(epochs=1, batch_size=8, device="cpu")

@@ -13,8 +13,8 @@ import torch
 
 from datavector.artifacts.base_model import is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import TensorFile
-from datavector.backbones.create_base import create_base
 from datavector.backbones.factory import build_model, load_weights
+from datavector.base_creation.create_base import create_base
 from datavector.data import DecodedImages
 from datavector.errors import ArtifactError, DataError, DataVectorError, DiskFull, Interrupted, UsageError
 from datavector.evaluation.classification import accuracy

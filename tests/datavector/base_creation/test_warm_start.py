@@ -14,12 +14,12 @@ from PIL import Image
 from datavector.artifacts.base_model import DISTRIBUTED_FILES, REFERENCE_FILE, BaseModel
 from datavector.artifacts.reference_images import MAX_REFERENCE_SAMPLES, ReferenceImages, load_reference, save_reference
 from datavector.backbones.factory import build_model
+from datavector.base_creation import create_and_warm_start
+from datavector.base_creation.warm_start import WARM_START_EPOCHS, LabelledSplit, read_labelled_split, warm_start_base
 from datavector.data import ManifestOptions
 from datavector.errors import BaseModelError, DataError, UsageError
-from datavector.training import create_base
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
-from datavector.training.warm_start import WARM_START_EPOCHS, LabelledSplit, read_labelled_split, warm_start_base
 from tests.datavector.training.samples import CLASSES, SIZE, noisy_colours
 
 
@@ -129,12 +129,12 @@ def test_reference_subsampling_keeps_all_images_of_rare_class(tmp_path):
 @pytest.fixture
 def create_warm_base(images, tmp_path, monkeypatch):
     """`datavector base create --images`, without the slow ONNX export."""
-    monkeypatch.setattr(create_base, "write_graph", lambda *_, **__: None)
+    monkeypatch.setattr(create_and_warm_start, "write_graph", lambda *_, **__: None)
 
     def make(output: str = "base", **changes: object) -> BaseModel:
         inputs = {"images": images, "classes": None, "weights": None, "name": None, "size": SIZE, "seed": 0}
         options = {"architecture": "mobilenet_v3_small", "epochs": 3, "opset": 20}
-        return create_base.create_and_warm_start(tmp_path / output, **{**inputs, **options, **changes})  # type: ignore[arg-type]
+        return create_and_warm_start.create_and_warm_start(tmp_path / output, **{**inputs, **options, **changes})  # type: ignore[arg-type]
 
     return make
 
@@ -152,7 +152,7 @@ def test_interrupted_base_creation_resumes_to_identical_digest(create_warm_base,
 
         yield show
 
-    monkeypatch.setattr(create_base, "progress", progress)
+    monkeypatch.setattr(create_and_warm_start, "progress", progress)
     with pytest.raises(KeyboardInterrupt):
         create_warm_base()
     resumed = create_warm_base()
@@ -201,4 +201,4 @@ def test_base_create_requires_images_or_classes(create_warm_base, tmp_path):
 def test_base_create_does_not_overwrite_older_or_corrupted_base(tmp_path, description):
     (tmp_path / "base.json").write_text(description)
     with pytest.raises(UsageError, match="holds an older base model, or a damaged one; give another folder"):
-        create_base.create_and_warm_start(tmp_path, architecture="efficientnet_lite0")
+        create_and_warm_start.create_and_warm_start(tmp_path, architecture="efficientnet_lite0")

@@ -11,9 +11,9 @@ from huggingface_hub import close_session, constants
 from safetensors.torch import save_file
 
 from datavector.backbones import timm_network
-from datavector.backbones.create_base import create_base
 from datavector.backbones.factory import IMAGENET_MEAN, IMAGENET_STD, build_model
-from datavector.backbones.pretrained import find_weights
+from datavector.base_creation.create_base import create_base
+from datavector.base_creation.pretrained import find_weights
 from datavector.errors import BaseModelError, UsageError
 from tests.datavector.backbones.timm_samples import IMAGES, as_transformers_vit, random_model
 from tests.peers.model_hub import COMMIT, ModelHub

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from datavector.artifacts.timm_spec import ModelArguments
-from datavector.backbones.pretrained import CONFIG_FILE, OPEN_CLIP_FILE
 from datavector.backbones.timm_arguments import MLP_LAYER, NORM_EPS, require_allowed
+from datavector.base_creation.pretrained import CONFIG_FILE, OPEN_CLIP_FILE
 from datavector.errors import BaseModelError, UsageError
 
 # Arguments that do not affect the features at a fixed input size.

@@ -13,21 +13,21 @@ from typing import Unpack
 import torch
 
 from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, WRITTEN_FORMATS, BaseModel
-from datavector.backbones.create_base import NetworkOptions, create_base
 from datavector.backbones.factory import build_model
-from datavector.data import ManifestOptions, is_no_finding_label
-from datavector.data.index.class_list import read_classes
-from datavector.errors import UsageError
-from datavector.labels import LABEL_SEPARATOR, Classes, multilabel_classes
-from datavector.release.graph.trace_base_model import OPSET, write_graph
-from datavector.training.device import choose_device
-from datavector.training.settings import DeviceName, Precision, TrainSettings
-from datavector.training.warm_start import (
+from datavector.base_creation.create_base import NetworkOptions, create_base
+from datavector.base_creation.trace_base_model import OPSET, write_graph
+from datavector.base_creation.warm_start import (
     read_labelled_images,
     read_labelled_split,
     warm_start_base,
     warm_start_settings,
 )
+from datavector.data import ManifestOptions, is_no_finding_label
+from datavector.data.index.class_list import read_classes
+from datavector.errors import UsageError
+from datavector.labels import LABEL_SEPARATOR, Classes, multilabel_classes
+from datavector.training.device import choose_device
+from datavector.training.settings import DeviceName, Precision, TrainSettings
 from datavector.utils.console import format_count, print_line, progress
 
 

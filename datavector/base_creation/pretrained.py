@@ -17,7 +17,7 @@ from datavector.artifacts.checkpoints import (
     split_key,
 )
 from datavector.backbones.efficientnet_lite import EFFICIENTNET_LITE0, needs_lite0_packages
-from datavector.backbones.hub import Snapshot, open_snapshot
+from datavector.base_creation.hub import Snapshot, open_snapshot
 from datavector.errors import ArtifactError, BaseModelError
 
 RANDOM_WEIGHTS = "random"  # the value of --weights that selects random initialisation

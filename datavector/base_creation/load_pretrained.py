@@ -24,9 +24,10 @@ from datavector.artifacts.checkpoints.tensor_names import (
 from datavector.artifacts.checkpoints.torch_tensors import to_torch
 from datavector.artifacts.layer_scale import scaled_layers
 from datavector.artifacts.timm_spec import is_timm
-from datavector.backbones import dinov2, timm_weights
-from datavector.backbones.mismatch_advice import advise
+from datavector.backbones import dinov2
 from datavector.backbones.timm_network import is_plain_vit
+from datavector.base_creation import timm_weights
+from datavector.base_creation.mismatch_advice import advise
 from datavector.errors import ArtifactError, BaseModelError
 from datavector.utils.console import print_line
 

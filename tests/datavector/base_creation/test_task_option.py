@@ -11,7 +11,9 @@ MULTILABEL_SPELLINGS = ["multilabel", "several"]
 
 @pytest.mark.parametrize("spelling", ["one", *MULTILABEL_SPELLINGS])
 def test_labels_option_selects_single_label_or_multilabel_classes(tmp_path, monkeypatch, spelling):
-    monkeypatch.setattr("datavector.training.create_base.write_graph", lambda *_, **__: None)  # the export is slow
+    monkeypatch.setattr(
+        "datavector.base_creation.create_and_warm_start.write_graph", lambda *_, **__: None
+    )  # the export is slow
     (tmp_path / "classes.txt").write_text("effusion\nnodule\n")
     model_options = ["--architecture", "shufflenet_v2_x0_5", "--size", "32", "--classes", str(tmp_path / "classes.txt")]
     arguments = ["base", "create", *model_options, "--task", spelling, "--output", str(tmp_path / "base")]

@@ -12,10 +12,7 @@ from datavector.artifacts.base_model import Input
 from datavector.artifacts.checkpoints.locate import STANDARD_FILES
 from datavector.artifacts.timm_spec import TIMM_PREFIX, ModelArguments, TimmSpec
 from datavector.backbones.dinov2 import DEFAULT_INPUT_PIXELS
-from datavector.backbones.load_pretrained import load_pretrained
-from datavector.backbones.pretrained import PREPROCESSOR_FILE, PretrainedWeights, locate_weights, with_folder_metadata
 from datavector.backbones.timm_arguments import parse_architecture, require_allowed
-from datavector.backbones.timm_config import IGNORED_ARGUMENTS, ModelConfig, read_model_config
 from datavector.backbones.timm_network import (
     TimmClassifier,
     compute_probe_features,
@@ -24,6 +21,14 @@ from datavector.backbones.timm_network import (
     probe_images,
     require_known,
 )
+from datavector.base_creation.load_pretrained import load_pretrained
+from datavector.base_creation.pretrained import (
+    PREPROCESSOR_FILE,
+    PretrainedWeights,
+    locate_weights,
+    with_folder_metadata,
+)
+from datavector.base_creation.timm_config import IGNORED_ARGUMENTS, ModelConfig, read_model_config
 from datavector.errors import BaseModelError, UsageError
 from datavector.utils.console import print_line
 

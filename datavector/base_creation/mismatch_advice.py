@@ -8,7 +8,7 @@ from pathlib import Path
 from datavector.artifacts.checkpoints.tensor_names import Shape
 from datavector.artifacts.timm_spec import TIMM_PREFIX, is_timm
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
-from datavector.backbones.timm_config import ModelConfig, read_model_config
+from datavector.base_creation.timm_config import ModelConfig, read_model_config
 from datavector.errors import BaseModelError
 
 # The argument of timm's vision transformers that adds each optional tensor.

@@ -9,7 +9,6 @@ from torch import nn
 from torchvision import models
 
 from datavector.artifacts.base_model import BaseModel
-from datavector.backbones.create_base import create_base
 from datavector.backbones.factory import (
     batchnorm_modules,
     build_model,
@@ -18,6 +17,7 @@ from datavector.backbones.factory import (
     load_weights,
     preprocess,
 )
+from datavector.base_creation.create_base import create_base
 from datavector.errors import BaseModelError, UsageError, WrongLayout
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
 

@@ -6,7 +6,7 @@ import pytest
 from huggingface_hub import close_session
 
 from datavector.artifacts.base_model import Origin
-from datavector.backbones.pretrained import find_weights
+from datavector.base_creation.pretrained import find_weights
 from datavector.errors import BaseModelError
 from tests.peers.tunnel import Tunnel
 

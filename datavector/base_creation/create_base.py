@@ -38,12 +38,12 @@ from datavector.backbones.factory import (
     instantiate,
     require_supported,
 )
-from datavector.backbones.load_pretrained import load_pretrained
-from datavector.backbones.pretrained import find_weights
 from datavector.backbones.timm_network import (
     is_plain_vit,
 )
-from datavector.backbones.timm_pretrained import describe_head, load_timm
+from datavector.base_creation.load_pretrained import load_pretrained
+from datavector.base_creation.pretrained import find_weights
+from datavector.base_creation.timm_pretrained import describe_head, load_timm
 from datavector.errors import UsageError
 from datavector.labels import Classes
 from datavector.utils.console import print_line

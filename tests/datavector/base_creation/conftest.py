@@ -1,0 +1,1 @@
+from tests.datavector.training.conftest import base as base
