@@ -15,9 +15,9 @@ from typing import Any
 import numpy as np
 
 from datavector.artifacts.base_model import is_batchnorm_statistic
-from datavector.artifacts.checkpoints.tensor_names import describe_mismatch
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorSpec
 from datavector.artifacts.training_recipe import CNN_RECIPE
+from datavector.checkpoints.tensor_names import describe_mismatch
 from datavector.errors import ArtifactError, UsageError, WrongLayout
 from datavector.merge import configure_method, merge_tensors
 from datavector.merge.vector_set import VectorSet

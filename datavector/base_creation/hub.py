@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import ModuleType
 
-from datavector.artifacts.checkpoints.locate import INDEX_SUFFIX, choose_checkpoint_name, list_shard_names
+from datavector.checkpoints.locate import INDEX_SUFFIX, choose_checkpoint_name, list_shard_names
 from datavector.errors import ArtifactError, BaseModelError, DataVectorError
 from datavector.utils.console import print_line
 from datavector.utils.extras import requires_extra

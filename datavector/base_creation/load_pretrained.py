@@ -11,8 +11,14 @@ from torch import nn
 from torchvision.models import VisionTransformer
 from torchvision.models.vision_transformer import interpolate_embeddings
 
-from datavector.artifacts.checkpoints import Checkpoint
-from datavector.artifacts.checkpoints.tensor_names import (
+from datavector.artifacts.layer_scale import scaled_layers
+from datavector.artifacts.timm_spec import is_timm
+from datavector.backbones import dinov2
+from datavector.backbones.timm_network import is_plain_vit
+from datavector.base_creation import timm_weights
+from datavector.base_creation.mismatch_advice import advise
+from datavector.checkpoints import Checkpoint
+from datavector.checkpoints.tensor_names import (
     Shape,
     describe_mismatch,
     describe_tensors,
@@ -21,13 +27,7 @@ from datavector.artifacts.checkpoints.tensor_names import (
     strip_wrappers,
     top_level_module,
 )
-from datavector.artifacts.checkpoints.torch_tensors import to_torch
-from datavector.artifacts.layer_scale import scaled_layers
-from datavector.artifacts.timm_spec import is_timm
-from datavector.backbones import dinov2
-from datavector.backbones.timm_network import is_plain_vit
-from datavector.base_creation import timm_weights
-from datavector.base_creation.mismatch_advice import advise
+from datavector.checkpoints.torch_tensors import to_torch
 from datavector.errors import ArtifactError, BaseModelError
 from datavector.utils.console import print_line
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from datavector.artifacts.checkpoints.tensor_names import Shape
 from datavector.artifacts.timm_spec import TIMM_PREFIX, is_timm
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.base_creation.timm_config import ModelConfig, read_model_config
+from datavector.checkpoints.tensor_names import Shape
 from datavector.errors import BaseModelError
 
 # The argument of timm's vision transformers that adds each optional tensor.

@@ -9,7 +9,6 @@ from typing import Any
 import torch
 
 from datavector.artifacts.base_model import Input
-from datavector.artifacts.checkpoints.locate import STANDARD_FILES
 from datavector.artifacts.timm_spec import TIMM_PREFIX, ModelArguments, TimmSpec
 from datavector.backbones.dinov2 import DEFAULT_INPUT_PIXELS
 from datavector.backbones.timm_arguments import parse_architecture, require_allowed
@@ -29,6 +28,7 @@ from datavector.base_creation.pretrained import (
     with_folder_metadata,
 )
 from datavector.base_creation.timm_config import IGNORED_ARGUMENTS, ModelConfig, read_model_config
+from datavector.checkpoints.locate import STANDARD_FILES
 from datavector.errors import BaseModelError, UsageError
 from datavector.utils.console import print_line
 

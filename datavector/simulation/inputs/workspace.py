@@ -12,9 +12,9 @@ from typing import Any
 
 from agent.settings import AgentSettings
 from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel
-from datavector.artifacts.checkpoints.locate import split_key
 from datavector.base_creation.create_and_warm_start import create_and_warm_start
 from datavector.base_creation.create_base import NetworkOptions
+from datavector.checkpoints.locate import split_key
 from datavector.data import ImageDataset, ManifestOptions, describe_training_minimum
 from datavector.data.index.manifest import write_manifest
 from datavector.errors import DataError, UsageError

@@ -17,8 +17,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO, Any
 
-from datavector.artifacts.checkpoints.stored_tensor import DTYPES, StoredTensor
-from datavector.artifacts.checkpoints.unpickler import InertUnpickler, PickledTensor, StorageRef, storage_dtype
+from datavector.checkpoints.stored_tensor import DTYPES, StoredTensor
+from datavector.checkpoints.unpickler import InertUnpickler, PickledTensor, StorageRef, storage_dtype
 from datavector.errors import ArtifactError
 
 ZIP_MAGIC = b"PK\x03\x04"

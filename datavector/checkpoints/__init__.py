@@ -1,12 +1,12 @@
-"""Load third-party checkpoints, for `datavector base create` and `datavector merge`.
+"""Load, align and write third-party checkpoints, for `datavector base create` and `datavector merge`.
 
 `load_checkpoint` accepts safetensors and PyTorch files, sharded checkpoints and `save_pretrained` folders. It needs no
 torch, never executes code from a file, and reads tensor data only on demand.
 """
 
-from datavector.artifacts.checkpoints.loader import Checkpoint, load_checkpoint
-from datavector.artifacts.checkpoints.locate import CHECKPOINT_SUFFIXES, find_checkpoint_file, split_key
-from datavector.artifacts.checkpoints.stored_tensor import DTYPES, StoredTensor
+from datavector.checkpoints.loader import Checkpoint, load_checkpoint
+from datavector.checkpoints.locate import CHECKPOINT_SUFFIXES, find_checkpoint_file, split_key
+from datavector.checkpoints.stored_tensor import DTYPES, StoredTensor
 
 __all__ = [
     "CHECKPOINT_SUFFIXES",

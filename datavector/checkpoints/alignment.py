@@ -14,8 +14,9 @@ from dataclasses import dataclass
 import numpy as np
 
 from datavector.artifacts.base_model import is_batchnorm_statistic
-from datavector.artifacts.checkpoints import Checkpoint, StoredTensor
-from datavector.artifacts.checkpoints.tensor_names import (
+from datavector.artifacts.safetensors_io import FLOAT, FloatArray
+from datavector.checkpoints import Checkpoint, StoredTensor
+from datavector.checkpoints.tensor_names import (
     TRAINING_ONLY,
     count_matches,
     describe_mismatch,
@@ -26,7 +27,6 @@ from datavector.artifacts.checkpoints.tensor_names import (
     strip_wrappers,
     top_level_module,
 )
-from datavector.artifacts.safetensors_io import FLOAT, FloatArray
 from datavector.errors import WrongLayout
 
 # Top-level modules that torchvision, timm and transformers replace or drop for a new task.

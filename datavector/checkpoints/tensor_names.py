@@ -6,7 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
-from datavector.artifacts.checkpoints.loader import Checkpoint
+from datavector.checkpoints.loader import Checkpoint
 from datavector.errors import ArtifactError
 from datavector.utils.console import format_count, format_list
 

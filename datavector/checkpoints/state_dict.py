@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from datavector.artifacts.checkpoints.unpickler import PickledTensor, Placeholder
+from datavector.checkpoints.unpickler import PickledTensor, Placeholder
 
 # Keys under which training frameworks store the weights, in order of preference. The EMA copy comes last.
 STATE_DICT_KEYS = (

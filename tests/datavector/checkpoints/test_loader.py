@@ -15,8 +15,8 @@ import torch
 from safetensors.torch import save_file
 from torch import nn
 
-from datavector.artifacts.checkpoints import load_checkpoint
-from datavector.artifacts.checkpoints.torch_tensors import to_torch
+from datavector.checkpoints import load_checkpoint
+from datavector.checkpoints.torch_tensors import to_torch
 from datavector.errors import ArtifactError
 
 SAVE_OPTIONS = {

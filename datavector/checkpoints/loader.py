@@ -11,11 +11,11 @@ from typing import TypeVar
 
 from safetensors import SafetensorError, safe_open
 
-from datavector.artifacts.checkpoints.locate import ACCEPTED_PATHS, find_checkpoint_file, read_shard_index, split_key
-from datavector.artifacts.checkpoints.pytorch_file import SAVE_STATE_DICT, PyTorchFile, read_pytorch_file
-from datavector.artifacts.checkpoints.state_dict import flatten, select_state_dict
-from datavector.artifacts.checkpoints.stored_tensor import DTYPES, StoredTensor
-from datavector.artifacts.checkpoints.unpickler import PickledTensor
+from datavector.checkpoints.locate import ACCEPTED_PATHS, find_checkpoint_file, read_shard_index, split_key
+from datavector.checkpoints.pytorch_file import SAVE_STATE_DICT, PyTorchFile, read_pytorch_file
+from datavector.checkpoints.state_dict import flatten, select_state_dict
+from datavector.checkpoints.stored_tensor import DTYPES, StoredTensor
+from datavector.checkpoints.unpickler import PickledTensor
 from datavector.errors import ArtifactError
 from datavector.utils.console import format_list
 from datavector.utils.fs import sha256_file

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from datavector.artifacts.checkpoints.stored_tensor import StoredTensor
+from datavector.checkpoints.stored_tensor import StoredTensor
 
 
 def to_torch(tensor: StoredTensor) -> torch.Tensor:

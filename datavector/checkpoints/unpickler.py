@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import IO, Any, ClassVar
 
-from datavector.artifacts.checkpoints.stored_tensor import DTYPES
+from datavector.checkpoints.stored_tensor import DTYPES
 
 STORAGE_DTYPES = {
     "DoubleStorage": "F64",

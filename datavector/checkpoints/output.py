@@ -13,9 +13,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, BASE_WEIGHTS_FILE
-from datavector.artifacts.checkpoints import DTYPES, StoredTensor, find_checkpoint_file, load_checkpoint, split_key
-from datavector.artifacts.checkpoints.locate import STANDARD_FILES, choose_checkpoint_name, read_shard_index
 from datavector.artifacts.safetensors_io import FloatArray
+from datavector.checkpoints import DTYPES, StoredTensor, find_checkpoint_file, load_checkpoint, split_key
+from datavector.checkpoints.locate import STANDARD_FILES, choose_checkpoint_name, read_shard_index
 from datavector.errors import ArtifactError, UsageError
 from datavector.utils.extras import requires_extra
 from datavector.utils.fs import atomic_write, write_at
@@ -118,7 +118,7 @@ def safetensors_target(output: Path) -> Iterator[Path]:
     with requires_extra("merge,torch", f"writing {output} needs torch, unlike writing a .safetensors file"):
         import torch
 
-        from datavector.artifacts.checkpoints.torch_tensors import to_torch
+        from datavector.checkpoints.torch_tensors import to_torch
     output.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=output.parent, prefix=f".{output.name}.") as folder:
         intermediate = Path(folder) / "merged.safetensors"
