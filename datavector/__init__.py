@@ -50,17 +50,17 @@ os.environ.setdefault("GOMP_SPINCOUNT", "1000")
 
 # The module that defines each lazy name, and the extra that installs its dependencies.
 _LAZY_EXPORTS = {
-    "ClassificationResult": ("datavector.release.inference.result_types", ""),
+    "ClassificationResult": ("datavector.inference.result_types", ""),
     "Estimate": ("datavector.simulation.report.bootstrap", ""),
-    "FailedPrediction": ("datavector.release.inference.prediction_types", ""),
+    "FailedPrediction": ("datavector.inference.prediction_types", ""),
     "MergeResult": ("datavector.merge.checkpoints", "merge"),
-    "Prediction": ("datavector.release.inference.legacy_format", ""),
+    "Prediction": ("datavector.inference.legacy_format", ""),
     "Release": ("datavector.api.release", ""),
     "Row": ("datavector.simulation.report.results", "simulate"),
     "SimulationResult": ("datavector.simulation.report.results", "simulate"),
     "apply_vector": ("datavector.api.vectors", "merge"),
     "compute_vector": ("datavector.api.vectors", "merge"),
-    "export_release": ("datavector.release.standalone_onnx", ""),
+    "export_release": ("datavector.inference.standalone_onnx", ""),
     "load_release": ("datavector.api.release", ""),
     "merge_checkpoints": ("datavector.merge.checkpoints", "merge"),
     "merge_vectors": ("datavector.api.vectors", "merge"),
@@ -70,11 +70,11 @@ _LAZY_EXPORTS = {
 if TYPE_CHECKING:
     from datavector.api.release import Release, load_release
     from datavector.api.vectors import apply_vector, compute_vector, merge_vectors
+    from datavector.inference.legacy_format import Prediction
+    from datavector.inference.prediction_types import FailedPrediction
+    from datavector.inference.result_types import ClassificationResult
+    from datavector.inference.standalone_onnx import export_release
     from datavector.merge.checkpoints import MergeResult, merge_checkpoints
-    from datavector.release.inference.legacy_format import Prediction
-    from datavector.release.inference.prediction_types import FailedPrediction
-    from datavector.release.inference.result_types import ClassificationResult
-    from datavector.release.standalone_onnx import export_release
     from datavector.simulation.api import simulate
     from datavector.simulation.report.bootstrap import Estimate
     from datavector.simulation.report.results import Row, SimulationResult

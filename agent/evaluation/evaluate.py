@@ -36,6 +36,9 @@ from datavector.errors import BaseModelError, DataError, UsageError
 from datavector.evaluation.classification import format_with_margin
 from datavector.evaluation.decisions import ClassDecisions, DecisionCounts
 from datavector.evaluation.roc import format_percent_interval
+from datavector.inference.heatmap import compute_heatmap
+from datavector.inference.predict import Model
+from datavector.inference.prevalence import Prevalence
 from datavector.personalisation.overview import RELEASE, Predictions
 from datavector.release import (
     DESCRIPTION_FILE,
@@ -43,9 +46,6 @@ from datavector.release import (
     LOCAL_PROBABILITIES,
     OOD_SCORE,
 )
-from datavector.release.inference.heatmap import compute_heatmap
-from datavector.release.inference.predict import Model
-from datavector.release.inference.prevalence import Prevalence
 from datavector.release.lineage import read_description, results_by_class
 from datavector.release.personalised import is_personalised, release_of
 from datavector.release.signature import Trust

@@ -61,11 +61,11 @@ from datavector.evaluation.score_noise import ScoreNoise
 from datavector.head.linear import features_by_label, is_one_vs_rest, one_vs_rest_labels
 from datavector.head.nested_statistics import allowed_dimensions, leading_dimensions, pad
 from datavector.head.ridge import FeatureStatistics, compute_row_statistics
+from datavector.inference.heatmap import Heatmap, occlude
+from datavector.inference.prevalence import Prevalence
 from datavector.labels import UNKNOWN, Classes, encode_labels, keep_classes
 from datavector.personalisation.overview import OWN_MODEL, RELEASE
 from datavector.release.graph.ood import OodDetector
-from datavector.release.inference.heatmap import Heatmap, occlude
-from datavector.release.inference.prevalence import Prevalence
 from datavector.training.activation_cache import compute_shared_activations
 from datavector.training.inference import ModelOutputs, build_on_device, run_inference
 from datavector.wire.causes import Cause

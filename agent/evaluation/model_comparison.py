@@ -43,14 +43,14 @@ from datavector.evaluation.patient_counts import (
 )
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.evaluation.roc import Estimate, auroc, count_auroc_classes, format_rate, mean_auroc
+from datavector.inference.heatmap import Heatmap
+from datavector.inference.prevalence import Prevalence
 from datavector.labels import Classes, Labels, keep_classes, known_labels
 from datavector.personalisation.advice import Subject, Verdict, advise
 from datavector.personalisation.choice import MASKED_LOGIT, HeldOut, find_trained_classes
 from datavector.personalisation.cross_validation import CrossValidation
 from datavector.personalisation.overview import OWN_MODEL, PERSONALISED, RELEASE, Overview, Predictions, predictions_of
 from datavector.release.formatting import model_warning
-from datavector.release.inference.heatmap import Heatmap
-from datavector.release.inference.prevalence import Prevalence
 from datavector.release.personalised import is_personalised
 from datavector.release.pooled_results import evaluate_reference_set
 from datavector.templates import confusion_cells, png_data_url, render

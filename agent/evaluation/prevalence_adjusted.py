@@ -14,9 +14,9 @@ from numpy.typing import NDArray
 
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.evaluation.patient_counts import PatientIndex, softmax
+from datavector.inference.prevalence import Prevalence
 from datavector.labels import Classes, Labels, competing_classes
 from datavector.personalisation.overview import OWN_MODEL, RELEASE
-from datavector.release.inference.prevalence import Prevalence
 from datavector.release.personalised import log_factors
 
 # The names in reports of the models that cannot be served.

@@ -22,7 +22,7 @@ from agent.training.image_choice import can_keep_roster, choose_images, keep_ros
 from agent.training.time_window import unknown_zone
 from datavector.artifacts.base_model import BaseModel
 from datavector.errors import DataError, TryAgain, Unreachable
-from datavector.release.inference.prevalence import Prevalence
+from datavector.inference.prevalence import Prevalence
 from datavector.utils.fs import write_json
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 

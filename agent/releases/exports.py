@@ -10,8 +10,8 @@ from agent.runtime import Agent
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from datavector.errors import DataVectorError
+from datavector.inference.prevalence import Prevalence
 from datavector.release import local_model_path
-from datavector.release.inference.prevalence import Prevalence
 from datavector.release.lineage import read_description
 
 logger = logging.getLogger(__name__)
@@ -56,7 +56,7 @@ def export_local_head(agent: Agent, release: Path, version: str) -> None:
         message = f"{version} has no local head yet: run the agent with export_local_head, then fetch it again"
         agent.status.update("local head", message, logging.WARNING)
     elif not target.is_file():
-        from datavector.release.inference.local_head import LocalHead  # imports onnx
+        from datavector.inference.local_head import LocalHead  # imports onnx
 
         try:
             LocalHead.read(source).export(release)

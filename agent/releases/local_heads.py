@@ -17,11 +17,11 @@ from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages
 from datavector.errors import ReleaseError
 from datavector.head.linear import LinearHead
+from datavector.inference.local_head import LocalHead
 from datavector.labels import mask_rare_classes
 from datavector.release import MODEL_FILE
 from datavector.release.checksums import Differences, hash_files, read_checksums
 from datavector.release.graph.onnx_graph import read_head_and_features
-from datavector.release.inference.local_head import LocalHead
 from datavector.release.lineage import read_description
 from datavector.training.inference import ModelOutputs
 

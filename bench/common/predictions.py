@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from datavector.release.inference.predict import Model, predict_with_model
-from datavector.release.inference.prediction_types import RawPrediction
+from datavector.inference.predict import Model, predict_with_model
+from datavector.inference.prediction_types import RawPrediction
 
 
 def predict_or_exit(release: Path, images: Sequence[Path]) -> Iterator[RawPrediction]:

@@ -25,10 +25,10 @@ from datavector.data.io.resize import to_graph_input, to_network_input
 from datavector.demo.images import lesions
 from datavector.demo.images.synthetic import DEFAULT_SIZE_PIXELS as SIZE
 from datavector.demo.images.synthetic import HOSPITALS, hospital_look
+from datavector.inference.heatmap import compute_heatmap
+from datavector.inference.predict import Model
 from datavector.release import MODEL_FILE
 from datavector.release.graph.onnx_session import Runtime
-from datavector.release.inference.heatmap import compute_heatmap
-from datavector.release.inference.predict import Model
 
 RADIUS = 0.38  # of a lesion, as a share of half the image
 OFFSET = 0.27  # of its centre, as a share of the image
@@ -48,7 +48,7 @@ def main() -> None:
         hits["Heat map"].append(peaks_inside(model, image, is_lesion))
         hits["Always the centre"].append(is_lesion[SIZE // 2, SIZE // 2])
         hits["Random pixel"].append(is_lesion.mean())
-        with patch("datavector.release.inference.heatmap.MIN_DROP", 1e-9):  # or its maps would all be empty
+        with patch("datavector.inference.heatmap.MIN_DROP", 1e-9):  # or its maps would all be empty
             hits["Random weights"].append(peaks_inside(shuffled, image, is_lesion))
     rows = {name: [f"{np.mean(values):.0%}"] for name, values in hits.items()}
     print_table(f"{arguments.images} images", ("Peak inside the lesion",), rows)

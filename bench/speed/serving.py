@@ -41,8 +41,8 @@ from PIL import Image
 from bench.common.cli import create_parser
 from bench.common.resources import resident_mib
 from datavector.data.decode import decode
+from datavector.inference.predict import Model
 from datavector.release import MODEL_FILE
-from datavector.release.inference.predict import Model
 
 ROUNDS = 10
 REQUESTS_PER_ROUND = 8

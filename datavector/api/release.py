@@ -9,14 +9,14 @@ from pathlib import Path
 from PIL.Image import Image
 
 from datavector.errors import DataError, UsageError
-from datavector.release.inference.heatmap import draw_heatmap, require_label
-from datavector.release.inference.legacy_format import Prediction, to_legacy
-from datavector.release.inference.predict import Model, predict_with_model
-from datavector.release.inference.prediction_types import FailedPrediction, RawPrediction
-from datavector.release.inference.prevalence import Prevalence
-from datavector.release.inference.result_text import summarize
-from datavector.release.inference.result_types import ClassificationResult
-from datavector.release.inference.results import file_result
+from datavector.inference.heatmap import draw_heatmap, require_label
+from datavector.inference.legacy_format import Prediction, to_legacy
+from datavector.inference.predict import Model, predict_with_model
+from datavector.inference.prediction_types import FailedPrediction, RawPrediction
+from datavector.inference.prevalence import Prevalence
+from datavector.inference.result_text import summarize
+from datavector.inference.result_types import ClassificationResult
+from datavector.inference.results import file_result
 from datavector.release.signature import trust_in
 from datavector.utils.fs import user_path
 

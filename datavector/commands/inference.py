@@ -71,12 +71,12 @@ def predict(
     ] = "",
 ) -> None:
     """Classify images or studies with a release."""
-    from datavector.release.inference.heatmap import draw_heatmap, require_label
-    from datavector.release.inference.heatmap_file import free_heatmap_path, save_heatmap
-    from datavector.release.inference.legacy_format import to_legacy
-    from datavector.release.inference.predict import open_with_prevalence, predict_with_model
-    from datavector.release.inference.result_text import DISCLAIMER, format_result
-    from datavector.release.inference.results import file_result
+    from datavector.inference.heatmap import draw_heatmap, require_label
+    from datavector.inference.heatmap_file import free_heatmap_path, save_heatmap
+    from datavector.inference.legacy_format import to_legacy
+    from datavector.inference.predict import open_with_prevalence, predict_with_model
+    from datavector.inference.result_text import DISCLAIMER, format_result
+    from datavector.inference.results import file_result
     from datavector.utils.log import printable
     from datavector.utils.names import show_file_paths
 
@@ -127,8 +127,8 @@ def release_export(
     unsigned: UnsignedOption = False,
 ) -> None:
     """Verify a release, and write one plain ONNX file with all its outputs, classes and thresholds."""
+    from datavector.inference.standalone_onnx import export_trusted, notice
     from datavector.release.lineage import read_description
-    from datavector.release.standalone_onnx import export_trusted, notice
 
     release = find_release(release)
     outputs = export_trusted(release, file, resolve_trust(release, ca, signer, unsigned))

@@ -36,9 +36,9 @@ from datavector.demo.options import DemoOptions
 from datavector.demo.sources import DemoImages, generate_images
 from datavector.demo.steps import Step, Steps, print_detail, print_text, spinner
 from datavector.errors import NotReady
+from datavector.inference.predict import Model
+from datavector.inference.result_text import summarize
 from datavector.labels import Classes
-from datavector.release.inference.predict import Model
-from datavector.release.inference.result_text import summarize
 from datavector.training.device import choose_device, list_gpus
 from datavector.utils.child_python import python_module
 from datavector.utils.console import format_count, format_list

@@ -8,12 +8,12 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
+from datavector.inference.predict import Model
+from datavector.inference.prediction_types import FailedPrediction, RawPrediction
 from datavector.pacs.predictions import SamplePrediction
 from datavector.pacs.result_objects import build_result, read_study_uid
 from datavector.pacs.study_completeness import read_images
 from datavector.pacs.study_spool import ResultLog, ResultRecord, digest, object_uids
-from datavector.release.inference.predict import Model
-from datavector.release.inference.prediction_types import FailedPrediction, RawPrediction
 
 
 def export_predictions(

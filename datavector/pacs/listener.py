@@ -17,6 +17,7 @@ from pydicom.uid import SecondaryCaptureImageStorage
 
 from datavector.artifacts.base_model import Input
 from datavector.errors import DataError, DataVectorError, TryAgain
+from datavector.inference.outcome import FAILED
 from datavector.pacs.dimse import check_connection, listen, store
 from datavector.pacs.predictions import SamplePrediction, StudyPrediction
 from datavector.pacs.result_objects import Result, build_result
@@ -31,7 +32,6 @@ from datavector.pacs.study_completeness import (
     start_inventories,
 )
 from datavector.pacs.study_spool import Files, ResultRecord, StudySpool, digest, list_files, object_uids, open_spool
-from datavector.release.inference.outcome import FAILED
 from datavector.utils.console import format_count
 
 logger = logging.getLogger(__name__)

@@ -11,11 +11,11 @@ from typing import NamedTuple, TypedDict, final
 
 from datavector.artifacts.base_model import Input
 from datavector.data import ImageRef, InputWarning, warn_of_unreadable
-from datavector.release.inference.outcome import FAILED, ResultOutcome
-from datavector.release.inference.predict import Model
-from datavector.release.inference.prediction_types import RawPrediction, with_warnings
-from datavector.release.inference.result_text import describe_decision, summarize
-from datavector.release.inference.results import to_result
+from datavector.inference.outcome import FAILED, ResultOutcome
+from datavector.inference.predict import Model
+from datavector.inference.prediction_types import RawPrediction, with_warnings
+from datavector.inference.result_text import describe_decision, summarize
+from datavector.inference.results import to_result
 
 
 @final

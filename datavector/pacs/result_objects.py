@@ -52,12 +52,12 @@ from datavector.data import (
     file_error,
 )
 from datavector.errors import DataErrorCode
+from datavector.inference.prediction_types import RawPrediction
 from datavector.pacs.copy_patient_attributes import KEYWORDS, copy_identification, placeholder_identification
 from datavector.pacs.predictions import SamplePrediction
 from datavector.pacs.result_page import THUMBNAIL_SIZE, Block, draw_page
 from datavector.pacs.study_spool import ResultRecord
 from datavector.release.formatting import without_aliases
-from datavector.release.inference.prediction_types import RawPrediction
 from datavector.utils.console import format_list
 
 SCHEME = "99DATAVECTOR"

@@ -15,9 +15,9 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageDraw
 
+from datavector.inference.prediction_types import RawPrediction
+from datavector.inference.result_text import describe_intended_use
 from datavector.pacs.predictions import NoPrediction
-from datavector.release.inference.prediction_types import RawPrediction
-from datavector.release.inference.result_text import describe_intended_use
 from datavector.utils.fonts import legible, load_font
 
 DISCLAIMER = "For research only. This is no medical device, and must not decide about a patient."

@@ -1,7 +1,7 @@
 """Releases: an ONNX model that takes raw images, with its provenance, evaluation and signature.
 
-`write` exports merged weights as a release, `verify` checks it and `inference` runs it. None of them needs torch:
-`datavector.base_creation` converts a base model to ONNX, once.
+`write` exports merged weights as a release, `verify` checks it and `datavector.inference` runs it. None of them needs
+torch: `datavector.base_creation` converts a base model to ONNX, once.
 
 A release is one folder. It is a valid entry of a Triton model repository, and can be packed into a container image for
 KServe (a "modelcar"). The constants below name its files.
@@ -28,7 +28,7 @@ SIGNATURE_FILE = "model.sig"  # covers every other file; only if the aggregator 
 IMAGE_PROBABILITIES = "picture_probabilities"
 IMAGE_WEIGHTS = "shares"
 
-LOCAL_PROBABILITIES = "local_probabilities"  # the output of a hospital's own head: see `local_head`
+LOCAL_PROBABILITIES = "local_probabilities"  # the output of a hospital's own head: see `inference.local_head`
 LOCAL_MODEL_SUFFIX = ".local.onnx"
 
 FINDING_THRESHOLD = 0.5  # a multi-label model reports a label (a finding) at or above this probability

@@ -24,11 +24,11 @@ from starlette.types import ASGIApp
 
 from datavector.data import Note
 from datavector.errors import DataVectorError, NotFound, NotReady
+from datavector.inference.legacy_format import to_legacy
+from datavector.inference.predict import Model
+from datavector.inference.prediction_types import RawPrediction
+from datavector.inference.results import to_result
 from datavector.pacs.predictions import SamplePrediction
-from datavector.release.inference.legacy_format import to_legacy
-from datavector.release.inference.predict import Model
-from datavector.release.inference.prediction_types import RawPrediction
-from datavector.release.inference.results import to_result
 from datavector.serving.auth import Tokens
 from datavector.serving.memory_budget import MEBIBYTE, in_thread
 from datavector.serving.metrics import PREDICTIONS

@@ -23,14 +23,14 @@ from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DisplayImage, ImageDataset, ImageRecord, InputWarning, Note, inspect_files
 from datavector.data.decode import decode, stored_size
 from datavector.errors import DataError, DataErrorCode, NotFound, NotReady, UnreadableData, UsageError
+from datavector.inference.outcome import ResultOutcome, read_outcomes, study_outcome
+from datavector.inference.predict import Model, adjust_for_prevalence
+from datavector.inference.prediction_types import RawPrediction, with_warnings
+from datavector.inference.prevalence import Prevalence
 from datavector.labels import Classes
 from datavector.pacs.predictions import SamplePrediction, StudyPrediction
 from datavector.release import IMAGE_WEIGHTS
 from datavector.release.graph.gpu_check import is_allocation_failure
-from datavector.release.inference.outcome import ResultOutcome, read_outcomes, study_outcome
-from datavector.release.inference.predict import Model, adjust_for_prevalence
-from datavector.release.inference.prediction_types import RawPrediction, with_warnings
-from datavector.release.inference.prevalence import Prevalence
 from datavector.serving.memory_budget import (
     DECODE_BYTES_PER_PIXEL,
     MemoryBudget,

@@ -1,4 +1,4 @@
-"""The OpenAPI description of `/api/v1`. Its schemas are generated from `datavector.release.inference.result_types`."""
+"""The OpenAPI description of `/api/v1`. Its schemas are generated from `datavector.inference.result_types`."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import Annotated, Any
 
 from pydantic import ConfigDict, Field, TypeAdapter
 
-from datavector.release.inference.result_text import DISCLAIMER
-from datavector.release.inference.result_types import Classified, OutOfDistribution
+from datavector.inference.result_text import DISCLAIMER
+from datavector.inference.result_types import Classified, OutOfDistribution
 
 PREDICT_PATH = "/api/v1/predict"
 OPENAPI_PATH = "/api/v1/openapi.json"

@@ -19,7 +19,7 @@ from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, M
 from prometheus_client.registry import Collector
 
 from datavector.errors import DataError, UsageError
-from datavector.release.inference.outcome import DECISIONS, FAILED, ResultOutcome, Status
+from datavector.inference.outcome import DECISIONS, FAILED, ResultOutcome, Status
 
 REQUESTS_PER_STEP = 20
 OOD_SCORE_BOUNDS = (0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9, 1.0, 1.25, 1.5, 2.0, 4.0)

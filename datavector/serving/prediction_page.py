@@ -13,9 +13,8 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, Response
 
 from datavector.errors import DataVectorError, UnreadableData
-from datavector.release import REPORT_FILE
-from datavector.release.inference.heatmap import explained_label, heatmap_from_outputs, occluded_batches, require_label
-from datavector.release.inference.result_text import (
+from datavector.inference.heatmap import explained_label, heatmap_from_outputs, occluded_batches, require_label
+from datavector.inference.result_text import (
     DISCLAIMER,
     NO_INTENDED_USE,
     NO_RISK,
@@ -23,7 +22,8 @@ from datavector.release.inference.result_text import (
     describe_intended_use,
     summarize,
 )
-from datavector.release.inference.results import to_result
+from datavector.inference.results import to_result
+from datavector.release import REPORT_FILE
 from datavector.serving.http import HTTP_STATUSES, read_form, read_form_files, read_number
 from datavector.serving.model_pool import ModelPool, ServedModel
 from datavector.serving.request_files import UploadedFile

@@ -18,6 +18,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from datavector.errors import DataVectorError, UsageError
+from datavector.inference.predict import Model
+from datavector.inference.prevalence import Prevalence
 from datavector.release import (
     CONFIRMATION_FILE,
     CURRENT_LINK,
@@ -26,8 +28,6 @@ from datavector.release import (
     SIGNATURE_FILE,
     local_model_path,
 )
-from datavector.release.inference.predict import Model
-from datavector.release.inference.prevalence import Prevalence
 from datavector.release.signature import Trust
 from datavector.serving.metrics import CONFIRMED, LAST_POLL
 from datavector.serving.model_pool import ModelPool, ServedModel

@@ -25,9 +25,9 @@ from starlette.routing import BaseRoute
 from starlette.types import ASGIApp
 
 from datavector.errors import CertificateError, ReleaseError, UsageError
+from datavector.inference.prevalence import Prevalence
 from datavector.pki.certificate import expiry_timestamp
 from datavector.release import MODEL_FILE
-from datavector.release.inference.prevalence import Prevalence
 from datavector.release.signature import Trust
 from datavector.serving.auth import Certificate, Tokens
 from datavector.serving.http import make_app

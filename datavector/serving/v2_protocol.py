@@ -17,8 +17,8 @@ from numpy.typing import NDArray
 from datavector.artifacts.base_model import Input
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.errors import UsageError
+from datavector.inference.predict import Model
 from datavector.release import LOCAL_PROBABILITIES, OOD_SCORE
-from datavector.release.inference.predict import Model
 from datavector.serving.memory_budget import MAX_BATCH_SIZE
 from datavector.serving.metrics import METRICS
 from datavector.serving.model_pool import ModelPool, Outputs

@@ -17,8 +17,8 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.base_creation.create_base import NetworkOptions
 from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.errors import DataVectorError, UsageError
+from datavector.inference.predict import Model
 from datavector.labels import Classes
-from datavector.release.inference.predict import Model
 from datavector.release.lineage import read_description
 from datavector.simulation.experiment import Experiment
 from datavector.simulation.inputs import workspace

@@ -35,8 +35,8 @@ from datavector.artifacts.vector import open_vector
 from datavector.backbones.factory import build_model
 from datavector.base_creation.trace_base_model import write_graph
 from datavector.evaluation.classification import accuracy
+from datavector.inference.predict import Model
 from datavector.release.graph.onnx_graph import extract_features
-from datavector.release.inference.predict import Model
 from datavector.release.lineage import read_description
 from datavector.release.verify import verify_release
 from datavector.utils.fs import sha256_file

@@ -30,7 +30,7 @@ THIRD_PARTY_MODULES = (
 PROJECT_MODULES = (
     "datavector.commands.main", "agent.commands", "aggregator.commands", "agent.main", "agent.training.finetune",
     "agent.training.retraining", "agent.evaluation.evaluator", "aggregator.embedded.main",
-    "aggregator.pipeline.builder", "datavector.release.inference.predict",
+    "aggregator.pipeline.builder", "datavector.inference.predict",
     "datavector.base_creation.create_and_warm_start",
 )  # fmt: skip
 GC_THRESHOLD = 20_000  # allocations between garbage collections; Python's default is 700

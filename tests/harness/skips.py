@@ -7,7 +7,7 @@ import pytest
 PROMISES = (
     "tests/released/",
     "tests/datavector/release/test_signature.py",
-    "tests/datavector/release/test_standalone_onnx.py",
+    "tests/datavector/inference/test_standalone_onnx.py",
     "tests/datavector/release/graph/test_resize.py",
 )
 

@@ -19,7 +19,7 @@ from datavector.labels import multilabel_classes
 from datavector.release.lineage import read_description, with_released_keys
 from datavector.release.write import update_evaluation, update_reports
 from tests.agent.evaluation.sample_settings import make_settings
-from tests.datavector.release.inference.edited_releases import notice_bright
+from tests.datavector.inference.edited_releases import notice_bright
 from tests.datavector.release.pages.page_checks import text_of
 from tests.datavector.release.samples import CLASSES, FINDINGS, release_of
 

@@ -21,7 +21,7 @@ from pydicom.pixels import apply_modality_lut
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.training_recipe import full_fine_tuning_recipe
 from datavector.backbones.factory import DEFAULT
-from datavector.release.inference.predict import predict
+from datavector.inference.predict import predict
 from tests.datavector.training.dinov2 import ARCHITECTURE
 from tests.files.dicom import write_dicom
 from tests.integration.conftest import draw_images

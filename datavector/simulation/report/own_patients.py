@@ -10,7 +10,7 @@ import numpy as np
 from agent.releases.local_heads import fit_local_head
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.head.linear import LinearHead
-from datavector.release.inference.prevalence import Prevalence
+from datavector.inference.prevalence import Prevalence
 from datavector.simulation.federation import Federation
 from datavector.simulation.report.results import AdjustedComparison
 

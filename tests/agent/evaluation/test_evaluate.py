@@ -18,8 +18,8 @@ from agent.evaluation.evaluate import evaluate
 from agent.settings import AgentSettings
 from datavector.commands.main import command_line
 from datavector.errors import DataError, UsageError
+from datavector.inference.predict import predict
 from datavector.release import DESCRIPTION_FILE, MODEL_FILE
-from datavector.release.inference.predict import predict
 from tests.agent.evaluation.sample_settings import make_settings
 from tests.datavector.release.samples import CLASSES, FINDINGS, release_multilabel
 

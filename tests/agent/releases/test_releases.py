@@ -32,11 +32,11 @@ from aggregator.settings import Signing
 from datavector.artifacts.base_model import BaseModel
 from datavector.commands.inference import verify
 from datavector.errors import InternalError, NotFound, NotReady, ReleaseError, TryAgain, Unreachable, UsageError
+from datavector.inference.predict import Model
+from datavector.inference.prevalence import Prevalence
 from datavector.pki.authority import init_authority, issue_releases
 from datavector.release import DESCRIPTION_FILE, LABELS_FILE, MODEL_FILE
 from datavector.release.checksums import write_checksums
-from datavector.release.inference.predict import Model
-from datavector.release.inference.prevalence import Prevalence
 from datavector.release.verify import verify_release
 from datavector.wire.v1.exchange_pb2 import FileInfo
 from tests.aggregator.receiver.evaluating_hospital import Hospital

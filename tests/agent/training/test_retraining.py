@@ -26,9 +26,9 @@ from datavector.backbones.factory import build_model, load_weights
 from datavector.data import ImageDataset, ImageRecord
 from datavector.errors import AlreadyWithdrawn, Interrupted
 from datavector.evaluation.patient_counts import softmax
+from datavector.inference.local_head import LocalHead
+from datavector.inference.prevalence import Prevalence
 from datavector.release import local_model_path
-from datavector.release.inference.local_head import LocalHead
-from datavector.release.inference.prevalence import Prevalence
 from datavector.training.inference import run_inference
 from datavector.wire.poll_reply import RetrainingRequest
 from datavector.wire.v1.exchange_pb2 import Network, PolicyInfo, VectorInfo

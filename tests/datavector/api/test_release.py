@@ -8,7 +8,7 @@ import pytest
 from PIL import Image
 
 from datavector import DataVectorError, load_release
-from datavector.release.inference.predict import predict
+from datavector.inference.predict import predict
 
 
 def test_loaded_release_predicts_like_the_predict_command(tiny_release: Path, tmp_path: Path):

@@ -16,10 +16,10 @@ from pynetdicom.association import Association
 from pynetdicom.sop_class import KeyObjectSelectionDocumentStorage, StudyRootQueryRetrieveInformationModelFind
 
 from datavector.errors import TryAgain
+from datavector.inference.predict import Model
 from datavector.pacs.listener import run_listener
 from datavector.pacs.revoke import revoke
 from datavector.pacs.settings import ArchiveSettings
-from datavector.release.inference.predict import Model
 from datavector.serving.model_pool import ModelPool, ServedModel
 
 SOP_CLASSES = (CTImageStorage, EnhancedSRStorage, SecondaryCaptureImageStorage, KeyObjectSelectionDocumentStorage)

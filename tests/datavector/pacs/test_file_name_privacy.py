@@ -17,11 +17,11 @@ import pytest
 from PIL import Image
 
 from datavector.data import Note
+from datavector.inference.predict import Model, predict_with_model
 from datavector.pacs.listener import _Listener
 from datavector.pacs.predictions import SamplePrediction
 from datavector.pacs.result_objects import Result, build_result
 from datavector.pacs.settings import ArchiveSettings
-from datavector.release.inference.predict import Model, predict_with_model
 from datavector.serving.model_pool import ModelPool, ServedModel
 from datavector.serving.request_files import UploadedFile
 from datavector.utils.names import show_file_paths

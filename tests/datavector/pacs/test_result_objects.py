@@ -15,15 +15,15 @@ from pydicom import Dataset, dcmread
 
 from datavector.data import ImageDataset
 from datavector.errors import DataError
+from datavector.inference.predict import Model, predict_with_model
+from datavector.inference.prevalence import Prevalence
 from datavector.labels import Classes
 from datavector.pacs.predictions import SamplePrediction
 from datavector.pacs.result_objects import Result, build_result
 from datavector.pacs.result_page import Block, _block_lines
 from datavector.release import OOD_SCORE
-from datavector.release.inference.predict import Model, predict_with_model
-from datavector.release.inference.prevalence import Prevalence
+from tests.datavector.inference.sample_results import MODEL
 from tests.datavector.pacs.conftest import WriteStudy
-from tests.datavector.release.inference.sample_results import MODEL
 from tests.datavector.release.samples import CLASSES, INPUT
 
 LABEL = CLASSES[0]

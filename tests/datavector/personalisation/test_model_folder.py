@@ -19,14 +19,14 @@ from datavector.backbones.factory import build_model, export_tensors
 from datavector.commands.main import command_line
 from datavector.data import ImageDataset, ImageRecord
 from datavector.evaluation.patient_counts import PatientEvaluation, evaluate_logits, softmax
+from datavector.inference.predict import Model, predict_with_model
+from datavector.inference.prevalence import Prevalence
 from datavector.labels import Classes, multilabel_classes
 from datavector.personalisation.choice import ScoreSource
 from datavector.personalisation.detector import DetectorSource
 from datavector.personalisation.fitting import OwnModel, fit_personalised_model
 from datavector.pki.authority import create_agent_signer
 from datavector.release.graph.ood import OodDetector
-from datavector.release.inference.predict import Model, predict_with_model
-from datavector.release.inference.prevalence import Prevalence
 from datavector.release.personalised import release_of
 from datavector.release.signature import Signers
 from datavector.release.verify import verify_release

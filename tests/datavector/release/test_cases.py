@@ -15,14 +15,14 @@ from datavector.backbones.factory import preprocess
 from datavector.case_pooling import pool_logits, pooling_weights
 from datavector.data import ImageDataset, ImageRecord
 from datavector.evaluation.patient_counts import softmax
+from datavector.inference.predict import Model, predict
+from datavector.inference.prevalence import Prevalence
 from datavector.labels import Classes
 from datavector.release import DESCRIPTION_FILE, MODEL_FILE
 from datavector.release.graph.onnx_session import open_model
 from datavector.release.graph.parity_probes import generate_probes
-from datavector.release.inference.predict import Model, predict
-from datavector.release.inference.prevalence import Prevalence
 from datavector.release.verify import verify_release
-from tests.datavector.release.inference.edited_releases import notice_bright
+from tests.datavector.inference.edited_releases import notice_bright
 from tests.datavector.release.samples import CLASSES, INPUT, release_of, tiny, train
 from tests.files.dicom import write_dicom
 

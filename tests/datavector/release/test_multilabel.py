@@ -16,12 +16,12 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.base_creation.trace_base_model import ServedNetwork, torch_logits
 from datavector.errors import UsageError
 from datavector.evaluation.patient_counts import EvaluationResults, PatientEvaluation, evaluate_logits, softmax
+from datavector.inference.predict import Model, predict
+from datavector.inference.prevalence import Prevalence
 from datavector.release import CARD_ITEMS_FILE, DESCRIPTION_FILE, MODEL_FILE
 from datavector.release.graph.onnx_graph import extract_features
 from datavector.release.graph.onnx_session import open_model
 from datavector.release.graph.parity_probes import generate_probes
-from datavector.release.inference.predict import Model, predict
-from datavector.release.inference.prevalence import Prevalence
 from datavector.release.lineage import left_out_results, read_description, thresholds
 from datavector.release.pooled_results import evaluate_reference_set, pool_scores
 from datavector.release.verify import verify_release

@@ -21,11 +21,11 @@ from typer.testing import CliRunner
 
 from datavector.commands.main import app
 from datavector.errors import CertificateError, ReleaseError
+from datavector.inference.predict import predict
 from datavector.pki.authority import init_authority, issue_releases
 from datavector.pki.certificate import Identity, load_key
 from datavector.release import CHECKSUMS_FILE, LABELS_FILE, MODEL_FILE, SIGNATURE_FILE, signature
 from datavector.release.checksums import hash_files, write_checksums
-from datavector.release.inference.predict import predict
 from datavector.release.lineage import model_metadata
 from datavector.release.signature import read_signature, write_signature
 from datavector.release.verify import verify_release

@@ -23,14 +23,14 @@ from datavector.base_creation.create_base import create_base
 from datavector.base_creation.trace_base_model import ServedNetwork, torch_logits, write_graph
 from datavector.errors import ReleaseError
 from datavector.evaluation.patient_counts import EvaluationResults, PatientEvaluation
+from datavector.inference.predict import predict
+from datavector.inference.standalone_onnx import export_release
 from datavector.release import MODEL_FILE
 from datavector.release.graph.onnx_graph import extract_features, fill_graph
 from datavector.release.graph.onnx_session import onnx_logits, open_model
 from datavector.release.graph.parity_probes import generate_probes, load_probes
-from datavector.release.inference.predict import predict
 from datavector.release.lineage import parse_description
 from datavector.release.pages.model_card import model_card
-from datavector.release.standalone_onnx import export_release
 from datavector.release.verify import verify_release
 from datavector.release.write import update_evaluation, write_release
 from datavector.training.inference import run_inference

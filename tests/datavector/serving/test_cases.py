@@ -17,7 +17,7 @@ import tritonclient.http
 from PIL import Image
 
 from datavector.errors import DataVectorError, UsageError
-from datavector.release.inference.predict import Model, predict
+from datavector.inference.predict import Model, predict
 from datavector.serving import request_files as files
 from datavector.serving.model_pool import ModelPool, ServedModel
 from datavector.serving.request_files import UploadedFile, as_files, unpack

@@ -16,7 +16,7 @@ import pytest
 from PIL import Image
 from starlette.types import Message, Receive, Scope, Send
 
-from datavector.release.inference.predict import Model
+from datavector.inference.predict import Model
 from datavector.serving import middleware
 from datavector.serving.middleware import RequestGate, UploadQueue
 from datavector.serving.model_pool import Outputs, ServedModel

@@ -9,8 +9,8 @@ from typer.testing import CliRunner
 
 import datavector
 from datavector.commands.main import command_line
-from datavector.release.inference.prevalence import Prevalence
-from tests.datavector.release.inference.edited_releases import notice_bright
+from datavector.inference.prevalence import Prevalence
+from tests.datavector.inference.edited_releases import notice_bright
 from tests.datavector.release.samples import CLASSES, release_multilabel
 
 PATH = "/api/v1/predict"

@@ -12,10 +12,10 @@ import tritonclient.http
 from PIL import Image
 from prometheus_client.parser import text_string_to_metric_families
 
-from datavector.release.inference.outcome import FAILED, ResultOutcome, study_outcome
+from datavector.inference.outcome import FAILED, ResultOutcome, study_outcome
 from datavector.serving.prediction_metrics import PredictionMetrics
 from devcluster.ports import free_port
-from tests.datavector.release.inference.edited_releases import learn, notice_bright
+from tests.datavector.inference.edited_releases import learn, notice_bright
 from tests.datavector.release.samples import CLASSES
 from tests.datavector.serving.page_requests import form, get
 

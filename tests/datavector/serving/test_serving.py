@@ -32,9 +32,9 @@ from uvicorn.server import ServerState
 
 from datavector.config import read_tls_path
 from datavector.errors import NotReady, UnreadableData, UsageError
+from datavector.inference.predict import Model, predict
+from datavector.inference.prevalence import Prevalence
 from datavector.release import CONFIRMATION_FILE, MODEL_FILE, SIGNATURE_FILE
-from datavector.release.inference.predict import Model, predict
-from datavector.release.inference.prevalence import Prevalence
 from datavector.serving import http, middleware
 from datavector.serving import memory_budget as memory
 from datavector.serving.metrics import METRICS
@@ -44,7 +44,7 @@ from datavector.serving.request_files import as_file
 from datavector.serving.server import ServerOptions, warn_if_exposed
 from datavector.serving.status_overview import Overview, record_default_model
 from datavector.utils.fs import replace_symlink
-from tests.datavector.release.inference.edited_releases import learn, notice_bright
+from tests.datavector.inference.edited_releases import learn, notice_bright
 from tests.datavector.release.samples import CLASSES, release_tiny
 from tests.datavector.serving.conftest import Response, Server
 from tests.files.dicom import write_dicom

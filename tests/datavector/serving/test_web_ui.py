@@ -20,8 +20,8 @@ import starlette.requests
 from PIL import Image
 
 from datavector.errors import UsageError
+from datavector.inference.prevalence import Prevalence
 from datavector.release.formatting import PROVISIONAL_WARNING
-from datavector.release.inference.prevalence import Prevalence
 from datavector.serving.http import read_form
 from datavector.serving.server import ServerOptions
 from datavector.serving.status_overview import (
@@ -39,8 +39,8 @@ from datavector.serving.status_overview import (
 )
 from datavector.serving.web_ui import _histories, make_web_routes
 from datavector.utils.fs import write_json
+from tests.datavector.inference.edited_releases import notice_bright
 from tests.datavector.release.browser import CHROMIUM, Browser, browser
-from tests.datavector.release.inference.edited_releases import notice_bright
 from tests.datavector.release.pages.page_checks import CLIPPED_TABLES, CONTRAST, XSS_PAYLOAD, text_of
 from tests.datavector.release.samples import CLASSES, FINDINGS, release_multilabel
 from tests.datavector.serving.conftest import Server, serving

@@ -16,7 +16,7 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.local_layers import write_vector_for_upload
 from datavector.artifacts.vector import write_vector
 from datavector.errors import DataError, GpuBusy, ReleaseError, UsageError
-from datavector.release.inference.predict import predict
+from datavector.inference.predict import predict
 from datavector.simulation.federation import Federation
 from datavector.utils.fs import sha256_file
 from tests.datavector.simulation.report.reference_auroc import auroc_by_pairs

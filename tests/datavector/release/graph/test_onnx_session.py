@@ -20,11 +20,11 @@ from typer.testing import CliRunner
 from datavector import load_release
 from datavector.commands.main import command_line
 from datavector.errors import NotReady, ReleaseError, UsageError
+from datavector.inference.predict import Model, predict
 from datavector.release import MODEL_FILE, PROBES_FILE
 from datavector.release.checksums import hash_files
 from datavector.release.graph.ensemble import Ensemble, Output
 from datavector.release.graph.parity_probes import load_probes, save_probes
-from datavector.release.inference.predict import Model, predict
 from datavector.release.signature import write_signature
 from datavector.serving.model_pool import ModelPool
 from datavector.serving.release_watcher import ReleaseWatcher

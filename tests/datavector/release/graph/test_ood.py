@@ -12,6 +12,7 @@ import torch
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.artifacts.reference_images import ReferenceImages, save_reference
 from datavector.backbones.factory import build_model
+from datavector.inference.predict import Model
 from datavector.release import MODEL_FILE, OOD_OUTPUT_DECLARATION, OOD_SCORE
 from datavector.release.graph.onnx_graph import extract_features
 from datavector.release.graph.onnx_session import open_model
@@ -19,7 +20,6 @@ from datavector.release.graph.ood import MIN_IMAGES, OodDetector, OodOptions
 from datavector.release.graph.ood_check import fit_and_check_detector
 from datavector.release.graph.ood_self_test import draw_foreign_images
 from datavector.release.graph.parity_probes import generate_probes
-from datavector.release.inference.predict import Model
 from datavector.release.verify import verify_release
 from datavector.release.write import write_release
 from datavector.training.inference import run_inference

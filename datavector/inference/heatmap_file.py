@@ -10,7 +10,7 @@ from pathlib import Path
 from PIL import Image, ImageDraw
 from PIL.PngImagePlugin import PngInfo
 
-from datavector.release.inference.heatmap import Explanation
+from datavector.inference.heatmap import Explanation
 from datavector.utils.fonts import legible, load_font
 from datavector.utils.fs import atomic_write
 from datavector.utils.log import printable

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import numpy as np
 
+from datavector.inference.predict import Model
+from datavector.inference.results import to_result
 from datavector.release import OOD_SCORE
-from datavector.release.inference.predict import Model
-from datavector.release.inference.results import to_result
 from tests.datavector.release.samples import INPUT
 
 THRESHOLDS = {"sensitivity95": 0.125, "specificity90": 0.375, "screening": 0.125, "confirming": 0.375}

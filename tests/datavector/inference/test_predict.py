@@ -14,15 +14,15 @@ import pytest
 from PIL import Image
 
 from datavector.errors import ReleaseError
+from datavector.inference.predict import Model, predict
 from datavector.release import DESCRIPTION_FILE
 from datavector.release.checksums import hash_files
 from datavector.release.graph.parity_probes import generate_probes
-from datavector.release.inference.predict import Model, predict
 from datavector.release.signature import write_signature
-from tests.datavector.release.inference.edited_releases import learn, notice_bright
+from tests.datavector.inference.edited_releases import learn, notice_bright
 from tests.datavector.release.samples import CLASSES, INPUT
 
-ROOT = Path(__file__).parents[4]
+ROOT = Path(__file__).parents[3]
 
 
 @pytest.fixture(scope="module")
@@ -137,7 +137,7 @@ def test_predict_does_not_import_heavy_dependencies(tiny_release: Path, images: 
     program = """
 import json, sys
 from pathlib import Path
-from datavector.release.inference.predict import predict
+from datavector.inference.predict import predict
 print(json.dumps(next(predict(Path(sys.argv[1]), [Path(sys.argv[2])]))["label"]))
 heavy = {"pydicom", "torch", "onnx", "onnxscript", "grpc", "jinja2", "pydantic", "safetensors"}
 sys.exit(f"imported: {heavy & set(sys.modules)}" if heavy & set(sys.modules) else 0)

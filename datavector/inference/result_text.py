@@ -5,8 +5,8 @@ from __future__ import annotations
 from itertools import count
 from typing import NamedTuple
 
-from datavector.release.inference.predict import Model
-from datavector.release.inference.result_types import ClassificationResult, Classified, ClassResult, Decision
+from datavector.inference.predict import Model
+from datavector.inference.result_types import ClassificationResult, Classified, ClassResult, Decision
 from datavector.utils.console import format_list
 from datavector.utils.log import printable
 

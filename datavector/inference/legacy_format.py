@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NotRequired, TypedDict, cast, final
 
-from datavector.release.inference.prediction_types import (
+from datavector.inference.prediction_types import (
     AdjustedPrediction,
     CommonFields,
     FailedPrediction,

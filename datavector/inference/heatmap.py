@@ -15,9 +15,9 @@ from datavector.artifacts.base_model import ResizeMode
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DisplayImage, to_graph_input
 from datavector.errors import UsageError
+from datavector.inference.predict import Model
+from datavector.inference.result_types import Classified
 from datavector.release import IMAGE_PROBABILITIES
-from datavector.release.inference.predict import Model
-from datavector.release.inference.result_types import Classified
 
 GRID_SIZE = 6  # cells per side
 WINDOW_SIZE = 2  # cells per side that are covered together: a single one would be too small to hide a lesion

@@ -9,6 +9,8 @@ import onnx
 from onnx import helper
 
 from datavector.errors import ReleaseError, UsageError
+from datavector.inference.predict import Model
+from datavector.inference.results import named_thresholds
 from datavector.release import (
     IMAGE_PROBABILITIES,
     IMAGE_WEIGHTS,
@@ -22,8 +24,6 @@ from datavector.release.graph.onnx_graph import remove_unused_initializers
 from datavector.release.graph.onnx_session import onnx_logits, open_model
 from datavector.release.graph.parity_probes import compare_logits, load_probes
 from datavector.release.graph.resize import replace_antialiased_resize
-from datavector.release.inference.predict import Model
-from datavector.release.inference.results import named_thresholds
 from datavector.release.lineage import read_description
 from datavector.release.personalised import PRIVACY_WARNING
 from datavector.release.schema import ReleaseInfo

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from datavector.release.inference.result_text import class_table, format_result, summarize
-from tests.datavector.release.inference.sample_results import MODEL, THRESHOLDS, result_for
+from datavector.inference.result_text import class_table, format_result, summarize
+from tests.datavector.inference.sample_results import MODEL, THRESHOLDS, result_for
 
 
 def test_classes_are_sorted_and_have_a_decision_at_each_threshold():

@@ -12,9 +12,9 @@ from PIL import Image
 
 from datavector.data import ImageRecord
 from datavector.errors import UsageError
+from datavector.inference.predict import predict
+from datavector.inference.prevalence import Prevalence
 from datavector.labels import Classes, encode_labels, multilabel_classes
-from datavector.release.inference.predict import predict
-from datavector.release.inference.prevalence import Prevalence
 from tests.datavector.release.samples import CLASSES
 
 SKIN = Classes(("melanoma", "nevus", "vascular"))

@@ -11,11 +11,11 @@ import datavector
 from datavector.artifacts.base_model import Input
 from datavector.commands.main import command_line
 from datavector.data import DisplayImage
+from datavector.inference.heatmap import Explanation, Heatmap, explained_label, occlude
+from datavector.inference.heatmap_file import free_heatmap_path, save_heatmap
 from datavector.release.formatting import PROVISIONAL_WARNING
-from datavector.release.inference.heatmap import Explanation, Heatmap, explained_label, occlude
-from datavector.release.inference.heatmap_file import free_heatmap_path, save_heatmap
-from tests.datavector.release.inference.edited_releases import notice_bright
-from tests.datavector.release.inference.sample_results import MODEL, result_for
+from tests.datavector.inference.edited_releases import notice_bright
+from tests.datavector.inference.sample_results import MODEL, result_for
 
 
 def brightness_heatmap(square, *, is_multilabel=False):

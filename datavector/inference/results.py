@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from datavector.evaluation.decisions import decide
 from datavector.evaluation.roc import OLD_THRESHOLD_NAMES
-from datavector.release.inference.predict import Model
-from datavector.release.inference.prediction_types import FailedPrediction, ImagePrediction, RawPrediction
-from datavector.release.inference.result_types import (
+from datavector.inference.predict import Model
+from datavector.inference.prediction_types import FailedPrediction, ImagePrediction, RawPrediction
+from datavector.inference.result_types import (
     ClassificationResult,
     Classified,
     ClassResult,

@@ -7,9 +7,9 @@ import onnx
 import pytest
 
 import datavector
+from datavector.inference.predict import Model
 from datavector.labels import Classes, multilabel_classes
 from datavector.release.graph.onnx_session import open_model
-from datavector.release.inference.predict import Model
 from tests.datavector.release.samples import CLASSES, FINDINGS, release_of
 
 IMAGES = np.random.default_rng(0).integers(0, 256, (3, 90, 70, 3), np.uint8)

@@ -3,7 +3,7 @@
 This module needs onnxruntime, numpy, pillow and cryptography besides the standard library, and the extra `dicom` for
 DICOM files.
 
-`datavector.release.inference.prediction_types` explains the keys of a prediction.
+`datavector.inference.prediction_types` explains the keys of a prediction.
 """
 
 from __future__ import annotations
@@ -28,6 +28,16 @@ from datavector.data import ImageDataset, StudyInspection, group_paths_by_case, 
 from datavector.data.decode import decode
 from datavector.errors import DataVectorError, ReleaseError, UsageError
 from datavector.evaluation.roc import apply_calibration
+from datavector.inference.legacy_format import Prediction, to_legacy
+from datavector.inference.prediction_types import (
+    DecisiveImage,
+    FailedPrediction,
+    ImagePrediction,
+    ImageSource,
+    RawPrediction,
+    with_warnings,
+)
+from datavector.inference.prevalence import Prevalence
 from datavector.labels import Classes, multilabel_classes
 from datavector.release import (
     DESCRIPTION_FILE,
@@ -44,16 +54,6 @@ from datavector.release import (
 from datavector.release.formatting import model_warning
 from datavector.release.graph.onnx_session import Runtime, log_fallback
 from datavector.release.graph.parity_probes import Probes, load_probes
-from datavector.release.inference.legacy_format import Prediction, to_legacy
-from datavector.release.inference.prediction_types import (
-    DecisiveImage,
-    FailedPrediction,
-    ImagePrediction,
-    ImageSource,
-    RawPrediction,
-    with_warnings,
-)
-from datavector.release.inference.prevalence import Prevalence
 from datavector.release.lineage import (
     calibrations,
     critical_class,
@@ -385,7 +385,7 @@ def _with_local_head(model: Path | bytes, path: Path) -> Path | bytes:
     """Add a local head to a model. If it is unusable, warn, so that the release is still served."""
     if not path.is_file():
         return model
-    from datavector.release.inference.local_head import LocalHead  # imports onnx
+    from datavector.inference.local_head import LocalHead  # imports onnx
 
     try:
         return LocalHead.read(path).add_to(model.read_bytes() if isinstance(model, Path) else model)

@@ -7,10 +7,10 @@ from statistics import median
 from typing import Literal, NamedTuple, get_args
 
 from datavector.artifacts.safetensors_io import FloatArray
+from datavector.inference.predict import Model
+from datavector.inference.result_types import Decision
+from datavector.inference.results import to_result
 from datavector.release import IMAGE_WEIGHTS, OOD_SCORE
-from datavector.release.inference.predict import Model
-from datavector.release.inference.result_types import Decision
-from datavector.release.inference.results import to_result
 
 Status = Literal["classified", "out_of_distribution", "failed"]
 DECISIONS: Sequence[Decision] = get_args(Decision)  # the most alarming first
