@@ -58,7 +58,7 @@ from datavector.errors import (
     ObjectsLost,
     StoreMissing,
 )
-from datavector.serving.status_overview import is_heartbeat_stale, record_default_model, record_heartbeat
+from datavector.status.overview import is_heartbeat_stale, record_default_model, record_heartbeat
 from datavector.utils.log import LogFields
 
 logger = logging.getLogger(__name__)

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from datavector.errors import DataVectorError, DiskFull, NotReady
-from datavector.utils.last_contacts import mark_denied, read_last_contacts, record_contact
+from datavector.status.last_contacts import mark_denied, read_last_contacts, record_contact
 from datavector.utils.log import ACCESS_LOGGER, LogFields, printable
 
 logger = logging.getLogger(ACCESS_LOGGER)

@@ -67,7 +67,7 @@ from datavector.errors import (
     UsageError,
 )
 from datavector.pki.certificate import AGGREGATOR, CertificateReport
-from datavector.serving.certificate_expiry import CertificateExpiry
+from datavector.status.certificate_expiry import CertificateExpiry
 from datavector.utils.digest_cache import cached_sha256
 from datavector.wire.names import (
     POLL,

@@ -69,9 +69,9 @@ from aggregator.store.mount_check import require_mounted
 from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.verifying_reader import VerifyingReader
 from datavector.errors import ArtifactError, ConfigError, NotFound, StoreMissing, TryAgain, UsageError
+from datavector.status.last_contacts import mark_denied
 from datavector.utils.console import format_count, format_list, print_line, progress
 from datavector.utils.fs import atomic_write, is_empty_folder, locked, sha256_file, write_json
-from datavector.utils.last_contacts import mark_denied
 
 logger = logging.getLogger(__name__)
 

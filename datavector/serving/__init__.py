@@ -11,6 +11,6 @@ It accepts plain image files, and tensors in the "v2" inference protocol of KSer
 | `v2_protocol` | tensors and metadata of the v2 protocol |
 | `middleware`, `auth` | upload queues, timeouts and cancellation; tokens and TLS |
 | `request_files`, `memory_budget` | uploaded files and zip archives; the memory that requests share |
-| `web_ui`, `status_overview`, `certificate_expiry`, `thumbnails`, `occlusion` | the web UI and its content |
+| `web_ui`, `prediction_page` | the web UI |
 | `metrics` | Prometheus metrics |
 """

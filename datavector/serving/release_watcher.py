@@ -31,7 +31,7 @@ from datavector.release import (
 from datavector.release.signature import Trust
 from datavector.serving.metrics import CONFIRMED, LAST_POLL
 from datavector.serving.model_pool import ModelPool, ServedModel
-from datavector.serving.status_overview import OVERVIEW_FILE, read_default_model
+from datavector.status.overview import OVERVIEW_FILE, read_default_model
 
 logger = logging.getLogger(__name__)
 

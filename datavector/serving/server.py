@@ -36,7 +36,7 @@ from datavector.serving.metrics import CERTIFICATE_EXPIRY, METRICS, READY
 from datavector.serving.middleware import ClientConnection
 from datavector.serving.model_pool import ModelPool
 from datavector.serving.release_watcher import POLL_SECONDS, ReleaseWatcher
-from datavector.serving.status_overview import MAX_HEARTBEAT_AGE
+from datavector.status.overview import MAX_HEARTBEAT_AGE
 from datavector.utils.log import LogFormatName, LogLevelName, configure_logging
 from datavector.utils.open_files import raise_open_file_limit
 from datavector.utils.prometheus import serve_metrics

@@ -24,7 +24,7 @@ from datavector.release.schema import ReleaseInfo
 from datavector.serving.model_pool import ModelPool
 from datavector.serving.prediction_page import HEADERS, PredictionPage
 from datavector.serving.server import RouteFactory, ServerOptions, is_loopback
-from datavector.serving.status_overview import READY, Overview, Version, read_overview
+from datavector.status.overview import READY, Overview, Version, read_overview
 from datavector.templates import render
 
 MAX_PLOTTED_VERSIONS = 8  # per model; more labels do not fit on a phone

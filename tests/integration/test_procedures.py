@@ -10,7 +10,7 @@ import pytest
 
 from agent.state_folder import BACKUP_FILES, StateFolder
 from datavector.pki.certificate import load_certificates
-from datavector.serving.certificate_expiry import CertificateExpiry
+from datavector.status.certificate_expiry import CertificateExpiry
 from datavector.utils.fs import sha256_file
 from devcluster.pages import blocks, page, section, typed
 from devcluster.ports import free_port

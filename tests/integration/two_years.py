@@ -19,7 +19,7 @@ import numpy as np
 from PIL import Image
 
 from aggregator.store.inbox import View
-from datavector.serving.status_overview import read_overview
+from datavector.status.overview import read_overview
 from tests.datavector.training.dinov2 import ARCHITECTURE
 from tests.integration import processes
 from tests.integration.processes import Consortium, Process

@@ -18,7 +18,7 @@ from datavector.merge import registry
 from datavector.pacs import result_objects, study_spool
 from datavector.release.graph import parity_probes
 from datavector.release.pages import tripod_checklist
-from datavector.serving import status_overview
+from datavector.status import overview
 from datavector.training import settings, trainer
 
 # Field names become keys of stored files, or fields of protobuf messages.
@@ -48,11 +48,11 @@ STORED_FIELDS = {
     study_spool.ResultRecord: "time version study asked objects state",
     parity_probes.Parity: "max_abs_difference logit_spread",
     tripod_checklist.Item: "item title text",
-    status_overview.Reason: "kind title text",
-    status_overview.Hospital: "name taught note seen",
-    status_overview.Version: "name phase since reached note",
-    status_overview.Progress: "contributions missing lists_members next_steps",
-    status_overview.Overview: "reasons hospitals versions figures test_sets descriptions progress missing alive",
+    overview.Reason: "kind title text",
+    overview.Hospital: "name taught note seen",
+    overview.Version: "name phase since reached note",
+    overview.Progress: "contributions missing lists_members next_steps",
+    overview.Overview: "reasons hospitals versions figures test_sets descriptions progress missing alive",
     trainer.EpochReport: (
         "epoch epochs train_loss val_loss val_accuracy val_balanced_accuracy learning_rate images_per_second"
     ),

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from aggregator.resources.version import ModelVersion
-from datavector.serving.status_overview import record_heartbeat
+from datavector.status.overview import record_heartbeat
 from tests.integration.processes import ROOT, Aggregator, until
 from tests.released.deployment import POLICY, Deployment
 from tests.released.recording import RECORDINGS, populate, unpack

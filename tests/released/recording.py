@@ -26,7 +26,7 @@ from PIL import Image
 
 from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital, issue_releases
 from datavector.release.personalised import is_personalised
-from datavector.serving.status_overview import record_heartbeat
+from datavector.status.overview import record_heartbeat
 from tests.harness.forking import start
 from tests.integration.processes import ENVIRONMENT, until
 from tests.released.deployment import EPOCHS, EVALUATOR, Deployment, stored_resources

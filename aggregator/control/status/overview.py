@@ -24,7 +24,7 @@ from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import SERVED, ModelVersion, newest_ready, newest_served, served_by_policy
 from aggregator.store.inbox import View
-from datavector.serving.status_overview import Hospital, Overview, Progress, Reason, Version, format_time
+from datavector.status.overview import Hospital, Overview, Progress, Reason, Version, format_time
 from datavector.utils.console import format_count, format_list
 
 MAX_LISTED_HOSPITALS = 20

@@ -33,7 +33,7 @@ from aggregator.store.inbox import View
 from datavector.artifacts.base_model import BaseModel
 from datavector.errors import ApiConflict, ApiRejected, DiskFull, ObjectMissing
 from datavector.release.verify import verify_release
-from datavector.serving.status_overview import OVERVIEW_FILE
+from datavector.status.overview import OVERVIEW_FILE
 from datavector.utils.fs import sha256_file
 from datavector.wire.v1.exchange_pb2 import WithdrawRequest
 from tests.aggregator.reconciling import reconciling, wait_for_merge

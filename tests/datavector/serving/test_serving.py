@@ -42,7 +42,7 @@ from datavector.serving.model_pool import ModelPool, ServedModel
 from datavector.serving.release_watcher import ReleaseWatcher
 from datavector.serving.request_files import as_file
 from datavector.serving.server import ServerOptions, warn_if_exposed
-from datavector.serving.status_overview import Overview, record_default_model
+from datavector.status.overview import Overview, record_default_model
 from datavector.utils.fs import replace_symlink
 from tests.datavector.inference.edited_releases import learn, notice_bright
 from tests.datavector.release.samples import CLASSES, release_tiny

@@ -24,7 +24,8 @@ from datavector.inference.prevalence import Prevalence
 from datavector.release.formatting import PROVISIONAL_WARNING
 from datavector.serving.http import read_form
 from datavector.serving.server import ServerOptions
-from datavector.serving.status_overview import (
+from datavector.serving.web_ui import _histories, make_web_routes
+from datavector.status.overview import (
     FORBIDDEN_MESSAGE,
     MODEL_ONLY_MESSAGE,
     NO_OVERVIEW_MESSAGE,
@@ -37,7 +38,6 @@ from datavector.serving.status_overview import (
     Version,
     read_overview,
 )
-from datavector.serving.web_ui import _histories, make_web_routes
 from datavector.utils.fs import write_json
 from tests.datavector.inference.edited_releases import notice_bright
 from tests.datavector.release.browser import CHROMIUM, Browser, browser

@@ -24,7 +24,7 @@ from aggregator.resources.version import JOB_FAILED, HeadReport, Phase, VersionG
 from aggregator.store.files import Store
 from aggregator.store.inbox import View
 from datavector.errors import DiskFull
-from datavector.serving.status_overview import OVERVIEW_FILE, Hospital, Progress, Reason, Version, read_overview
+from datavector.status.overview import OVERVIEW_FILE, Hospital, Progress, Reason, Version, read_overview
 from tests.aggregator.control.states import EAST, NORTH, SOUTH
 from tests.aggregator.samples import BASE, SCORE, at, evaluation, policy, vector, version, withdraw
 

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from datavector.utils.last_contacts import mark_denied, read_last_contacts, record_contact
+from datavector.status.last_contacts import mark_denied, read_last_contacts, record_contact
 
 
 @pytest.mark.parametrize("is_smb", [False, True])

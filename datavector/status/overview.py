@@ -17,9 +17,9 @@ from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from datavector.serving.certificate_expiry import CertificateExpiry
+from datavector.status.certificate_expiry import CertificateExpiry
+from datavector.status.last_contacts import read_last_contacts
 from datavector.utils.fs import atomic_write, write_json
-from datavector.utils.last_contacts import read_last_contacts
 
 OVERVIEW_FILE = "overview/site.json"
 DEFAULT_MODEL_FILE = "overview/usual"  # names the policy for requests that name no model

@@ -1,0 +1,1 @@
+"""The status files that the aggregator writes into its store, for `datavector status` and the web UI."""
