@@ -12,23 +12,15 @@ from typer.core import TyperCommand
 
 from datavector.commands.groups import (
     AGGREGATOR_PANEL,
-    ANYWHERE_PANEL,
     TLS_FLAGS,
-    CaOption,
     ConfigOption,
-    PrevalenceOption,
     SetOption,
-    SignerOption,
-    UnsignedOption,
     app,
     base_app,
     parse_assignments,
-    resolve_trust,
     with_legacy_flags,
 )
-from datavector.utils.child_python import python_module
 from datavector.utils.console import print_line
-from datavector.utils.log import LogFormatName, LogLevelName
 
 # Flags of older DataVector releases, and the settings that they set.
 COMMON_FLAGS = {
@@ -167,94 +159,3 @@ def base_import(
 
     manifest = import_archive(sys.stdin.buffer, store) if str(source) == "-" else import_base(source, store)
     typer.echo(manifest, nl=False)
-
-
-@app.command(rich_help_panel=ANYWHERE_PANEL)
-def serve(
-    source: Annotated[
-        Path,
-        typer.Argument(help="A release, the folder of `release fetch --watch`, an agent's `personalised`, or a store."),
-    ],
-    listen: Annotated[str, typer.Option(metavar="HOST:PORT", help="HTTP listen address.")] = "127.0.0.1:8000",
-    grpc: Annotated[str, typer.Option(metavar="HOST:PORT", help="gRPC listen address; by default gRPC is off.")] = "",
-    ca: CaOption = None,
-    signer: SignerOption = None,
-    unsigned: UnsignedOption = False,
-    token: Annotated[
-        Path | None, typer.Option(help="File with bearer tokens, one per line; every request must present one.")
-    ] = None,
-    certificate: Annotated[Path | None, typer.Option(help="PEM file with the server's certificate, for TLS.")] = None,
-    key: Annotated[Path | None, typer.Option(help="PEM file with the certificate's key.")] = None,
-    max_request_mib: Annotated[int, typer.Option(min=1, max=2000, help="Maximum request size in MiB.")] = 64,
-    metrics_port: Annotated[int, typer.Option(help="Port for Prometheus metrics; 0 disables it.")] = 0,
-    config: Annotated[
-        Path | None,
-        typer.Option(
-            help="Settings file with which to run `release fetch --watch`, which keeps the folder at the aggregator's "
-            "current release, or in an agent's folder only removes revoked models. It names the defaults for --ca "
-            "and --signer."
-        ),
-    ] = None,
-    prevalence: PrevalenceOption = None,
-    pacs: Annotated[
-        Path | None,
-        typer.Option(
-            "--pacs",
-            help="TOML settings for a DICOM listener that receives studies from a PACS and sends predictions back.",
-        ),
-    ] = None,
-    web: Annotated[bool, typer.Option("--web", help="Also serve a web UI at /.")] = False,
-    max_stale_days: Annotated[
-        float,
-        typer.Option(
-            "--max-stale-days",
-            min=0,
-            metavar="DAYS",
-            help="Stop serving predictions after this many days without contact with the aggregator; 0 for no limit.",
-        ),
-    ] = 0,
-    log_level: Annotated[LogLevelName, typer.Option(help="Lowest level of the messages to log.")] = "info",
-    log_format: Annotated[LogFormatName, typer.Option(help="Log as text, or as one JSON object per line.")] = "text",
-) -> None:
-    """Serve predictions over HTTP and gRPC. New versions are loaded and revoked ones unloaded automatically."""
-    from datavector.config import load_settings, read_state_path, read_tls_path
-    from datavector.release.current_link import find_followed_folder
-    from datavector.release.personalised import PERSONALISED_FOLDER, SIGNER_FILE
-    from datavector.serving.server import BackgroundTask, ServerOptions, run
-    from datavector.serving.web_ui import make_web_routes
-
-    source = find_followed_folder(source)
-    if ca is None and config is not None:
-        ca = read_tls_path(config, "ca")
-    if not signer and config and source.resolve() == (read_state_path(config) / PERSONALISED_FOLDER).resolve():
-        signer = source / SIGNER_FILE
-    options = ServerOptions(
-        resolve_trust(source, ca, signer, unsigned),
-        listen,
-        grpc,
-        max_request_mib,
-        token,
-        certificate,
-        key,
-        metrics_port,
-        max_stale_days,
-        prevalence,
-        log_level=log_level,
-        log_format=log_format,
-        client_certificate=read_tls_path(config, "certificate") if config else None,
-    )
-    background_tasks: list[BackgroundTask] = []
-    if pacs:
-        from datavector.pacs.listener import run_listener
-        from datavector.pacs.settings import PACS_ENV_PREFIX, ArchiveSettings
-
-        settings = load_settings(ArchiveSettings, pacs, {}, prefix=PACS_ENV_PREFIX)
-        background_tasks.append(lambda models: run_listener(settings, models))
-    fetch_arguments = ("release", "fetch", "--watch", f"--config={config}", f"--output={source}")
-    run(
-        source,
-        options,
-        pages=make_web_routes(source, options) if web else lambda _: (),
-        fetch_command=(*python_module("datavector"), *fetch_arguments) if config else (),
-        background_tasks=background_tasks,
-    )

@@ -22,6 +22,9 @@ from datavector.commands import demo as demo
 from datavector.commands import inference as inference
 from datavector.commands import models as models
 from datavector.commands import simulate as simulate
+
+# isort: split
+from datavector.commands import serve as serve  # --help lists the commands in the order of these imports
 from datavector.commands.groups import app
 from datavector.commands.missing_extras import explain_import_error
 from datavector.errors import DataVectorError, Interrupted
