@@ -21,21 +21,21 @@ from pathlib import Path
 import numpy as np
 
 from bench.common.cli import create_parser
+from datavector.apps.simulation.experiment import PLAIN_SUM, POOLED_TRAINING, ZERO_VECTORS, alone_name, merged_name
+from datavector.apps.simulation.federation import Federation
+from datavector.apps.simulation.inputs.partition import Sources, read_partition
+from datavector.apps.simulation.inputs.workspace import INPUTS_FILE, load_federation
+from datavector.apps.simulation.options import FedAvgOptions, PolicyOptions, RowKind, load_agent_settings
+from datavector.apps.simulation.report.chart import draw_chart
+from datavector.apps.simulation.report.cross_site import LOCAL_HEADS, PERSONALISED, CrossSite, ModelLogits
+from datavector.apps.simulation.report.results import Row, SimulationResult
+from datavector.apps.simulation.report.verdict import with_verdict
+from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.labels import LABEL_SEPARATOR
-from datavector.simulation.experiment import PLAIN_SUM, POOLED_TRAINING, ZERO_VECTORS, alone_name, merged_name
-from datavector.simulation.federation import Federation
-from datavector.simulation.inputs.partition import Sources, read_partition
-from datavector.simulation.inputs.workspace import INPUTS_FILE, load_federation
-from datavector.simulation.options import FedAvgOptions, PolicyOptions, RowKind, load_agent_settings
-from datavector.simulation.report.chart import draw_chart
-from datavector.simulation.report.cross_site import LOCAL_HEADS, PERSONALISED, CrossSite, ModelLogits
-from datavector.simulation.report.results import Row, SimulationResult
-from datavector.simulation.report.verdict import with_verdict
-from datavector.simulation.report.within_hospitals import StratifiedSamples
 
 RESULTS = Path(__file__).with_name("results")
 FEDAVG = FedAvgOptions(rounds=10, learning_rate=2.5e-5).title

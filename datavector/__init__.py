@@ -51,33 +51,33 @@ os.environ.setdefault("GOMP_SPINCOUNT", "1000")
 # The module that defines each lazy name, and the extra that installs its dependencies.
 _LAZY_EXPORTS = {
     "ClassificationResult": ("datavector.inference.result_types", ""),
-    "Estimate": ("datavector.simulation.report.bootstrap", ""),
+    "Estimate": ("datavector.apps.simulation.report.bootstrap", ""),
     "FailedPrediction": ("datavector.inference.prediction_types", ""),
     "MergeResult": ("datavector.merge.checkpoints", "merge"),
     "Prediction": ("datavector.inference.legacy_format", ""),
     "Release": ("datavector.api.release", ""),
-    "Row": ("datavector.simulation.report.results", "simulate"),
-    "SimulationResult": ("datavector.simulation.report.results", "simulate"),
+    "Row": ("datavector.apps.simulation.report.results", "simulate"),
+    "SimulationResult": ("datavector.apps.simulation.report.results", "simulate"),
     "apply_vector": ("datavector.api.vectors", "merge"),
     "compute_vector": ("datavector.api.vectors", "merge"),
     "export_release": ("datavector.inference.standalone_onnx", ""),
     "load_release": ("datavector.api.release", ""),
     "merge_checkpoints": ("datavector.merge.checkpoints", "merge"),
     "merge_vectors": ("datavector.api.vectors", "merge"),
-    "simulate": ("datavector.simulation.api", "simulate"),
+    "simulate": ("datavector.apps.simulation.api", "simulate"),
 }
 
 if TYPE_CHECKING:
     from datavector.api.release import Release, load_release
     from datavector.api.vectors import apply_vector, compute_vector, merge_vectors
+    from datavector.apps.simulation.api import simulate
+    from datavector.apps.simulation.report.bootstrap import Estimate
+    from datavector.apps.simulation.report.results import Row, SimulationResult
     from datavector.inference.legacy_format import Prediction
     from datavector.inference.prediction_types import FailedPrediction
     from datavector.inference.result_types import ClassificationResult
     from datavector.inference.standalone_onnx import export_release
     from datavector.merge.checkpoints import MergeResult, merge_checkpoints
-    from datavector.simulation.api import simulate
-    from datavector.simulation.report.bootstrap import Estimate
-    from datavector.simulation.report.results import Row, SimulationResult
 
     __version__: str
 else:  # hidden from type checkers, which would otherwise accept any misspelled name

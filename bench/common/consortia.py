@@ -9,12 +9,12 @@ from typing import Any
 
 import numpy as np
 
+from datavector.apps.simulation.inputs.deal import by_patient, patient_id
+from datavector.apps.simulation.inputs.partition import Partition
 from datavector.base_creation.create_base import NetworkOptions
 from datavector.data import ImageRecord, ManifestOptions
 from datavector.data.index.manifest import read_manifest
 from datavector.data.records import collect_classes
-from datavector.simulation.inputs.deal import by_patient, patient_id
-from datavector.simulation.inputs.partition import Partition
 
 RecordsByHospital = dict[str, list[ImageRecord]]
 

@@ -1,7 +1,7 @@
 """Set up the simulation of a consortium in a folder that all benchmarks share, so that each model is trained once.
 
-The folder has base/, vectors/, stores/, features/ and logits/, as `datavector.simulation` writes them, and variants/
-with the federations that deviate from the default one.
+The folder has base/, vectors/, stores/, features/ and logits/, as `datavector.apps.simulation` writes them, and
+variants/ with the federations that deviate from the default one.
 """
 
 from __future__ import annotations
@@ -17,6 +17,11 @@ from agent.data.splits import split_for_training
 from agent.settings import AgentSettings
 from bench.common.cli import create_training_parser
 from bench.common.consortia import CONSORTIA, Consortium
+from datavector.apps.simulation.evaluator import Evaluator
+from datavector.apps.simulation.federation import Federation
+from datavector.apps.simulation.inputs.hospital import Hospital
+from datavector.apps.simulation.inputs.partition import Partition
+from datavector.apps.simulation.options import PolicyOptions, load_agent_settings
 from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel
 from datavector.artifacts.local_layers import local_layers_path
 from datavector.backbones.dinov2 import CPU_INPUT_PIXELS, DINOV2_CONFIGS
@@ -25,11 +30,6 @@ from datavector.base_creation.create_and_warm_start import create_and_warm_start
 from datavector.base_creation.create_base import NetworkOptions
 from datavector.data import DecodedImages, ImageDataset, ImageRecord
 from datavector.data.index.manifest import write_manifest
-from datavector.simulation.evaluator import Evaluator
-from datavector.simulation.federation import Federation
-from datavector.simulation.inputs.hospital import Hospital
-from datavector.simulation.inputs.partition import Partition
-from datavector.simulation.options import PolicyOptions, load_agent_settings
 from datavector.training.device import choose_device
 
 POLICY = PolicyOptions(name="bench")

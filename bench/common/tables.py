@@ -8,12 +8,12 @@ from pathlib import Path
 
 import numpy as np
 
+from datavector.apps.simulation.experiment import POOLED_TRAINING, ZERO_VECTORS, Experiment, alone_name, merged_name
+from datavector.apps.simulation.federation import Federation
+from datavector.apps.simulation.options import RowKind
+from datavector.apps.simulation.report.bootstrap import METRICS, metrics
+from datavector.apps.simulation.report.results import METRIC_TITLES, format_difference, format_table
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.simulation.experiment import POOLED_TRAINING, ZERO_VECTORS, Experiment, alone_name, merged_name
-from datavector.simulation.federation import Federation
-from datavector.simulation.options import RowKind
-from datavector.simulation.report.bootstrap import METRICS, metrics
-from datavector.simulation.report.results import METRIC_TITLES, format_difference, format_table
 from datavector.utils.fs import atomic_write
 
 

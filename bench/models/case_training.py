@@ -25,13 +25,13 @@ from bench.common.cli import create_parser
 from bench.common.resources import resident_mib
 from bench.common.tables import print_table
 from bench.models.studies import SLICES, draw_volume
+from datavector.apps.simulation.report.bootstrap import auroc
 from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.dinov2 import CPU_INPUT_PIXELS
 from datavector.backbones.factory import build_model, load_weights
 from datavector.base_creation.create_base import create_base
 from datavector.data import DecodedImages, ImageRecord
 from datavector.labels import Classes
-from datavector.simulation.report.bootstrap import auroc
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train

@@ -12,8 +12,8 @@ from pathlib import Path
 from aggregator.store.files import Store
 from bench.common.cli import create_parser
 from bench.recorded import FULL_HEAD, add_logits, open_federation
+from datavector.apps.simulation.controls import write_with_pooled_head
 from datavector.release.lineage import read_description
-from datavector.simulation.controls import write_with_pooled_head
 
 
 def main() -> None:

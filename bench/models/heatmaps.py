@@ -21,10 +21,10 @@ from PIL import Image
 
 from bench.common.cli import create_parser
 from bench.common.tables import print_table
+from datavector.apps.demo.images import lesions
+from datavector.apps.demo.images.synthetic import DEFAULT_SIZE_PIXELS as SIZE
+from datavector.apps.demo.images.synthetic import HOSPITALS, hospital_look
 from datavector.data.io.resize import to_graph_input, to_network_input
-from datavector.demo.images import lesions
-from datavector.demo.images.synthetic import DEFAULT_SIZE_PIXELS as SIZE
-from datavector.demo.images.synthetic import HOSPITALS, hospital_look
 from datavector.inference.heatmap import compute_heatmap
 from datavector.inference.predict import Model
 from datavector.release import MODEL_FILE

@@ -28,14 +28,14 @@ from bench.common.tables import print_table
 from bench.models.personalised_tables import Comparison
 from bench.models.recorded_personalised import FINAL_MODEL
 from bench.safeguards.ood_margin import sample_images
+from datavector.apps.simulation.report.personalised import with_pooled_thresholds
+from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages, ImageDataset, ManifestOptions
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, softmax
 from datavector.personalisation.fitting import OwnModel, PersonalisedModel, fit_personalised_model
 from datavector.release.graph.ensemble import Ensemble, Output
-from datavector.simulation.report.personalised import with_pooled_thresholds
-from datavector.simulation.report.within_hospitals import StratifiedSamples
 
 FOREIGN_IMAGES = 100  # of each data set
 

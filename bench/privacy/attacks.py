@@ -46,6 +46,9 @@ from bench.privacy.gradient_attack import GradientAttack
 from bench.privacy.histograms import AS_UPLOADED, CONFUSION_ONLY, attack_results, count_held_out, untrained_patients
 from bench.privacy.membership import Array, Result, Sample, Target
 from bench.privacy.pool_attack import HeadAttack, match_statistics, output_span
+from datavector.apps.simulation.experiment import Experiment
+from datavector.apps.simulation.federation import Federation
+from datavector.apps.simulation.inputs.deal import patient_id
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.artifacts.safetensors_io import FloatArray, write_tensors
 from datavector.artifacts.training_recipe import INITIAL_HEAD_DIMENSIONS, Mode
@@ -55,9 +58,6 @@ from datavector.data import DecodedImages
 from datavector.head.linear import LinearHead
 from datavector.head.nested_statistics import allowed_dimensions, without_padding
 from datavector.head.ridge import FeatureStatistics, class_means, compute_feature_statistics
-from datavector.simulation.experiment import Experiment
-from datavector.simulation.federation import Federation
-from datavector.simulation.inputs.deal import patient_id
 from datavector.training.head_init import RIDGE_PENALTY
 
 DINOV2_ATTACKS = ("layers", "pool", "gradients", "joiner")

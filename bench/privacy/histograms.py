@@ -24,6 +24,8 @@ from numpy.typing import NDArray
 from bench.common.runs import create_runs_parser, open_runs, with_generations
 from bench.common.tables import print_table
 from bench.privacy.membership import Array, Result, Target, stratified_auroc
+from datavector.apps.simulation.experiment import Experiment
+from datavector.apps.simulation.report.bootstrap import Estimate
 from datavector.evaluation.classification import CONFIDENCE_BINS
 from datavector.evaluation.patient_counts import (
     MIN_CLASS_PATIENTS,
@@ -36,8 +38,6 @@ from datavector.evaluation.patient_counts import (
 from datavector.evaluation.roc import BIN_EDGES, SCORE_BINS, at_threshold, auroc, operating_points, score_histograms
 from datavector.evaluation.score_noise import NOISE_SHARE, ScoreNoise
 from datavector.labels import Labels, encode_labels
-from datavector.simulation.experiment import Experiment
-from datavector.simulation.report.bootstrap import Estimate
 
 DRAWS = 100
 COST_TITLES = ("AUROC error", "Its interval, %", "Specificity's, %", "Sensitivity, %", "Specificity, %")

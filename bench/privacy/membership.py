@@ -12,12 +12,12 @@ from numpy.typing import NDArray
 
 from bench.common.consortia import draw_patients
 from bench.common.runs import Run
+from datavector.apps.simulation.experiment import Experiment
+from datavector.apps.simulation.federation import Federation
+from datavector.apps.simulation.inputs.deal import patient_id
+from datavector.apps.simulation.report.bootstrap import Estimate, auroc
 from datavector.data import DecodedImages, ImageRecord
 from datavector.labels import Labels
-from datavector.simulation.experiment import Experiment
-from datavector.simulation.federation import Federation
-from datavector.simulation.inputs.deal import patient_id
-from datavector.simulation.report.bootstrap import Estimate, auroc
 
 RESAMPLES = 300
 FALSE_POSITIVE_RATE = 0.01

@@ -15,9 +15,9 @@ from bench.common.tables import print_table
 from bench.models.recipes import RECIPES, with_recipe
 from bench.privacy.attacks import disclosed_vectors, gradient_scores
 from bench.privacy.membership import Array, Target
+from datavector.apps.simulation.experiment import Experiment
+from datavector.apps.simulation.inputs.hospital import concatenate
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE
-from datavector.simulation.experiment import Experiment
-from datavector.simulation.inputs.hospital import concatenate
 from datavector.utils.fs import atomic_write
 
 

@@ -16,11 +16,11 @@ import numpy as np
 from bench.common.runs import create_runs_parser, open_runs, with_generations
 from bench.common.tables import print_table
 from bench.models.recipes import RECIPES, with_recipe
+from datavector.apps.simulation.experiment import Experiment
+from datavector.apps.simulation.federation import Federation, Generation
 from datavector.artifacts.base_model import BaseModel, is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.vector import open_vector, write_vector
-from datavector.simulation.experiment import Experiment
-from datavector.simulation.federation import Federation, Generation
 
 
 def as_noise(delta: FloatArray) -> FloatArray:

@@ -25,6 +25,7 @@ from aggregator.pipeline.reference_set import ReferenceSet, ReferenceSplit
 from aggregator.pipeline.screening import StatisticsRule
 from bench.common.cli import create_parser
 from bench.common.tables import print_table
+from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import full_fine_tuning_recipe
@@ -39,7 +40,6 @@ from datavector.head.ridge import FeatureStatistics, compute_feature_statistics
 from datavector.labels import Classes, encode_labels, mask_rare_classes
 from datavector.release import MODEL_FILE
 from datavector.release.graph.onnx_graph import read_head_and_features
-from datavector.simulation.report.within_hospitals import StratifiedSamples
 from datavector.training.inference import run_inference
 from datavector.utils.console import progress
 

@@ -25,12 +25,12 @@ from PIL import Image
 from agent.state_folder import StateFolder
 from bench.common.cli import create_parser
 from bench.common.tables import print_table
+from datavector.apps.simulation.api import simulate
 from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.dinov2 import DINOV2_CONFIGS, Dinov2Config
 from datavector.base_creation.create_base import create_base
 from datavector.commands.main import command_line
 from datavector.data import ImageDataset, ManifestOptions
-from datavector.simulation.api import simulate
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 

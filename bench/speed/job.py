@@ -22,10 +22,10 @@ from aggregator.store.files import Store
 from bench.common.resources import Usage, measure_command
 from bench.common.runs import create_runs_parser, open_runs, without_evaluations
 from bench.common.tables import print_table
+from datavector.apps.simulation.federation import Federation
 from datavector.artifacts.base_model import BaseModel, is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FloatArray, write_tensors
 from datavector.artifacts.vector import open_vector
-from datavector.simulation.federation import Federation
 
 NOISE = 0.5  # relative to each tensor's standard deviation
 
@@ -62,7 +62,7 @@ def measure(federation: Federation, folder: Path, count: int) -> Usage:
             usages.append(measure_command([sys.executable, "-m", "aggregator.job", str(store.root), version]))
         return build_version(store, version)  # only reads the report
 
-    with patch("datavector.simulation.virtual_aggregator.build_version", build_in_process_of_its_own):
+    with patch("datavector.apps.simulation.virtual_aggregator.build_version", build_in_process_of_its_own):
         generation = without_evaluations(replace(federation, folder=folder, hospitals=hospitals)).release(vectors)
     if len(generation.provisional.hospitals) != count:
         sys.exit(f"not all {count} vectors were merged: {'; '.join(generation.notes)}")

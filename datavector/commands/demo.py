@@ -1,4 +1,4 @@
-"""`datavector demo`: the command line of `datavector.demo`."""
+"""`datavector demo`: the command line of `datavector.apps.demo`."""
 
 from __future__ import annotations
 
@@ -53,8 +53,8 @@ def demo(
     ] = False,
 ) -> None:
     """Run an aggregator and several hospitals on this machine, from synthetic images to a released model."""
-    from datavector.demo.options import DemoOptions, validate
-    from datavector.demo.processes import start_fork_server
+    from datavector.apps.demo.options import DemoOptions, validate
+    from datavector.apps.demo.processes import start_fork_server
 
     options = DemoOptions(
         output=output,
@@ -73,7 +73,7 @@ def demo(
     )
     user_images = validate(options)
     start_fork_server()
-    from datavector.demo.story import run_demo  # torch takes seconds to import
+    from datavector.apps.demo.story import run_demo  # torch takes seconds to import
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # like Ctrl-C, it then stops all child processes
     try:

@@ -83,7 +83,7 @@ def predict(
     if heatmap_class and not heatmaps:
         raise UsageError("--heatmap-class needs a folder for the maps", remedy="add --heatmaps FOLDER")
     if dicom:
-        from datavector.pacs.file_export import export_predictions  # fail before inference if the extra is missing
+        from datavector.apps.pacs.file_export import export_predictions  # fail before inference if the extra is missing
     show_file_paths()  # errors may name files, since the output does too
     format = format or ("table" if sys.stdout.isatty() else "legacy")
     failures = 0
@@ -148,16 +148,16 @@ def results(
     ] = False,
 ) -> None:
     """List the predictions that were sent to a PACS. Prints one JSON object per line."""
+    from datavector.apps.pacs.settings import PACS_ENV_PREFIX, ArchiveSettings
+    from datavector.apps.pacs.study_spool import ResultLog
     from datavector.config import load_settings
-    from datavector.pacs.settings import PACS_ENV_PREFIX, ArchiveSettings
-    from datavector.pacs.study_spool import ResultLog
     from datavector.release.personalised import release_of
 
     if revoke and (source.is_dir() or not version):
         raise UsageError("--revoke needs the settings file of the DICOM listener, and --version", remedy="give both")
     settings = None if source.is_dir() else load_settings(ArchiveSettings, source, {}, prefix=PACS_ENV_PREFIX)
     if revoke and settings:
-        from datavector.pacs.revoke import revoke as revoke_in_pacs
+        from datavector.apps.pacs.revoke import revoke as revoke_in_pacs
 
         for message in revoke_in_pacs(settings, version):
             typer.echo(message)

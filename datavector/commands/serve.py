@@ -68,11 +68,11 @@ def serve(
     log_format: Annotated[LogFormatName, typer.Option(help="Log as text, or as one JSON object per line.")] = "text",
 ) -> None:
     """Serve predictions over HTTP and gRPC. New versions are loaded and revoked ones unloaded automatically."""
+    from datavector.apps.serving.server import BackgroundTask, ServerOptions, run
+    from datavector.apps.serving.web_ui import make_web_routes
     from datavector.config import load_settings, read_state_path, read_tls_path
     from datavector.release.current_link import find_followed_folder
     from datavector.release.personalised import PERSONALISED_FOLDER, SIGNER_FILE
-    from datavector.serving.server import BackgroundTask, ServerOptions, run
-    from datavector.serving.web_ui import make_web_routes
 
     source = find_followed_folder(source)
     if ca is None and config is not None:
@@ -96,8 +96,8 @@ def serve(
     )
     background_tasks: list[BackgroundTask] = []
     if pacs:
-        from datavector.pacs.listener import run_listener
-        from datavector.pacs.settings import PACS_ENV_PREFIX, ArchiveSettings
+        from datavector.apps.pacs.listener import run_listener
+        from datavector.apps.pacs.settings import PACS_ENV_PREFIX, ArchiveSettings
 
         settings = load_settings(ArchiveSettings, pacs, {}, prefix=PACS_ENV_PREFIX)
         background_tasks.append(lambda models: run_listener(settings, models))

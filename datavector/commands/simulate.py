@@ -130,7 +130,7 @@ def simulate(
     blank: BlankOption = "",
 ) -> None:
     """Try federated learning on your images, in one process: print the merged model beside its baselines."""
-    from datavector.simulation.api import simulate as run_simulation
+    from datavector.apps.simulation.api import simulate as run_simulation
 
     network: dict[str, Any] = {
         "architecture": architecture,

@@ -10,8 +10,8 @@ import logging
 import sys
 import time
 
+from datavector.apps.demo.steps import print_text
 from datavector.commands.main import run
-from datavector.demo.steps import print_text
 from datavector.errors import DataVectorError, Interrupted
 from datavector.utils.fs import locked
 from devcluster import setup_commands

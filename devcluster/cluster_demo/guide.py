@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from contextlib import closing
 
+from datavector.apps.demo.steps import print_text, spinner
 from datavector.base_creation.pretrained import find_weights
-from datavector.demo.steps import print_text, spinner
 from datavector.errors import BaseModelError, DataVectorError
 from devcluster.cluster_demo import workspace
 from devcluster.pages import CommandFailed, Terminal, page, section

@@ -8,7 +8,7 @@ import sys
 import time
 from contextlib import closing, suppress
 
-from datavector.demo.steps import print_text
+from datavector.apps.demo.steps import print_text
 from datavector.errors import DataVectorError
 from datavector.utils.fs import atomic_write
 from devcluster.cluster_demo import workspace

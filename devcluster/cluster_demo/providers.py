@@ -7,7 +7,7 @@ import tempfile
 from pathlib import Path
 from typing import Protocol
 
-from datavector.demo.steps import print_text
+from datavector.apps.demo.steps import print_text
 from datavector.errors import DataVectorError
 from devcluster.choice import ClusterChoice
 from devcluster.cluster_demo import node_owner, workspace

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from datavector.demo.steps import print_text
+from datavector.apps.demo.steps import print_text
 from datavector.utils.fs import sha256_file
 from devcluster.choice import demo_choice
 from devcluster.cluster_demo import workspace

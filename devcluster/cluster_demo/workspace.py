@@ -6,9 +6,9 @@ import os
 import shlex
 import shutil
 
-from datavector.demo.images.lesions import LABELS
-from datavector.demo.images.synthetic import ImageGroup, equal_shares, generate_groups
-from datavector.demo.steps import print_text
+from datavector.apps.demo.images.lesions import LABELS
+from datavector.apps.demo.images.synthetic import ImageGroup, equal_shares, generate_groups
+from datavector.apps.demo.steps import print_text
 from devcluster import ROOT
 
 FOLDER = ROOT / "demo-cluster-out"

@@ -14,7 +14,7 @@ from datavector.errors import ConfigError
 @pytest.mark.parametrize("flag", ["--max-stale-days", "--at-most"])
 def test_serve_takes_the_staleness_limit_under_both_names(flag: str, monkeypatch: pytest.MonkeyPatch):
     server_options = []
-    monkeypatch.setattr("datavector.serving.server.run", lambda _, options, **__: server_options.append(options))
+    monkeypatch.setattr("datavector.apps.serving.server.run", lambda _, options, **__: server_options.append(options))
     result = CliRunner().invoke(command_line(), ["serve", "models", "--unsigned", flag, "2.5"])
     assert result.exit_code == 0, result.output
     assert server_options[0].max_stale_days == 2.5

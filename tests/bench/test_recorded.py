@@ -8,15 +8,15 @@ import pytest
 from bench import accuracy, recorded
 from bench.models import full_head, personalised, recorded_personalised
 from datavector import simulate
+from datavector.apps.demo.images.synthetic import synthesise
+from datavector.apps.simulation.experiment import merged_name
+from datavector.apps.simulation.options import RowKind
+from datavector.apps.simulation.report.bootstrap import AUROC_WITHIN
+from datavector.apps.simulation.report.cross_site import LOCAL_HEADS, PERSONALISED, ModelLogits, Question
+from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.data.predictions_csv import PREDICTIONS_FILE
-from datavector.demo.images.synthetic import synthesise
 from datavector.evaluation.patient_counts import softmax
-from datavector.simulation.experiment import merged_name
-from datavector.simulation.options import RowKind
-from datavector.simulation.report.bootstrap import AUROC_WITHIN
-from datavector.simulation.report.cross_site import LOCAL_HEADS, PERSONALISED, ModelLogits, Question
-from datavector.simulation.report.within_hospitals import StratifiedSamples
 from tests.datavector.training.dinov2 import ARCHITECTURE, TINY_SHAPE
 
 RECIPE = "42px-12-epochs-10-steps"

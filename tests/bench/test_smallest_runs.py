@@ -12,9 +12,9 @@ import bench
 from bench.common.consortia import CONSORTIA, KNEE
 from bench.recorded import RESULTS
 from datavector import simulate
+from datavector.apps.demo.images.synthetic import synthesise
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.base_creation.pretrained import DEFAULT_REPOSITORIES
-from datavector.demo.images.synthetic import synthesise
 from tests.datavector.training.dinov2 import TINY_SHAPE
 from tests.files.graph_cache import write_graph_cached
 

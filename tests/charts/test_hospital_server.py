@@ -3,8 +3,8 @@
 import pytest
 
 from agent.settings import PREFIX, AgentSettings
+from datavector.apps.pacs.settings import ArchiveSettings
 from datavector.config import load_settings
-from datavector.pacs.settings import ArchiveSettings
 from tests.charts.rendering import AGENT, AGENTS, HelmFailed, environment, find, pod_of, render
 
 FULL = AGENTS["serving"]

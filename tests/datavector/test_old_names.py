@@ -4,12 +4,12 @@ import pytest
 from typer.main import get_command
 from typer.testing import CliRunner
 
+from datavector.apps.pacs.settings import PACS_ENV_PREFIX, ArchiveSettings
+from datavector.apps.simulation.old_names import network_options
 from datavector.commands.main import command_line
 from datavector.commands.old_names import OLD_COMMANDS, _translate_flags
 from datavector.config import load_settings
 from datavector.errors import ConfigError, UsageError
-from datavector.pacs.settings import PACS_ENV_PREFIX, ArchiveSettings
-from datavector.simulation.old_names import network_options
 
 
 @pytest.mark.parametrize(("old", "new"), OLD_COMMANDS.items())

@@ -23,8 +23,8 @@ from aggregator.resources.common import ConditionStatus, field_paths
 from aggregator.resources.policy import IGNORED_DESCRIPTION, PolicySpec
 from aggregator.resources.version import RETRY_REASONS, Phase
 from aggregator.settings import AggregatorSettings
-from datavector.pacs.settings import ArchiveSettings
-from datavector.serving.metrics import METRICS as SERVING_METRICS
+from datavector.apps.pacs.settings import ArchiveSettings
+from datavector.apps.serving.metrics import METRICS as SERVING_METRICS
 from devcluster.pages import section
 from tests.charts.check_values import CHARTS, WITH_VALUES, fields, sentences
 from tests.docs.documented_commands import CODE_BLOCK, EXTRAS, OLD_EXTRAS, find_commands, missing_extras, parse_command

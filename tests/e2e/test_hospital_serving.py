@@ -20,7 +20,7 @@ from devcluster.images import AGENT, AGGREGATOR
 from devcluster.local.node import GATEWAY
 from devcluster.pages import blocks, page, section
 from devcluster.ports import free_port
-from tests.datavector.pacs.test_orthanc import Orthanc
+from tests.datavector.apps.pacs.test_orthanc import Orthanc
 from tests.e2e.conftest import terminal
 from tests.e2e.space import Space
 from tests.e2e.test_documented_workflow import in_receiver, output_of

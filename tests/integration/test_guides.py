@@ -9,10 +9,10 @@ import shutil
 
 import pytest
 
+from datavector.apps.demo.images.lesions import LABELS
+from datavector.apps.demo.images.synthetic import synthesise
 from datavector.backbones.factory import DEFAULT
 from datavector.base_creation.pretrained import find_weights
-from datavector.demo.images.lesions import LABELS
-from datavector.demo.images.synthetic import synthesise
 from datavector.errors import BaseModelError
 from devcluster.pages import blocks, page, without_numbers
 from devcluster.ports import free_port

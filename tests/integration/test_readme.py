@@ -12,9 +12,9 @@ import yaml
 from agent.settings import AgentSettings, Data
 from aggregator.embedded.policy_file import load_policies
 from aggregator.settings import AggregatorSettings
+from datavector.apps.pacs.settings import ArchiveSettings
 from datavector.card_fields import read_about
 from datavector.config import load_settings
-from datavector.pacs.settings import ArchiveSettings
 from devcluster.pages import blocks
 from tests.integration.processes import ROOT
 

@@ -15,7 +15,7 @@ from prometheus_client import CollectorRegistry
 from agent.metrics import Metrics as AgentMetrics
 from aggregator.cluster.metrics import OperatorMetrics
 from aggregator.receiver.metrics import Metrics
-from datavector.serving.metrics import METRICS as SERVING
+from datavector.apps.serving.metrics import METRICS as SERVING
 from tests.charts.rendering import AGENT, NAMESPACE, find, render
 from tests.monitoring.conftest import RULES
 

@@ -15,7 +15,8 @@ from datavector.utils.log import PACKAGES
 LIGHTWEIGHT_MODULES = [
     "aggregator.receiver.main", "aggregator.control.planning.planner", "aggregator.embedded.registry",
     "aggregator.store.files",
-    "datavector.artifacts.vector", "datavector.artifacts.base_model", "datavector.merge", "datavector.demo.options",
+    "datavector.artifacts.vector", "datavector.artifacts.base_model", "datavector.merge",
+    "datavector.apps.demo.options",
 ]  # fmt: skip
 
 

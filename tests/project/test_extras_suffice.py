@@ -33,7 +33,7 @@ def modules_by_extra() -> dict[str, set[str]]:
         modules["".join(_required_extras(words, set()))].add(module)
     # What the flags `--config`, `--pacs` and `--dicom` add.
     modules["serve"] |= {module for words, module in imports_of(CLI) if words == ("release", "fetch")}
-    modules["pacs"] |= {"datavector.pacs.listener", "datavector.pacs.file_export"}
+    modules["pacs"] |= {"datavector.apps.pacs.listener", "datavector.apps.pacs.file_export"}
     return modules
 
 

@@ -11,11 +11,11 @@ from agent.transport import disclosure_ledger, offline_spool
 from aggregator.receiver import offline
 from aggregator.store import inbox, private_statistics, updates
 from datavector import errors
+from datavector.apps.pacs import result_objects, study_spool
 from datavector.artifacts import base_model, reference_images, training_recipe
 from datavector.evaluation import patient_counts, roc
 from datavector.head import ridge
 from datavector.merge import registry
-from datavector.pacs import result_objects, study_spool
 from datavector.release.graph import parity_probes
 from datavector.release.pages import tripod_checklist
 from datavector.status import overview

@@ -43,7 +43,7 @@ FROZEN_TEXTS = {
         "waiting for a cohort",
     ),
     "datavector/data": ("passed with warnings",),
-    "datavector/pacs": (
+    "datavector/apps/pacs": (
         "TLS with ... failed",
         "did not store the",
         "does not speak plain DICOM",

@@ -11,7 +11,7 @@ from typing import Any
 
 from aggregator.embedded.registry import REGISTRY_FILE
 from aggregator.store.files import Store
-from datavector.demo.deployment import write_toml
+from datavector.apps.demo.deployment import write_toml
 from tests.harness.forking import start
 from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, Process, policy_file
 

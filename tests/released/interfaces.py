@@ -23,6 +23,7 @@ ROOT = Path(datavector.__file__).parents[1]
 SETTINGS = {
     "agent.settings": ("AgentSettings",),
     "aggregator.settings": ("AggregatorSettings", "OperatorSettings"),
+    "datavector.apps.pacs.settings": ("ArchiveSettings",),
     "datavector.archive.settings": ("ArchiveSettings",),
     "datavector.pacs.settings": ("ArchiveSettings",),
 }

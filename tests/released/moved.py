@@ -37,11 +37,12 @@ class AttributeDict(dict[str, Any]):
 
 RENAMED = {
     "datavector.about": "datavector.card_fields",
-    "datavector.archive": "datavector.pacs",
-    "datavector.archive.settings": "datavector.pacs.settings",
+    "datavector.archive": "datavector.apps.pacs",
+    "datavector.archive.settings": "datavector.apps.pacs.settings",
     "datavector.artifacts.networks": "datavector.backbones.factory",
     "datavector.identity": "datavector.pki",
     "datavector.identity.certificate": "datavector.pki.certificate",
+    "datavector.pacs.settings": "datavector.apps.pacs.settings",
     "datavector.release.inference.predict": "datavector.inference.predict",
     "datavector.release.predict": "datavector.inference.predict",
     "tests.datavector.release.inference.edited_releases": "tests.datavector.inference.edited_releases",
@@ -50,6 +51,7 @@ RENAMED = {
     "tests.datavector.release.inference.test_results": "tests.datavector.inference.test_results",
     "tests.datavector.release.test_predict": "tests.datavector.inference.test_predict",
     "tests.datavector.release.test_results": "tests.datavector.inference.test_results",
+    "tests.datavector.serving.conftest": "tests.datavector.apps.serving.conftest",
     "tests.dicom": "tests.files.dicom",
     "tests.e2e.pages": "devcluster.pages",
 }

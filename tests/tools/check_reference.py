@@ -24,12 +24,12 @@ from aggregator.cluster.metrics import OperatorMetrics
 from aggregator.receiver.metrics import Metrics as ReceiverMetrics
 from aggregator.resources.policy import IGNORED_DESCRIPTION
 from aggregator.settings import AggregatorSettings
+from datavector.apps.pacs.settings import PACS_ENV_PREFIX, ArchiveSettings
+from datavector.apps.serving.metrics import METRICS as SERVING_METRICS
+from datavector.apps.simulation.old_names import OLD_KEYWORDS
 from datavector.commands.main import command_line
 from datavector.commands.old_names import OLD_COMMANDS, OLD_FLAGS, OLD_VALUES
 from datavector.merge.registry import get_method, method_names
-from datavector.pacs.settings import PACS_ENV_PREFIX, ArchiveSettings
-from datavector.serving.metrics import METRICS as SERVING_METRICS
-from datavector.simulation.old_names import OLD_KEYWORDS
 from tests.charts.check_values import fields, format_markdown, value_name
 from tests.docs.documented_commands import OLD_EXTRAS
 from tests.tools.check_crds import Json, definitions

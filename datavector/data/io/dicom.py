@@ -66,7 +66,7 @@ KIND_BY_KEYWORD = {  # non-diagnostic objects, by modality, a word of the SOP cl
 # Modalities whose images are not slices of a volume: X-ray, mammography, ultrasound, photography, microscopy.
 PROJECTION_MODALITIES = ("CR", "DX", "MG", "US", "XA", "RF", "XC", "ES", "SM", "OP", "IO", "PX")
 NON_IMAGE_KIND = "waveform or other object"
-DATAVECTOR_MANUFACTURER = "DataVector"  # the Manufacturer of the objects that `datavector.pacs` adds to studies
+DATAVECTOR_MANUFACTURER = "DataVector"  # the Manufacturer of the objects that `datavector.apps.pacs` adds to studies
 PREDICTION_KIND = "model prediction"
 PALETTE = "PALETTE COLOR"
 PALETTE_TAGS = [first + colour for first in (0x00281101, 0x00281201, 0x00281221) for colour in range(3)]

@@ -13,9 +13,9 @@ from agent.data.dataset_check import run_check
 from agent.participant.preparation import adopt_images, preview_images
 from agent.runtime import Agent
 from agent.settings import Data
+from datavector.apps.simulation.inputs.partition import Sources, read_partition
+from datavector.apps.simulation.options import load_agent_settings
 from datavector.errors import DataError
-from datavector.simulation.inputs.partition import Sources, read_partition
-from datavector.simulation.options import load_agent_settings
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 from tests.agent.conftest import make_agent_settings
 from tests.datavector.training.samples import CLASSES, colour_base

@@ -8,7 +8,7 @@ import pytest
 
 from agent.settings import Training
 from agent.transport.disclosure_ledger import EntryKind
-from datavector.demo.deployment import write_toml
+from datavector.apps.demo.deployment import write_toml
 from datavector.errors import AlreadyWithdrawn, DataVectorError
 from datavector.release import local_model_path
 from datavector.release.personalised import is_personalised, release_of

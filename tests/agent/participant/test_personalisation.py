@@ -18,7 +18,7 @@ from agent.participant import personalisation
 from agent.releases.personalised_folder import PersonalisedFolder
 from agent.settings import AgentSettings, Training
 from agent.transport.disclosure_ledger import EntryKind
-from datavector.demo.deployment import write_toml
+from datavector.apps.demo.deployment import write_toml
 from datavector.errors import DataVectorError
 from datavector.pki.authority import issue_hospital
 from datavector.release import DESCRIPTION_FILE, REPORT_FILE

@@ -13,7 +13,7 @@ from datetime import timedelta
 from agent.settings import AgentSettings
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.version import ModelVersion, Phase, newest_served
-from datavector.simulation.consortium import VirtualAgent, VirtualConsortium
+from datavector.apps.simulation.consortium import VirtualAgent, VirtualConsortium
 from tests.aggregator.control.simulation import Aggregator
 from tests.aggregator.samples import BASE
 

@@ -16,8 +16,8 @@ from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase, newest_ready, newest_served
 from aggregator.store.updates import Update
+from datavector.apps.simulation.memory_aggregator import MemoryAggregator
 from datavector.release.pooled_results import evaluate_reference_set
-from datavector.simulation.memory_aggregator import MemoryAggregator
 from tests.aggregator.samples import BASE, PROVISIONAL_HEAD, START, evaluation, policy, statistics_upload, vector
 
 POLICIES = (

@@ -14,8 +14,8 @@ from aggregator.control.registry import Registry
 from aggregator.embedded.registry import REGISTRY_FILE, SqliteRegistry, approve, retry
 from aggregator.resources.common import Resource
 from aggregator.resources.version import ModelVersion
+from datavector.apps.simulation.memory_aggregator import MemoryRegistry
 from datavector.errors import ApiUnavailable
-from datavector.simulation.memory_aggregator import MemoryRegistry
 from devcluster.client import Cluster
 from tests.cluster.aggregation import Namespace
 

@@ -1,9 +1,9 @@
 import numpy as np
 import pytest
 
+from datavector.apps.simulation.report.bootstrap import bootstrap
 from datavector.evaluation.paired import PairedTest
 from datavector.labels import Classes
-from datavector.simulation.report.bootstrap import bootstrap
 
 
 def make_test(labels, patients=None):

@@ -37,7 +37,7 @@ def test_fetch_subprocess_of_serve_does_not_import_from_working_directory(
     import_marker: Path, monkeypatch: pytest.MonkeyPatch
 ):
     server_options = {}
-    monkeypatch.setattr("datavector.serving.server.run", lambda *_, **options: server_options.update(options))
+    monkeypatch.setattr("datavector.apps.serving.server.run", lambda *_, **options: server_options.update(options))
     Path("reader.toml").touch()
     command_line()(["serve", "models", "--config", "reader.toml", "--unsigned"], standalone_mode=False)
     fetch = subprocess.run([*server_options["fetch_command"], "--help"], capture_output=True, text=True)
@@ -70,7 +70,7 @@ def test_demo_processes_ignore_modules_in_working_directory(tmp_path, forks):
         (tmp_path / f"{name}.py").write_text("raise SystemExit('shadowed')")
     script = f"""
 from pathlib import Path
-from datavector.demo import processes
+from datavector.apps.demo import processes
 processes.USES_FORK_SERVER = {forks}
 processes.PRELOADED_MODULES = ["random"]
 processes.start_fork_server()

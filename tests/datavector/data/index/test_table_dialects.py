@@ -7,12 +7,12 @@ import random
 
 import pytest
 
+from datavector.apps.simulation.inputs.partition import Sources, read_partition
+from datavector.apps.simulation.options import load_agent_settings
 from datavector.data import ImageDataset, ManifestOptions
 from datavector.data.index.class_list import read_classes
 from datavector.errors import DataError
 from datavector.labels import Classes
-from datavector.simulation.inputs.partition import Sources, read_partition
-from datavector.simulation.options import load_agent_settings
 from datavector.utils.names import normalize_label
 
 ROWS = range(120)

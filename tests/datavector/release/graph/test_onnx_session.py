@@ -18,6 +18,8 @@ from PIL import Image
 from typer.testing import CliRunner
 
 from datavector import load_release
+from datavector.apps.serving.model_pool import ModelPool
+from datavector.apps.serving.release_watcher import ReleaseWatcher
 from datavector.commands.main import command_line
 from datavector.errors import NotReady, ReleaseError, UsageError
 from datavector.inference.predict import Model, predict
@@ -26,8 +28,6 @@ from datavector.release.checksums import hash_files
 from datavector.release.graph.ensemble import Ensemble, Output
 from datavector.release.graph.parity_probes import load_probes, save_probes
 from datavector.release.signature import write_signature
-from datavector.serving.model_pool import ModelPool
-from datavector.serving.release_watcher import ReleaseWatcher
 
 CPU, CUDA = "CPUExecutionProvider", "CUDAExecutionProvider"
 IMAGES = np.full((1, 9, 9, 3), 90, np.uint8)

@@ -1,0 +1,100 @@
+"""What the aggregator's team prepares before hospitals train: the base model, certificates and the merge policy."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterable, Sequence
+from contextlib import redirect_stdout
+from pathlib import Path
+
+from datavector.apps.demo.options import DemoOptions
+from datavector.apps.demo.sources import DemoImages
+from datavector.apps.demo.steps import print_detail
+from datavector.artifacts.base_model import BaseModel
+from datavector.backbones.dinov2 import CPU_INPUT_PIXELS, DINOV2_CONFIGS
+from datavector.backbones.efficientnet_lite import EFFICIENTNET_LITE0
+from datavector.backbones.factory import DEFAULT
+from datavector.base_creation.create_and_warm_start import create_and_warm_start
+from datavector.base_creation.pretrained import find_weights
+from datavector.data.index.manifest import write_manifest
+from datavector.errors import BaseModelError
+from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital, issue_releases
+
+SYNTHETIC_INPUT_PIXELS = 56  # DINOv2 then sees 16 patches instead of 256
+QUIET_SECONDS = 2
+PURPOSE = "A demonstration on one machine, not for use with patients."
+
+
+def create_base_model(options: DemoOptions, images: DemoImages) -> BaseModel:
+    """Create the base model from a pretrained network, and from the aggregator's images, if any."""
+    folder = options.output
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / "classes.txt").write_text("".join(f"{label}\n" for label in images.classes), encoding="utf-8")
+    manifest = None
+    if images.reference:
+        manifest = folder / "site.csv"
+        write_manifest(manifest, images.reference, folder=folder)
+
+    architecture = options.architecture or _default_architecture()
+    is_synthetic = options.data is None
+    dinov2_size = SYNTHETIC_INPUT_PIXELS if is_synthetic else CPU_INPUT_PIXELS
+    with (folder / "base.log").open("w", encoding="utf-8") as log, redirect_stdout(log):
+        base = create_and_warm_start(
+            folder / "base",
+            architecture=architecture,
+            size=dinov2_size if architecture in DINOV2_CONFIGS else None,
+            classes=folder / "classes.txt",
+            images=manifest,
+            seed=options.seed,
+            device=options.device,
+            values=options.values,
+            percentiles=(1, 99) if options.values == "measured" else None,
+            mirror="both" if is_synthetic else "none",  # a flipped lesion keeps its class; the user's images may not
+        )
+    head = "with a head from the aggregator's images" if images.reference else "with an untrained head"
+    print_detail(f"Base model: pretrained {architecture} at {base.input.size} pixels, {head}")
+    return base
+
+
+def _default_architecture() -> str:
+    """Return the default architecture or, if its weights cannot be downloaded, one whose weights are installed."""
+    try:
+        with redirect_stdout(io.StringIO()):  # base.log gets the same message
+            find_weights(DEFAULT, None)
+    except BaseModelError as error:
+        print_detail(f"{error.message}\nUsing {EFFICIENTNET_LITE0} instead, which needs no download but is weaker")
+        return EFFICIENTNET_LITE0
+    return DEFAULT
+
+
+def issue_certificates(folder: Path, hospitals: Iterable[str]) -> None:
+    """Create a CA, and certificates for the aggregator, its releases and the hospitals."""
+    init_authority(folder)
+    issue_aggregator(folder, server_names=["localhost", "127.0.0.1"])
+    issue_releases(folder)
+    for hospital in hospitals:
+        issue_hospital(folder, hospital)
+    print_detail(f"Created a CA and certificates for the aggregator and the hospitals in {folder}")
+
+
+def merge_policy(options: DemoOptions, base: BaseModel, hospitals: Sequence[str]) -> dict[str, object]:
+    """Return the aggregator's MergePolicy."""
+    about = {"purpose": PURPOSE}
+    if options.data is None:
+        about = {
+            "purpose": f"{PURPOSE} All images are synthetic.",
+            "critical": "melanoma",
+            "site": "synthetic, like those of the hospitals",
+        }
+    return {
+        "apiVersion": "datavector.dev/v1alpha1",
+        "kind": "MergePolicy",
+        "metadata": {"name": "demo"},
+        "spec": {
+            "baseModelRef": base.name,
+            "expectedMembers": hospitals,
+            "about": about,
+            "method": {"name": options.method},
+            "trigger": {"quietPeriodSeconds": QUIET_SECONDS},
+        },
+    }

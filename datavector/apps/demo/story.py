@@ -1,0 +1,338 @@
+"""The demo from images to a released model. `run_demo` has the steps in order.
+
+The aggregator and the hospitals' agents are separate processes that talk over mutual TLS, as in a real deployment.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import sysconfig
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+
+import torch
+
+from aggregator.embedded.registry import REGISTRY_FILE, SqliteRegistry
+from aggregator.resources.version import ModelVersion
+from aggregator.store.files import Store
+from aggregator.store.inbox import Inbox
+from datavector.api.release import Release
+from datavector.apps.demo import preparation, report
+from datavector.apps.demo.deployment import (
+    LocalDeployment,
+    wait_for_cohorts,
+    wait_for_inbox,
+    wait_for_model,
+    wait_for_revocation,
+)
+from datavector.apps.demo.options import DemoOptions
+from datavector.apps.demo.sources import DemoImages, generate_images
+from datavector.apps.demo.steps import Step, Steps, print_detail, print_text, spinner
+from datavector.data import ImageRecord
+from datavector.data.index.manifest import write_manifest
+from datavector.errors import NotReady
+from datavector.inference.predict import Model
+from datavector.inference.result_text import summarize
+from datavector.labels import Classes
+from datavector.training.device import choose_device, list_gpus
+from datavector.utils.child_python import python_module
+from datavector.utils.console import format_count, format_list
+from datavector.utils.fs import link_or_copy
+
+SHOWN_PREDICTIONS = 3
+ABOUT_SYNTHETIC_IMAGES = {  # a hospital's about.toml
+    "patients": "none: the images are synthetic",
+    "labels": "set by the image generator",
+    "devices": "none",
+}
+
+
+def run_demo(options: DemoOptions, user_images: DemoImages | None) -> None:
+    """Run the demo, and leave a release, report.json and report.png in the output folder.
+
+    Args:
+        user_images: the images of `--data`. None generates synthetic ones.
+    """
+    output = options.output
+    steps = Steps(skipped=() if options.withdrawal else [Step.WITHDRAWAL])
+    device = choose_device(options.device)
+    _print_introduction(options, user_images, device)
+
+    with steps.run(Step.IMAGES, "Dividing the images" if user_images else "Generating images"):
+        images = user_images or _generate_images(options)
+        _print_division(images)
+    hospitals = list(images.hospitals)
+
+    with steps.run(Step.BASE_MODEL, "Preparing the base model and certificates"):
+        base = preparation.create_base_model(options, images)
+        preparation.issue_certificates(output / "certs", hospitals)
+
+    deployment = LocalDeployment(output / "sites", output / "certs")
+    with (
+        deployment.aggregator(base.path, preparation.merge_policy(options, base, hospitals)) as store_folder,
+        closing(SqliteRegistry(store_folder / REGISTRY_FILE)) as registry,
+    ):
+        consortium = Consortium(options, deployment, registry, Store(store_folder, read_only=True))
+        with steps.run(Step.TRAINING, f"Local training, {format_count(options.epochs, 'epoch')}"):
+            consortium.train(images)
+        with steps.run(Step.MERGE, "Merging"):
+            model = consortium.merge(hospitals, f"Merged, {len(hospitals)} hospitals")
+        if options.withdrawal:
+            leaving, *hospitals = hospitals
+            with steps.run(Step.WITHDRAWAL, f"Withdrawal: {leaving} takes its data vector back"):
+                consortium.withdraw(leaving, hospitals)
+                model = consortium.merge(hospitals, f"Merged, after {leaving} withdrew")
+        with steps.run(Step.RETRAINING, "Retraining from the merged model"):
+            model = consortium.retrain(model, hospitals)
+        with steps.run(Step.EVALUATION, "Federated evaluation"):
+            consortium.evaluate(hospitals)
+            print_detail("The hospitals evaluated the merged model on their own images")
+        with steps.run(Step.HEAD_REFIT, "Refitting the classification head"):
+            model = consortium.refit_head(model, hospitals)
+        with steps.run(Step.RELEASE, "Release"):
+            consortium.fetch(model, hospitals[-1])
+            released = Model.open(output / "release", output / "certs" / "ca.crt", use_gpu=options.device != "cpu")
+            release = Release(released, prevalence=None)
+            _print_predictions(release, images.test, released.critical)
+            example = _find_correctly_classified(release, images.test)
+
+    with steps.run(Step.COMPARISON, "Comparing all models on the test set"):
+        vectors = {hospital: deployment.vector(hospital) for hospital in images.hospitals}
+        with spinner(lambda: "evaluating"):
+            remaining = replace(images, hospitals={hospital: images.hospitals[hospital] for hospital in hospitals})
+            result = report.compare_models(options, base, remaining, vectors, consortium.merged_models)
+        print_detail(result.summary())
+    report.write_report(result, steps.seconds, output)
+    print_text(f"\n{report.verdict(result)}")
+    if at_home := report.describe_errors_at_home(map(deployment.state_folder, hospitals), model.name):
+        print_text(at_home)
+    _print_outputs(output, deployment.state_folder(hospitals[-1]), sum(steps.seconds.values()))
+    if example is not None:
+        _print_predict_command(output, example)
+    _print_web_page_command(output, store_folder)
+
+
+@dataclass(frozen=True)
+class Consortium:
+    """The running aggregator and its hospitals. Each method performs one part of the demo, and prints the outcome.
+
+    Attributes:
+        merged_models: a copy of each merged model's weights, by its name in the final table.
+    """
+
+    options: DemoOptions
+    deployment: LocalDeployment
+    registry: SqliteRegistry
+    store: Store
+    merged_models: dict[str, Path] = field(default_factory=dict)
+
+    def train(self, images: DemoImages) -> None:
+        """Configure the hospitals' agents, and run each once: it fine-tunes the base model and uploads its vector."""
+        options = self.options
+        hospitals = [*images.hospitals]
+        # Without `again`, an agent retrains only when the demo asks it to.
+        training = {"epochs": options.epochs, "seed": options.seed, "retrain": False, "device": options.device}
+        about = ABOUT_SYNTHETIC_IMAGES if options.data is None else {}
+        for hospital in hospitals:
+            manifest = self.deployment.folder / hospital / "manifest.csv"
+            write_manifest(manifest, images.hospitals[hospital], folder=options.output)
+            self.deployment.write_agent(hospital, manifest, training, about)
+        # Before a withdrawal they take turns, because the order of uploads decides who shares a cohort.
+        for group in [[hospital] for hospital in hospitals] if options.withdrawal else [hospitals]:
+            with spinner(partial(self.deployment.last_log_line, group)):
+                self.deployment.run(group, "agent", "--once", "--set", "evaluation.enabled=false")
+            for hospital in group:
+                megabytes = self.deployment.vector(hospital).stat().st_size / 1e6
+                print_detail(
+                    f"{hospital} fine-tuned the base model, uploaded a {megabytes:.1f} MB data vector and disconnected"
+                )
+
+    def merge(self, hospitals: Sequence[str], row_name: str) -> ModelVersion:
+        """Wait for the model of all these hospitals. If a vector is held for lack of a cohort, let others retrain."""
+        while True:
+            with spinner(lambda: "the aggregator is merging"):
+                model, status = wait_for_cohorts(self.registry, hospitals)
+            if model and set(model.hospitals) >= set(hospitals):
+                break
+            # `alone` hospitals wait for a cohort partner. `parted` ones have lost theirs, and must retrain.
+            merged = [name for name in hospitals if name not in (*status.parted, *status.alone)]
+            retrained = self._ask_to_retrain(status.parted[:2] or merged[:1])
+            if not retrained:
+                raise NotReady("no hospital completes a cohort", remedy=f"see the logs in {self.deployment.folder}")
+            print_detail(f"{' and '.join(retrained)} retrained, because vectors enter a model only in cohorts of two")
+        print_detail(f"Model {model.name} ({', '.join(model.hospitals)}) is ready")
+        self._keep_weights(model, row_name)
+        return model
+
+    def withdraw(self, leaving: str, remaining: Sequence[str]) -> None:
+        """Withdraw a hospital's vector. The aggregator then merges the remaining vectors that do not reveal it."""
+        with spinner(lambda: "withdrawing"):
+            self.deployment.run([leaving], "withdraw", "--yes")
+            wait_for_revocation(self.registry, leaving)
+            _, status = wait_for_cohorts(self.registry, remaining)
+        print_detail(f"Revoked every model that contains {leaving}'s vector")
+        if status.parted:
+            print_detail(f"Removed {', '.join(status.parted)} too: dropping only {leaving}'s vector would reveal it")
+
+    def retrain(self, model: ModelVersion, hospitals: Sequence[str]) -> ModelVersion:
+        """Let the hospitals fine-tune the merged model, and wait for the merge of their new vectors."""
+        retrained = self._ask_to_retrain(hospitals)
+        if not retrained:
+            print_detail("Skipped: no hospital has retrained. With DINOv2 or timm, the hospitals' logs say why")
+            return model
+        print_detail(f"{format_list(retrained)} fine-tuned the merged model, and uploaded new data vectors")
+        with spinner(lambda: "the aggregator is merging"):
+            newest, status = wait_for_cohorts(self.registry, hospitals)
+        if status.alone:
+            print_detail(f"Not merged, for lack of a cohort: the new vectors of {format_list(status.alone)}")
+        if newest is None or newest.spec.backbone_id == model.spec.backbone_id:
+            return model
+        print_detail(f"Model {newest.name} (generation {newest.spec.generation}) is ready")
+        self._keep_weights(newest, "Merged, after retraining")
+        return newest
+
+    def evaluate(self, hospitals: Sequence[str]) -> None:
+        """Run the agents again: each evaluates the newest model, and uploads results and feature statistics."""
+        with spinner(lambda: "the hospitals are evaluating"):
+            self.deployment.run(hospitals, "agent", "--once", "--set", "training.enabled=false")
+
+    def refit_head(self, model: ModelVersion, hospitals: Sequence[str]) -> ModelVersion:
+        """Wait for the model whose head is refitted from feature statistics, and let the hospitals evaluate it."""
+        contributors = set(self.store.feature_statistics(model.spec.backbone_id))
+        if len(contributors) < 2:
+            print_detail("Skipped: fewer than two hospitals have enough images to upload feature statistics")
+            return model
+
+        def has_all_statistics(version: ModelVersion) -> bool:
+            evaluators = {upload.hospital for upload in version.spec.feature_statistics}
+            return version.spec.backbone_id == model.spec.backbone_id and evaluators == contributors
+
+        with spinner(lambda: "the aggregator is refitting"):
+            refitted = wait_for_model(self.registry, has_all_statistics)
+        print_detail(
+            f"Model {refitted.name} is ready, with a head fitted to {len(contributors)} hospitals' feature statistics"
+        )
+        self._keep_weights(refitted, "Merged, head refitted")
+        self.evaluate(hospitals)  # the new model needs decision thresholds before it replaces one that has them
+        print_detail("The hospitals evaluated this model too; the results are in its report")
+        return refitted
+
+    def fetch(self, model: ModelVersion, hospital: str) -> None:
+        """Wait until the aggregator serves a model, and download its release with a hospital's certificate."""
+        with spinner(lambda: "downloading"):
+            wait_for_model(self.registry, lambda version: version.name == model.name and version.is_served)
+            # The test images are from all hospitals, so one hospital's prevalence would mislead.
+            options = ("--output", str(self.options.output / "release"), "--set", "export_class_counts=false")
+            self.deployment.run([hospital], "release", "fetch", *options)
+        print_detail(f"{hospital} downloaded {model.name} and verified its signature")
+
+    def _ask_to_retrain(self, hospitals: Sequence[str]) -> list[str]:
+        """Run these hospitals' agents with retraining enabled, and return those that have uploaded a vector."""
+        earlier = {vector.name for vector in self.registry.vectors()}
+        with spinner(partial(self.deployment.last_log_line, hospitals)):
+            self.deployment.run(hospitals, "agent", "--once", "--set", "training.retrain=true")
+            wait_for_inbox(Inbox(self.store.root))
+        uploaders = {vector.spec.hospital for vector in self.registry.vectors() if vector.name not in earlier}
+        return [hospital for hospital in hospitals if hospital in uploaders]
+
+    def _keep_weights(self, model: ModelVersion, row_name: str) -> None:
+        """Keep a model's weights for the final table, because the aggregator may delete them before that."""
+        self.merged_models[row_name] = self.options.output / "models" / f"{model.name}.safetensors"
+        link_or_copy(self.store.weights(model.name), self.merged_models[row_name])
+
+
+def _generate_images(options: DemoOptions) -> DemoImages:
+    with spinner(lambda: "generating"):
+        return generate_images(
+            options.output / "images",
+            num_hospitals=options.hospitals,
+            images_per_hospital=options.images,
+            seed=options.seed,
+        )
+
+
+def _print_introduction(options: DemoOptions, user_images: DemoImages | None, device: torch.device) -> None:
+    num_hospitals = len(user_images.hospitals) if user_images else options.hospitals
+    print_text(f"DataVector demo: {num_hospitals} hospitals and 1 aggregator, as local processes with mutual TLS.")
+    if device.type != "cpu":
+        print_text(f"The hospitals train on the {list_gpus(device)[0]}.")
+    if user_images is None:
+        print_text("The images are synthetic skin lesions, divided so that no hospital sees all classes.")
+
+
+def _print_division(images: DemoImages) -> None:
+    parts = {hospital: images.training_images(hospital) for hospital in images.hospitals}
+    parts["aggregator"] = list(images.reference)
+    parts["test set"] = list(images.test)
+    name_width = max(map(len, parts))
+    print_detail(Classes(images.classes).describe())
+    for name, records in parts.items():
+        labels = sorted({record.label for record in records})
+        has_all_classes = len(labels) == len(images.classes)
+        classes = f"all {len(labels)} classes" if has_all_classes else format_list(labels)
+        print_detail(f"{name:<{name_width}}  {len(records):>4} images   {classes}")
+    for note in images.notes:
+        print_detail(note)
+
+
+def _print_predictions(release: Release, test: Sequence[ImageRecord], critical: str) -> None:
+    """Classify a few test images, evenly spaced in the test set."""
+    records = [test[(2 * index + 1) * len(test) // (2 * SHOWN_PREDICTIONS)] for index in range(SHOWN_PREDICTIONS)]
+    name_width = max(len(record.path.name) for record in records)
+    for record in records:
+        (result,) = release.classify(record.path)
+        print_detail(f"{record.path.name:<{name_width}}  is {record.label}. {summarize(result, critical).title}")
+
+
+def _find_correctly_classified(release: Release, test: Sequence[ImageRecord]) -> ImageRecord | None:
+    for record in test:
+        (result,) = release.classify(record.path)
+        if result["status"] == "classified" and result["classes"][0]["label"] == record.label:
+            return record
+    return None
+
+
+def _print_outputs(output: Path, agent_state: Path, seconds: float) -> None:
+    minutes, remainder = divmod(round(seconds), 60)
+    print_text(f"\nFinished in {minutes} min {remainder} s.")
+    paths = {
+        "Model and model card": output / "release",
+        "Model report": output / "release" / "report.html",
+        "A hospital's evaluation": agent_state / "evaluation.html",
+        "The table as JSON": output / "report.json",
+        "The table as a chart": output / "report.png",
+    }
+    for title, path in paths.items():
+        if path.exists():
+            print_text(f"  {title:<26}{path}")
+
+
+def _print_predict_command(output: Path, example: ImageRecord) -> None:
+    paths = (output / "certs" / "ca.crt", output / "release", example.path)
+    command = shlex.join([*_program(), "predict", "--format", "table", "--ca", *map(_short_path, paths)])
+    print_text(f"\nTry the model on a test image that it classifies correctly ({example.label}):\n  {command}")
+
+
+def _print_web_page_command(output: Path, store: Path) -> None:
+    command = shlex.join([*_program(), "serve", _short_path(store), "--ca", _short_path(output / "certs" / "ca.crt")])
+    print_text(f"\nSee the coordinator's web page at http://127.0.0.1:8000, while this runs:\n  {command} --web")
+
+
+def _program() -> list[str]:
+    """Return the shortest command that starts this installation, whose environment may not be activated."""
+    script = Path(sysconfig.get_path("scripts"), "datavector")
+    if not script.is_file():
+        return [*python_module("datavector")]
+    if shutil.which("datavector") == str(script):
+        return ["datavector"]
+    return [_short_path(script) if script.parent != Path.cwd() else str(script)]
+
+
+def _short_path(path: Path) -> str:
+    """Return a path relative to the working directory if it lies within it."""
+    return os.path.relpath(path) if path.is_relative_to(Path.cwd()) else str(path)

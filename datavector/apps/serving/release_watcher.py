@@ -1,0 +1,239 @@
+"""Polls a folder of releases: loads new versions, and unloads revoked ones.
+
+The aggregator keeps its releases in its store, with one symbolic link per model to the version to serve. It revokes a
+version by removing it, for example when a hospital withdraws its contribution.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import json
+import logging
+import os
+import time
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import NamedTuple
+
+from datavector.apps.serving.metrics import CONFIRMED, LAST_POLL
+from datavector.apps.serving.model_pool import ModelPool, ServedModel
+from datavector.errors import DataVectorError, UsageError
+from datavector.inference.predict import Model
+from datavector.inference.prevalence import Prevalence
+from datavector.release import (
+    CONFIRMATION_FILE,
+    CURRENT_LINK,
+    DESCRIPTION_FILE,
+    MODEL_FILE,
+    SIGNATURE_FILE,
+    local_model_path,
+)
+from datavector.release.signature import Trust
+from datavector.status.overview import OVERVIEW_FILE, read_default_model
+
+logger = logging.getLogger(__name__)
+
+POLL_SECONDS = 0.5
+RELOAD_RETRY_SECONDS = 30  # a release that failed to load is tried again after this, or as soon as it changes
+RELEASES_OF_STORE = "releases"  # the folder in an aggregator's store
+EXPECTED_LAYOUT = (
+    f"expected there: {MODEL_FILE}, the link {CURRENT_LINK} of `datavector release fetch --watch`, "
+    f"or {RELEASES_OF_STORE}/ of an "
+    "aggregator's store"
+)
+
+
+class ReleaseSnapshot(NamedTuple):
+    """A release folder with modification times, to detect changes such as new thresholds after an evaluation.
+
+    If signatures are verified, the release's time is that of its signature, which is written last.
+    """
+
+    folder: Path
+    release_mtime_ns: int
+    prevalence_mtime_ns: int
+    local_head_mtime_ns: int
+
+    @classmethod
+    def read(cls, folder: Path, frequencies: Path, *, signed: bool) -> ReleaseSnapshot:
+        names = (SIGNATURE_FILE, DESCRIPTION_FILE) if signed else (DESCRIPTION_FILE,)
+        last_written = next((path for name in names if (path := folder / name).is_file()), folder / MODEL_FILE)
+        optional = (
+            path.stat().st_mtime_ns if path.is_file() else 0 for path in (frequencies, local_model_path(folder))
+        )
+        return cls(folder, last_written.stat().st_mtime_ns, *optional)
+
+
+class ReleaseWatcher:
+    """Keeps the served models in step with the releases in a folder.
+
+    Releases are identified by the name of the symbolic link to them; if `path` is itself a release, that name is "".
+
+    Args:
+        path: a release, a folder that `datavector release fetch --watch` maintains, or an aggregator's store.
+        ca: who must have signed the releases; None skips verification.
+        frequencies: a file with the local class prevalence; by default the one beside each release.
+    """
+
+    def __init__(self, path: Path, ca: Trust | None, frequencies: Path | None = None) -> None:
+        if not path.is_dir():
+            raise UsageError(f"{path} is no folder", remedy="give a release, or the store of an aggregator")
+        self._is_store = False
+        self._path = path
+        self._ca = ca
+        self._frequencies = frequencies
+        self._loaded: dict[str, tuple[ReleaseSnapshot, ServedModel]] = {}  # by link
+        self._refused: dict[str, tuple[ReleaseSnapshot, float]] = {}  # by link, with the time of the refusal
+        self._last_messages: dict[str, str] = {}  # by link; empty until something is logged, which marks startup
+
+    async def poll(self, models: ModelPool) -> None:
+        """Poll once: unload the releases that are gone, and load new or changed ones.
+
+        Raises:
+            DataVectorError: the folder is a single release, and cannot be loaded at the first poll.
+        """
+        was_detached = models.is_detached
+        models.is_detached = self._is_detached()
+        if models.is_detached and not was_detached:
+            logger.error("%s is a mount of a deleted folder, and gets no more releases; restart the server", self._path)
+        try:
+            releases = self._scan()
+        except OSError as error:  # an unreadable folder does not mean that its releases were revoked
+            self._log_once(
+                "", f"{self._path} cannot be read ({error.strerror}), and its models are still served", logging.WARNING
+            )
+            return
+        reason = "is gone" if models.is_detached else "was revoked"
+        for link in self._loaded.keys() - releases.keys():
+            self._unload(link, models, reason if link else f"lacks its {MODEL_FILE}")
+        for link, release in releases.items():
+            if self._needs_loading(link, release):
+                await self._load(link, release, models)
+            with suppress(OSError):
+                if link in self._loaded and not _exists(self._loaded[link][0].folder):  # its successor has not loaded
+                    self._unload(link, models, reason)
+        LAST_POLL.set_to_current_time()
+        models.confirmed = self._confirmed()
+        models.default_name = read_default_model(self._path.parent) if self._is_store else ""
+        if models.confirmed:
+            for name in models.served:
+                CONFIRMED.labels(name).set(models.confirmed.timestamp())
+        if not self._last_messages:
+            hint = "" if self._is_store else f"; {EXPECTED_LAYOUT}"
+            self._log_once("", f"{self._path} has no release yet{hint}", logging.INFO)
+
+    def has_unconfirmed_releases(self, since: datetime) -> bool:
+        """Return whether the folder may have releases that the aggregator has not confirmed since that time."""
+        with suppress(OSError):
+            if not self._scan():
+                return False
+        confirmed = self._confirmed()
+        return confirmed is None or confirmed < since
+
+    def _is_detached(self) -> bool:
+        """Return whether the folder is a mount of one that was deleted, as a Pod's `subPath` is after a restore."""
+        try:
+            return self._path.stat().st_nlink == 0 and not any(self._path.iterdir())  # some file systems count no links
+        except OSError as error:
+            return error.errno == errno.ESTALE
+
+    def _needs_loading(self, link: str, release: ReleaseSnapshot) -> bool:
+        """Return whether a release is new, has changed, or is due for another attempt after a refusal."""
+        if link in self._loaded and self._loaded[link][0] == release:
+            return False
+        refused, refused_at = self._refused.get(link, (None, 0.0))
+        return refused != release or time.monotonic() > refused_at + RELOAD_RETRY_SECONDS
+
+    async def _load(self, link: str, release: ReleaseSnapshot, models: ModelPool) -> None:
+        """Load a release. The previous version is served meanwhile, and stays if loading fails."""
+        try:
+            model = await asyncio.to_thread(Model.open, release.folder, self._ca)
+        except DataVectorError as error:
+            if not (link or self._last_messages):  # at startup, with `path` itself the release: nothing can replace it
+                raise
+            self._refused[link] = release, time.monotonic()
+            self._log_once(link, f"{release.folder.name} is not served: {error}", logging.ERROR)
+            return
+        name = link
+        if link in ("", CURRENT_LINK):
+            name = model.version.rpartition("-")[0] or model.version  # the version "brain-1" is served as "brain"
+        if link in self._loaded and self._loaded[link][1].name != name:
+            self._unload(link, models, f"was replaced by {model.version}")
+        prevalence = None
+        note = ""
+        try:
+            prevalence = Prevalence.find(self._path / link, self._frequencies, model.classes)
+        except UsageError as error:
+            if self._frequencies and link in ("", CURRENT_LINK) and not self._last_messages:  # at startup
+                raise
+            note = f", but without prevalence adjustment: {error}"
+        self._loaded[link] = release, ServedModel(name, release.folder, model, prevalence)
+        models.activate(self._loaded[link][1])
+        if not model.runtime.gpu_failure:  # the runtime has warned of that
+            logger.info("%s %s", model.version, model.runtime.description)
+        version = model.version  # a callback that held the model would keep it in memory after unloading
+        model.runtime.on_fallback = lambda description: logger.warning("%s %s", version, description)
+        self._log_once(link, f"{name}: {model.version} is served{note}", logging.WARNING if note else logging.INFO)
+
+    def _unload(self, link: str, models: ModelPool, reason: str) -> None:
+        _, served = self._loaded.pop(link)
+        models.unload(served.name, reason)
+        with suppress(KeyError):
+            CONFIRMED.remove(served.name)
+        self._log_once(
+            link, f"{served.name}: {served.version} is gone from {self._path}, and is no longer served", logging.WARNING
+        )
+
+    def _scan(self) -> dict[str, ReleaseSnapshot]:
+        """Return the releases that should be served, by link name. One whose path does not exist is gone."""
+        releases = {}
+        for link in self._links():
+            with suppress(FileNotFoundError, NotADirectoryError):
+                releases[link] = self._snapshot(link)
+        return releases
+
+    def _links(self) -> list[str]:
+        if not _exists(self._path):
+            return []
+        if _exists(self._path / MODEL_FILE):
+            return [""]
+        if not self._is_store and (self._path / RELEASES_OF_STORE).is_dir():
+            self._is_store = True
+            self._path = self._path / RELEASES_OF_STORE
+        links = (entry.name for entry in os.scandir(self._path) if entry.is_symlink())
+        return [link for link in links if self._is_store or link == CURRENT_LINK]
+
+    def _snapshot(self, link: str) -> ReleaseSnapshot:
+        path = self._path / link
+        folder = self._path / path.readlink() if link else path.resolve()  # the path may be a link too
+        return ReleaseSnapshot.read(
+            folder, self._frequencies or Prevalence.find_beside(path), signed=self._ca is not None
+        )
+
+    def _confirmed(self) -> datetime | None:
+        """Return when the aggregator last confirmed that these releases are valid; None if that is unknown.
+
+        That is the aggregator's last heartbeat in its store, or the last contact of `release fetch --watch`.
+        """
+        with suppress(OSError, ValueError, KeyError, TypeError):
+            if self._is_store:
+                return datetime.fromtimestamp((self._path.parent / OVERVIEW_FILE).stat().st_mtime, UTC)
+            return datetime.fromisoformat(json.loads((self._path / CONFIRMATION_FILE).read_bytes())["confirmed"])
+        return datetime.now(UTC) if self._is_store else None  # aggregators before 0.3.0 write no overview
+
+    def _log_once(self, link: str, text: str, level: int) -> None:
+        """Log a message, unless it is the same as the last one about this link."""
+        if self._last_messages.get(link) != text:
+            logger.log(level, "%s", text)
+        self._last_messages[link] = text
+
+
+def _exists(path: Path) -> bool:
+    """Unlike `Path.exists`, raise any other error, which is no revocation."""
+    try:
+        path.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True

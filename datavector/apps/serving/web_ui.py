@@ -1,0 +1,157 @@
+"""The routes of the web UI, and the coordinator's page: the served models and the aggregator's status."""
+
+from __future__ import annotations
+
+from asyncio import to_thread
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from starlette.requests import Request
+from starlette.responses import FileResponse, HTMLResponse, Response
+from starlette.routing import Route
+
+from datavector.apps.serving.model_pool import ModelPool
+from datavector.apps.serving.prediction_page import HEADERS, PredictionPage
+from datavector.apps.serving.server import RouteFactory, ServerOptions, is_loopback
+from datavector.errors import NotFound, ReleaseError, UsageError
+from datavector.evaluation.classification import format_with_margin
+from datavector.release.formatting import model_warning
+from datavector.release.lineage import RELEASE_2, has_provisional_head, read_description
+from datavector.release.pages.leading_auroc import describe_mean_auroc, pooling_warning
+from datavector.release.pages.population import separation_warning
+from datavector.release.pages.report_summary import describe_failed_detector, headline
+from datavector.release.personalised import PRIVACY_WARNING
+from datavector.release.schema import ReleaseInfo
+from datavector.status.overview import READY, Overview, Version, read_overview
+from datavector.templates import render
+
+MAX_PLOTTED_VERSIONS = 8  # per model; more labels do not fit on a phone
+
+
+def make_web_routes(source: Path, options: ServerOptions) -> RouteFactory:
+    """Return the factory for the web UI's routes.
+
+    Args:
+        source: the served folder. An aggregator's store also provides the status overview.
+    Raises:
+        UsageError: other machines could reach the web UI without a token.
+    """
+    if not (options.tokens or is_loopback(options.listen)):
+        raise UsageError(
+            f"--web would show the web UI to everybody who reaches {options.listen}",
+            remedy="give --token FILE, or listen on 127.0.0.1",
+        )
+    return lambda models: WebHandlers(models, source, options.max_request_mib).routes()
+
+
+class WebHandlers:
+    """The request handlers of the web UI."""
+
+    def __init__(self, models: ModelPool, source: Path, max_request_mib: int) -> None:
+        self._models = models
+        self._source = source
+        self._prediction_page = PredictionPage(models, max_request_mib)
+
+    def routes(self) -> list[Route]:
+        return [
+            Route("/", self.show),
+            Route("/classify", self._prediction_page.show),
+            *(Route(path, self._prediction_page.submit, methods=["POST"]) for path in ("/classify", "/")),
+            Route("/releases/{version}/report.html", self.report),
+        ]
+
+    async def show(self, _: Request) -> Response:
+        return HTMLResponse(await to_thread(self._render), headers=HEADERS)
+
+    async def report(self, request: Request) -> Response:
+        """Serve a version's report, if the page links to it."""
+        version = request.path_params["version"]
+        reports = await to_thread(lambda: self._reports(read_overview(self._source)))
+        if version not in reports:
+            raise NotFound(f"there is no report of {version}", remedy="the page / has links to all reports")
+        return FileResponse(reports[version], headers=HEADERS)
+
+    def _render(self) -> str:
+        overview = read_overview(self._source)
+        served = dict(self._models.served)
+        releases = {name: release for name, entry in served.items() if (release := _read_release(entry.folder))}
+        return render(
+            Path(__file__).with_name("web.html"),
+            overview=overview,
+            names=sorted({*overview.reasons, *served, *self._models.ended}),
+            served={name: entry.version for name, entry in served.items()},
+            ended=self._models.ended,
+            accuracies={version.name: version.reached for version in overview.versions},
+            reports=self._reports(overview),
+            summaries={name: _summarize_release(release) for name, release in releases.items()},
+            results={name: release["evaluation"].get("hospitals") for name, release in releases.items()},
+            in_percent=format_with_margin,
+            histories=_histories(overview),
+        )
+
+    def _reports(self, overview: Overview) -> dict[str, Path]:
+        """Return the paths of the existing reports, by version."""
+        folders = {
+            entry.name: self._source / "releases" / entry.name for entry in overview.versions if entry.phase == READY
+        }
+        folders |= {entry.version: entry.folder for entry in self._models.served.values()}
+        return {name: path for name, folder in folders.items() if (path := folder / "report.html").is_file()}
+
+
+def _read_release(folder: Path) -> ReleaseInfo | None:
+    """Return a release's description; None if it has no results in today's form."""
+    try:
+        description = read_description(folder)
+    except (OSError, ReleaseError):  # a bare ONNX file, or a release that was just erased
+        return None
+    return None if description["format"] == RELEASE_2 else description
+
+
+def _summarize_release(description: ReleaseInfo) -> str:
+    """Return a release's AUROC and the headline of its report, with their warnings."""
+    if "personalised" in description:
+        limits = model_warning(description.get("untrained", ()), is_provisional=False)
+        return f"{limits} {PRIVACY_WARNING} Its report has the results on this hospital's patients."
+    auroc = f"{describe_mean_auroc(description)} {pooling_warning(description)}"
+    warnings = f"{separation_warning(description)} {describe_failed_detector(description)}"
+    limits = model_warning(description.get("untrained", ()), is_provisional=has_provisional_head(description))
+    return f"{limits} {auroc} {headline(description).title}. {warnings}"
+
+
+class VersionScore(NamedTuple):
+    """A point of the chart.
+
+    Attributes:
+        since: when the version became ready, as text.
+        value, margin: its balanced accuracy, and the half-width of the 95% confidence interval.
+        test_set: the number of evaluated patients at each hospital; empty if unknown.
+        previous: the index of the latest earlier point with the same test set, to which a line is drawn; None if none.
+    """
+
+    name: str
+    since: str
+    value: float
+    margin: float
+    test_set: Mapping[str, int]
+    previous: int | None
+
+
+def _histories(overview: Overview) -> Mapping[str, Sequence[VersionScore]]:
+    """Return the scores of each model's latest evaluated versions, oldest first."""
+    versions_by_model = defaultdict[str, list[Version]](list)
+    for version in reversed(overview.versions):
+        if version.name in overview.figures:
+            versions_by_model[version.name.rpartition("-")[0]].append(version)
+    return {name: _scores(overview, versions[-MAX_PLOTTED_VERSIONS:]) for name, versions in versions_by_model.items()}
+
+
+def _scores(overview: Overview, versions: Sequence[Version]) -> list[VersionScore]:
+    scores: list[VersionScore] = []
+    for version in versions:
+        value, margin = overview.figures[version.name]
+        test_set = overview.test_sets.get(version.name, {})
+        comparable = [index for index, earlier in enumerate(scores) if test_set and earlier.test_set == test_set]
+        scores.append(VersionScore(version.name, version.since, value, margin, test_set, max(comparable, default=None)))
+    return scores

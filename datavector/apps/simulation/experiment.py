@@ -1,0 +1,388 @@
+"""The steps that fill the table of a simulation, run in order with progress and time left."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+from datavector.apps.simulation import controls
+from datavector.apps.simulation.fedavg import FedAvg
+from datavector.apps.simulation.federation import Federation, Generation, NoModel
+from datavector.apps.simulation.inputs.hospital import Hospital
+from datavector.apps.simulation.options import FedAvgOptions, RowKind
+from datavector.apps.simulation.pooled import PooledTraining
+from datavector.apps.simulation.progress import TotalProgress
+from datavector.apps.simulation.report.cross_site import LOCAL_HEADS, PERSONALISED, CrossSite, ModelLogits
+from datavector.apps.simulation.report.curves import load_curve
+from datavector.apps.simulation.report.own_patients import compare_adjusted, local_head_logits
+from datavector.apps.simulation.report.personalised import personalised_logits
+from datavector.apps.simulation.report.results import (
+    AdjustedComparison,
+    HospitalGain,
+    Row,
+    SimulationResult,
+    Uploads,
+    format_estimate,
+)
+from datavector.apps.simulation.report.verdict import with_verdict
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE
+from datavector.errors import ArtifactError, DataVectorError
+from datavector.personalisation.choice import METHOD_VERSION
+from datavector.training.cpu_time import CACHED_COST_FACTOR, training_cost
+from datavector.utils.console import ProgressCallback, format_count, print_line, progress
+from datavector.utils.fs import atomic_write, write_json
+
+BASE = "Base model"
+PLAIN_SUM = "Plain sum (the paper)"
+FIRST_RELEASE = "First release"
+ZERO_VECTORS = "Control: zero vectors"
+RANDOM_VECTORS = "Control: random vectors"
+FED3R = "Frozen backbone (Fed3R)"
+POOLED_TRAINING = "Pooled training"
+
+# Costs are in forward passes of one image, and only serve to estimate the time left.
+MERGE_COST = 400.0  # of the Jobs of one generation
+
+WeightsWithNotes = tuple[Path, list[str]]
+"""The file of a model's weights, and notes on how it came about."""
+NO_UPLOADS = Uploads(0, 0.0)
+
+
+def merged_name(generation: int) -> str:
+    return f"Merged, generation {generation}"
+
+
+def alone_name(hospital: str) -> str:
+    return f"{hospital} alone"
+
+
+@dataclass(frozen=True)
+class Step:
+    """A training, or the evaluation of one row.
+
+    Attributes:
+        result: the file that the step writes last. If it exists, the step is skipped.
+        kind: of the row that `result` holds; None for a training.
+        uploads: counts the uploads behind that row, once it is finished.
+        hospital: whose own model that row shows.
+        curves: the files of a training's curve.
+    """
+
+    label: str
+    cost: float
+    result: Path
+    run: Callable[[ProgressCallback], object]
+    kind: RowKind | None = None
+    uploads: Callable[[], Uploads | None] = lambda: None
+    hospital: str = ""
+    curves: Sequence[Path] = ()
+
+
+@dataclass(frozen=True)
+class Experiment:
+    """Trains, merges and evaluates what the chosen rows need, and nothing else.
+
+    Attributes:
+        titles: the table's names for hospitals, where they differ from those in the federation.
+    """
+
+    federation: Federation
+    fedavg_options: FedAvgOptions = field(default_factory=FedAvgOptions)
+    titles: Mapping[str, str] = field(default_factory=dict)
+    _generations: dict[int, Generation | DataVectorError] = field(default_factory=dict)
+    _failures: dict[str, DataVectorError] = field(default_factory=dict)  # by the step's label
+
+    def run(self, kinds: Collection[RowKind]) -> SimulationResult:
+        """Run the steps that are not done. A model whose training diverges or whose merge fails only gets a note.
+
+        After any other error, `result` still has the finished rows.
+        """
+        steps = [*self._steps(kinds)]
+        pending = [step for step in steps if not step.result.is_file()]
+        if len(pending) < len(steps):
+            print_line(f"resuming: {len(steps) - len(pending)} of {len(steps)} steps are done")
+        self._run_steps(pending)
+        result = self.result(kinds)
+        errors = [error for error in self._failures.values() if not isinstance(error, NoModel)]
+        if errors and not result.rows:
+            raise errors[0]
+        return result
+
+    def result(self, kinds: Collection[RowKind]) -> SimulationResult:
+        """Collect the finished rows, with a note on each that is missing."""
+        steps = [*self._steps(kinds)]
+        evaluations = [step for step in steps if step.kind is not None]
+        finished = [step for step in evaluations if step.result.is_file()]
+        notes = [
+            f"{step.label} is missing: {self._failures.get(step.label, 'the simulation stopped before it')}"
+            for step in evaluations
+            if step not in finished
+        ]
+        for step in finished:
+            notes += [f"{step.label}: {note}" for note in json.loads(step.result.with_suffix(".json").read_bytes())]
+        rows = sorted(map(self._row, finished), key=lambda row: [*RowKind].index(row.kind))
+        curves = [point for step in steps for path in step.curves for point in load_curve(path)]
+        gains = self._hospital_gains(finished)
+        samples = self.federation.evaluator.samples
+        result = replace(
+            self.federation.evaluator.result(rows, notes),
+            hospitals=gains,
+            curves=curves,
+            adjusted=self._adjusted(finished),
+            cross_site=CrossSite.compute(samples, self.logits(kinds), self.titles) if samples.ranked_classes else None,
+        )
+        return with_verdict(result)
+
+    def logits(self, kinds: Collection[RowKind]) -> list[ModelLogits]:
+        """Load the test logits of the finished rows, personalised models and local heads, in the table's order."""
+        models = []
+        for step in self._steps(kinds):
+            if step.label == PERSONALISED and self._local_heads_file.is_file():
+                models.append(ModelLogits(LOCAL_HEADS, None, np.load(self._local_heads_file)))
+            if (step.kind or step.label == PERSONALISED) and step.result.is_file():
+                models.append(ModelLogits(step.label, step.kind, np.load(step.result), step.hospital))
+        return sorted(models, key=lambda model: [*RowKind].index(model.kind or RowKind.MERGED))
+
+    def pending_cost(self, kinds: Collection[RowKind]) -> float:
+        """The work that `run` has yet to do, in forward passes of one image."""
+        return sum(step.cost for step in self._steps(kinds) if not step.result.is_file())
+
+    def generation(self, number: int) -> Generation:
+        """The releases of a generation of the default pipeline. One that has failed is not built again."""
+        if number not in self._generations:
+            previous = self.generation(number - 1) if number else None
+            try:
+                self._generations[number] = self.federation.release(self.federation.vectors(previous), previous)
+            except (NoModel, ArtifactError) as error:
+                self._generations[number] = error
+        generation = self._generations[number]
+        if isinstance(generation, DataVectorError):
+            raise generation
+        return generation
+
+    def _run_steps(self, steps: list[Step]) -> None:
+        """Run steps under one progress bar."""
+        with progress("simulation") as show:
+            total = TotalProgress(show, sum(step.cost for step in steps))
+            for number, step in enumerate(steps, start=1):
+                print_line(f"[{number}/{len(steps)}] {step.label}")
+                with total.step(step.cost) as show_step:
+                    try:
+                        step.run(show_step)
+                    except (NoModel, ArtifactError) as error:
+                        self._failures[step.label] = error
+                        print_line(f"      failed: {error.message}")
+                if step.kind is not None and step.result.is_file():
+                    print_line(f"      accuracy, %: {format_estimate(self._row(step).accuracy)}")
+
+    def _row(self, step: Step) -> Row:
+        assert step.kind is not None  # noqa: S101  trainings have no row
+        row = self.federation.evaluator.row(step.kind, step.label, np.load(step.result))
+        return replace(row, uploads=step.uploads(), ascii_name=alone_name(step.hospital) if step.hospital else "")
+
+    def _hospital_gains(self, finished: Sequence[Step]) -> list[HospitalGain]:
+        merged = [step for step in finished if step.kind is RowKind.MERGED]
+        if not merged:
+            return []
+        merged_logits = np.load(merged[-1].result)
+        compare = self.federation.evaluator.hospital_gain
+        gains = [
+            compare(step.hospital, self._title(step.hospital), np.load(step.result), merged_logits)
+            for step in finished
+            if step.hospital
+        ]
+        return [gain for gain in gains if gain is not None]
+
+    def _adjusted(self, finished: Sequence[Step]) -> list[AdjustedComparison]:
+        merged = [step.result for step in finished if step.label == merged_name(self.federation.last_generation)]
+        if not (merged and self._local_heads_file.is_file()):
+            return []
+        alone = {step.hospital: np.load(step.result) for step in finished if step.hospital}
+        comparisons = compare_adjusted(self.federation, alone, np.load(merged[0]), np.load(self._local_heads_file))
+        return [comparison._replace(hospital=self._title(comparison.hospital)) for comparison in comparisons]
+
+    @property
+    def _local_heads_file(self) -> Path:
+        return self.federation.folder / "logits" / f"Local heads, generation {self.federation.last_generation}.npy"
+
+    def _personalisation(self) -> Step:
+        federation = self.federation
+        path = (
+            federation.folder / "logits" / f"Personalised {METHOD_VERSION}, generation {federation.last_generation}.npy"
+        )
+
+        def run(_show: ProgressCallback) -> None:
+            generation = self.generation(federation.last_generation)
+            with atomic_write(self._local_heads_file) as file:  # only the simulation's files show these
+                np.save(file, local_head_logits(federation, generation.weights))
+            logits = personalised_logits(federation, generation)
+            with atomic_write(path) as file:
+                np.save(file, logits)
+
+        return Step(PERSONALISED, MERGE_COST + len(federation.evaluator.test.images), path, run)
+
+    def _title(self, hospital: str) -> str:
+        return self.titles.get(hospital, hospital)
+
+    # --- The plan
+
+    def _steps(self, kinds: Collection[RowKind]) -> Iterator[Step]:
+        """Yield the steps in an order in which the cheap and the most wanted results come first."""
+        federation = self.federation
+        evaluation_cost = MERGE_COST + sum(len(hospital.train.images) for hospital in federation.hospitals.values())
+        if RowKind.BASE in kinds:
+            yield replace(self._evaluation(RowKind.BASE, BASE, self._base_model), uploads=lambda: NO_UPLOADS)
+        trains_alone_separately = federation.alone is not federation
+        rows_from_vectors = {RowKind.SUM, RowKind.FIRST, RowKind.MERGED, RowKind.RANDOM}
+        if not trains_alone_separately:
+            rows_from_vectors.add(RowKind.ALONE)
+        if set(kinds) & rows_from_vectors:
+            yield from (self._training(name, 0) for name in federation.hospitals)
+        for name in federation.hospitals if RowKind.ALONE in kinds else ():
+            if trains_alone_separately:
+                yield self._training_alone(name)
+            step = self._evaluation(RowKind.ALONE, alone_name(name), partial(self._local_model, name))
+            yield replace(step, label=alone_name(self._title(name)), hospital=name, uploads=lambda: NO_UPLOADS)
+        if RowKind.FIRST in kinds:
+            step = self._evaluation(RowKind.FIRST, FIRST_RELEASE, self._first_release, MERGE_COST)
+            yield replace(step, uploads=partial(self._uploads, 0))
+        for number in range(federation.last_generation + 1) if RowKind.MERGED in kinds else ():
+            if number:
+                yield from (self._training(name, number) for name in federation.hospitals)
+            step = self._evaluation(RowKind.MERGED, merged_name(number), partial(self._merged, number), evaluation_cost)
+            yield replace(step, uploads=partial(self._uploads, number))
+        has_own_patients = any(map(federation.evaluator.test_indices, federation.hospitals))
+        if RowKind.MERGED in kinds and federation.base.head and has_own_patients:
+            yield self._personalisation()
+        if RowKind.SUM in kinds:
+            step = self._evaluation(RowKind.SUM, PLAIN_SUM, lambda: (controls.plain_sum(federation), []))
+            yield replace(step, uploads=partial(self._uploads, 0))
+        if RowKind.ZERO in kinds:
+            make = partial(self._control, RowKind.ZERO, controls.zero_vectors)
+            yield self._evaluation(RowKind.ZERO, ZERO_VECTORS, make, evaluation_cost)
+        if RowKind.RANDOM in kinds:
+            make = partial(self._control, RowKind.RANDOM, controls.random_vectors)
+            yield self._evaluation(RowKind.RANDOM, RANDOM_VECTORS, make, evaluation_cost)
+        if RowKind.FED3R in kinds:
+            yield self._evaluation(RowKind.FED3R, FED3R, lambda: (controls.fed3r(federation), []))
+        if RowKind.FEDAVG in kinds:
+            yield from self._fedavg_steps()
+        if RowKind.POOLED in kinds:
+            yield from self._pooled_steps()
+
+    def _training(self, name: str, generation: int) -> Step:
+        federation = self.federation
+
+        def run(show: ProgressCallback) -> None:
+            previous = self.generation(generation - 1) if generation else None
+            if previous is None or name in previous.retraining:
+                federation.train(name, previous, show)
+
+        label = f"Training: {self._title(name)}" + (f", generation {generation}" if generation else "")
+        label += f" ({format_count(federation.schedule(federation.hospitals[name]).total_steps, 'step')})"
+        cost = _training_cost(federation, federation.hospitals[name])
+        curve = federation.curve_path(name, generation)
+        return Step(label, cost, federation.vector_path(name, generation), run, curves=[curve])
+
+    def _training_alone(self, name: str) -> Step:
+        alone = self.federation.alone
+        cost = _training_cost(alone, alone.hospitals[name])
+        steps = format_count(alone.schedule(alone.hospitals[name]).total_steps, "step")
+        label = f"Training: {alone_name(self._title(name))} ({steps})"
+        return Step(label, cost, alone.vector_path(name), partial(alone.train, name, None))
+
+    def _fedavg_steps(self) -> Iterator[Step]:
+        fedavg = FedAvg(self.federation, self.fedavg_options)
+        model = self.fedavg_options.title
+        weights = fedavg.weights(fedavg.rounds)
+        curves = [fedavg.curve(round_) for round_ in range(1, fedavg.rounds + 1)]
+        training = Step(f"Training: {model}", self.baseline_cost(), weights, fedavg.run, curves=curves)
+        yield training
+        step = self._baseline_evaluation(RowKind.FEDAVG, model, training)
+        yield replace(step, uploads=lambda: Uploads(fedavg.rounds, fedavg.rounds * _megabytes(weights)))
+
+    def _pooled_steps(self) -> Iterator[Step]:
+        pooled = PooledTraining(self.federation)
+        training = Step("Training: pooled", self.baseline_cost(), pooled.weights, pooled.run, curves=[pooled.curve])
+        yield training
+        yield self._baseline_evaluation(RowKind.POOLED, POOLED_TRAINING, training)
+
+    def baseline_cost(self) -> float:
+        """The cost of all hospitals' trainings, which a baseline or a schedule repeats."""
+        federation = self.federation
+        costs = (_training_cost(federation, hospital) for hospital in federation.hospitals.values())
+        return (federation.last_generation + 1) * sum(costs)
+
+    def _baseline_evaluation(self, kind: RowKind, model: str, training: Step) -> Step:
+        """Evaluate the result of a training. More generations give it more epochs, so its file is named by them."""
+
+        def trained_weights() -> WeightsWithNotes:
+            if not training.result.is_file():
+                raise self._failures[training.label]
+            return training.result, []
+
+        step = self._evaluation(kind, f"{model}, {self.federation.total_epochs} epochs", trained_weights)
+        return replace(step, label=model)
+
+    def _evaluation(
+        self, kind: RowKind, model: str, make: Callable[[], WeightsWithNotes], make_cost: float = 0
+    ) -> Step:
+        evaluator = self.federation.evaluator
+        path = self.federation.folder / "logits" / f"{model.replace(':', '')}.npy"
+
+        def run(_show: ProgressCallback) -> None:
+            weights, notes = make()
+            write_json(path.with_suffix(".json"), notes)
+            with atomic_write(path) as file:
+                np.save(file, evaluator.test_logits(weights))
+
+        factor = CACHED_COST_FACTOR if evaluator.base.caches_activations else 1
+        return Step(model, make_cost + factor * len(evaluator.test.images), path, run, kind)
+
+    # --- The models
+
+    def _base_model(self) -> WeightsWithNotes:
+        base = self.federation.base
+        notes = (
+            [] if base.reference_summary else ["its head is untrained, because the aggregator has no labelled images"]
+        )
+        return base.path / BASE_WEIGHTS_FILE, notes
+
+    def _local_model(self, name: str) -> WeightsWithNotes:
+        alone = self.federation.alone
+        return alone.local_model(alone.train(name)), []
+
+    def _first_release(self) -> WeightsWithNotes:
+        generation = self.generation(0)
+        return generation.provisional_weights, [*generation.provisional_notes]
+
+    def _merged(self, number: int) -> WeightsWithNotes:
+        generation = self.generation(number)
+        return generation.weights, [*generation.notes]
+
+    def _control(self, kind: RowKind, write_vectors: Callable[[Federation], dict[str, Path]]) -> WeightsWithNotes:
+        generation = self.federation.release(write_vectors(self.federation), control=kind.value)
+        return generation.weights, [*generation.notes]
+
+    def _uploads(self, last_generation: int) -> Uploads:
+        """Count the vectors up to a generation. A hospital that refuses a merged model uploads none after it."""
+        uploads = []
+        for name in self.federation.hospitals:
+            paths = (self.federation.vector_path(name, generation) for generation in range(last_generation + 1))
+            sizes = [_megabytes(path) for path in paths if path.is_file()]
+            uploads.append(Uploads(len(sizes), sum(sizes)))
+        return max(uploads)
+
+
+def _megabytes(path: Path) -> float:
+    return path.stat().st_size / 1e6
+
+
+def _training_cost(federation: Federation, hospital: Hospital) -> float:
+    """The cost of a hospital's training in one generation."""
+    return training_cost(federation.base, federation.schedule(hospital), len(hospital.train.images))

@@ -1,0 +1,99 @@
+"""The images of a simulated hospital, split, decoded and checked as its agent would do it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from agent.data.splits import split_for_training
+from agent.settings import AgentSettings
+from agent.training.finetune import disclosable_counts
+from datavector.apps.simulation.inputs.partition import prefix_data_errors
+from datavector.artifacts.base_model import BaseModel
+from datavector.data import DecodedImages, ImageDataset, ImageRecord, check_decoded_images, report_decode_failures
+from datavector.data.mapped_tensor import stack_on_disk
+from datavector.utils.console import print_line, progress
+
+
+@dataclass(frozen=True)
+class Hospital:
+    """The images on which a hospital trains, and what its agent tells the aggregator of them.
+
+    Attributes:
+        sample_count, class_counts: the numbers of training images, with small classes suppressed.
+    """
+
+    train: DecodedImages
+    val: DecodedImages
+    sample_count: int
+    class_counts: Sequence[int]
+
+    @classmethod
+    def from_images(
+        cls, train: DecodedImages, val: DecodedImages, base: BaseModel, settings: AgentSettings
+    ) -> Hospital:
+        return cls(train, val, *disclosable_counts(train, base, settings.privacy.min_class_size))
+
+    @classmethod
+    def load(
+        cls, name: str, records: Sequence[ImageRecord], base: BaseModel, settings: AgentSettings, cache: Path
+    ) -> Hospital:
+        """Split and decode a hospital's images, and print what the agent's checks remark on them.
+
+        Args:
+            cache: a folder for the decoded pixels.
+        """
+        data = settings.require_data()
+        with prefix_data_errors(name):
+            listed = ImageDataset(records, base.classes).identified(base.input)
+            images = split_for_training(listed, data, settings.training.seed, base.recipe)
+            images.require_known_labels()
+            summary = images.summary()
+            if images.can_train(settings.privacy.min_class_size):
+                summary.raise_for_faults()
+            print_line(" ".join((f"{name}: {summary}.", *map(str, summary.remarks))))
+            train = decode(name, images.subset("train"), base, cache, data.max_corrupt)
+            val = decode(name, images.subset("val"), base, cache, data.max_corrupt)
+            images.require_few_failures([*train.corrupt, *val.corrupt], data.max_corrupt)
+        with progress(f"{name}: comparing images") as show:
+            remarks = check_decoded_images(
+                [train, val], base.classes, base.input, max_unusable=data.max_corrupt, progress=show
+            )
+        for remark in remarks:
+            print_line(f"{name}: {remark}")
+        return cls.from_images(train, val, base, settings)
+
+    def can_train(self, base: BaseModel, min_patients: int) -> bool:
+        return ImageDataset(self.train.records, base.classes).can_train(min_patients)
+
+    @property
+    def disclosed_classes(self) -> NDArray[np.bool_]:
+        return np.array(self.class_counts) > 0
+
+
+def decode(owner: str, images: ImageDataset, base: BaseModel, cache: Path, max_corrupt: float) -> DecodedImages:
+    """Decode images, and print which are left out. The caller decides whether those are too many."""
+    with progress(f"{owner}: decoding images") as show:
+        decoded = images.decode(base.input, cache=cache, max_corrupt=1, progress=show)
+    for remark in report_decode_failures(
+        images.split_into_images().records, decoded.corrupt, max_corrupt, base.classes
+    ):
+        print_line(f"{owner}: left out: {remark}")
+    return decoded
+
+
+def concatenate(parts: Sequence[DecodedImages], scratch: Path | None = None) -> DecodedImages:
+    """Join sets of decoded images, in their order. The pixels are in a temporary file in the folder `scratch`."""
+    images = (image for part in parts for image in part.images.numpy())
+    return DecodedImages(
+        images=stack_on_disk(images, parts[0].images.shape[1:], scratch),
+        labels=torch.cat([part.labels for part in parts]),
+        records=tuple(record for part in parts for record in part.records),
+        corrupt=(),
+        case_sizes=tuple(size for part in parts for size in part.case_sizes),
+    )

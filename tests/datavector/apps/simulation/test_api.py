@@ -1,0 +1,433 @@
+import csv
+import errno
+import json
+import os
+import resource
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+
+import datavector
+from aggregator.store.files import Store
+from datavector.apps.simulation.federation import Federation
+from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.local_layers import write_vector_for_upload
+from datavector.artifacts.vector import write_vector
+from datavector.errors import DataError, GpuBusy, ReleaseError, UsageError
+from datavector.inference.predict import predict
+from datavector.utils.fs import sha256_file
+from tests.datavector.apps.simulation.report.reference_auroc import auroc_by_pairs
+from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
+from tests.files.graph_cache import write_graph_cached
+from tests.integration.conftest import draw_images
+
+HOSPITALS = ("north", "south")
+TINY_MODEL_OPTIONS = {"architecture": ARCHITECTURE, "weights": "random", "size": 42, "epochs": 1}
+
+
+@pytest.fixture(scope="module")
+def images(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("images")
+    for seed, name in enumerate((*HOSPITALS, "test", "aggregator")):
+        draw_images(folder / name, seed=seed, images=30 if name in HOSPITALS else 12)
+    return folder
+
+
+@pytest.fixture
+def simulate(images, tmp_path, monkeypatch):
+    register_tiny_dinov2(monkeypatch)
+    monkeypatch.setattr("datavector.base_creation.create_and_warm_start.write_graph", write_graph_cached)
+
+    def run(data=tuple(images / name for name in HOSPITALS), **options):
+        return datavector.simulate(
+            data, **{"test": images / "test", "output": tmp_path / "out", **TINY_MODEL_OPTIONS, **options}
+        )
+
+    return run
+
+
+def test_simulate_reports_default_rows_and_release_reproduces_merged_accuracy(simulate, images, tmp_path):
+    result = simulate(aggregator_images=str(images / "aggregator"))
+    kinds = ["base", "alone", "alone", "sum", "first", "merged", "merged", "zero", "random", "fed3r", "pooled"]
+    assert [row.kind for row in result.rows] == kinds
+    assert [row.uploads and row.uploads.times for row in result.rows] == [0, 0, 0, 1, 1, 1, 2, None, None, None, None]
+    base = BaseModel.load(tmp_path / "out/work/base")
+    parameters = sum(np.prod(spec.shape) for spec in base.trainable_layout.tensors)
+    assert result.merged.uploads.megabytes == pytest.approx(2 * 4 * parameters / 1e6, rel=0.1)
+
+    store = Store(tmp_path / "out/work/stores/default")
+    heads = {store.report(name)["head"]["kind"] for name in store.versions()}
+    assert heads == {"site", "hospitals"}
+    first, final = (
+        np.load(tmp_path / f"out/work/logits/{name}.npy") for name in ("First release", "Merged, generation 0")
+    )
+    assert not np.allclose(first, final)
+
+    with (tmp_path / "out/training.csv").open(encoding="utf-8") as file:
+        curves = [(line["method"], line["hospital"], line["round"], line["epoch"]) for line in csv.DictReader(file)]
+    retraining = [("merged", name, str(number), str(number + 1)) for number in (0, 1) for name in HOSPITALS]
+    assert curves == [*retraining, ("pooled", "all", "0", "1"), ("pooled", "all", "0", "2")]
+    assert (tmp_path / "out/training.png").read_bytes().startswith(b"\x89PNG")
+
+    files = sorted((images / "test").rglob("*.png"))
+    labels = [prediction["label"] for prediction in predict(result.release, files)]
+    accuracy = np.mean([label == file.parent.name for label, file in zip(labels, files, strict=True)])
+    assert result.merged.accuracy.value == pytest.approx(accuracy)
+
+    saved = json.loads((tmp_path / "out/results.json").read_bytes())
+    best = max(result[f"{name} alone"].accuracy.value for name in HOSPITALS)
+    assert saved["rows"][6]["minus_best_hospital"]["accuracy"]["value"] == pytest.approx(accuracy - best, abs=1e-5)
+    assert (tmp_path / "out/results.txt").read_text(encoding="utf-8") == f"{result}\n"
+    assert (tmp_path / "out/results.png").read_bytes().startswith(b"\x89PNG")
+
+
+@pytest.mark.parametrize(("older_agents", "is_merged"), [(("north",), False), (HOSPITALS, True)])
+def test_last_block_is_merged_only_if_all_agents_upload_it_as_older_versions_do(
+    simulate, images, tmp_path, monkeypatch, older_agents, is_merged
+):
+    def upload(path, base, tuned):
+        return (write_vector if path.name.startswith(older_agents) else write_vector_for_upload)(path, base, tuned)
+
+    monkeypatch.setattr("datavector.apps.simulation.federation.write_vector_for_upload", upload)
+    simulate(aggregator_images=images / "aggregator", rows=["merged"], generations=0)
+    (folder,) = (path.parent for path in (tmp_path / "out").glob("*/stores"))
+    base = BaseModel.load(folder / "base")
+    store = Store(folder / "stores/default")
+    with base.open() as pretrained, base.open_weights(store.weights(min(store.versions()))) as merged:
+        names = [f"encoder.layers.encoder_layer_{block}.mlp.3.weight" for block in (1, 2)]
+        assert [not np.array_equal(merged.read(name), pretrained.read(name)) for name in names] == [True, is_merged]
+
+
+def test_progress_names_the_steps_that_min_steps_gives(simulate, capsys):
+    simulate(rows="alone", epochs=None, min_steps=60)  # the epochs alone give 48
+    assert "Training: north (60 steps)" in capsys.readouterr().out
+
+
+def test_epochs_and_min_steps_exclude_each_other(simulate):
+    with pytest.raises(UsageError, match="would turn --min-steps off"):
+        simulate(epochs=10, min_steps=800)
+
+
+def test_only_predictions_and_work_name_patients(simulate, images, tmp_path, capsys):
+    files = sorted((images / "test").rglob("*.png"))
+    rows = [f"{file},{file.parent.name},MRN-7731{number}" for number, file in enumerate(files)]
+    (tmp_path / "test.csv").write_text("\n".join(["file,label,patient", *rows]))
+
+    def entries_with_patient_ids(**options):
+        simulate(test=tmp_path / "test.csv", rows="alone,merged", generations=0, **options)
+        written = filter(Path.is_file, (tmp_path / "out").rglob("*"))
+        return {path.relative_to(tmp_path / "out").parts[0] for path in written if b"MRN-7731" in path.read_bytes()}
+
+    assert entries_with_patient_ids() == {"work", "predictions.csv"}
+    assert "predictions.csv holds patient IDs" in capsys.readouterr().out
+    assert entries_with_patient_ids(predictions=False) == {"work"}
+    assert "predictions.csv" not in capsys.readouterr().out
+
+
+def test_interrupted_simulation_resumes_and_rejects_changed_settings(simulate, tmp_path, monkeypatch):
+    train = Federation.train
+
+    def interrupt_at_south(federation, name, *arguments):
+        if name == "south":
+            raise KeyboardInterrupt
+        return train(federation, name, *arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Federation, "train", interrupt_at_south)
+        with pytest.raises(KeyboardInterrupt):
+            simulate(rows="alone")
+    vectors = tmp_path / "out/work/vectors"
+    mtime = (vectors / "north.0.safetensors").stat().st_mtime_ns
+
+    result = simulate(rows=["alone", "merged"], generations=0)
+    assert [row.model for row in result.rows] == ["north alone", "south alone", "Merged, generation 0"]
+    assert sorted(path.name for path in vectors.iterdir()) == ["north.0.safetensors", "south.0.safetensors"]
+    assert (vectors / "north.0.safetensors").stat().st_mtime_ns == mtime
+    with pytest.raises(UsageError, match="differs in: settings"):
+        simulate(rows="alone", epochs=2)
+
+
+def test_simulation_raises_the_limit_of_open_files(simulate):
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (1000, limits[1]))
+    try:
+        simulate(rows="base")
+        assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] > 1000
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
+def mark_version(folder, minor):
+    inputs = json.loads((folder / "inputs.json").read_text())
+    (folder / "inputs.json").write_text(json.dumps(inputs | {"DataVector version": ["0", minor]}))
+
+
+def test_folder_of_a_version_with_another_method_is_not_resumed(simulate, tmp_path):
+    simulate(rows="base")
+    mark_version(tmp_path / "out", "16")
+    with pytest.raises(UsageError, match="differs in: DataVector version"):
+        simulate(rows="base")
+
+
+def test_folder_of_0_17_repeats_only_its_pooled_training(simulate, tmp_path):
+    simulate(rows="merged,pooled", generations=0)
+    work = tmp_path / "out/work"
+    pooled = {*work.glob("pooled/*/weights.*"), *work.glob("logits/Pooled*")}
+    times = {path: path.stat().st_mtime_ns for path in (*pooled, *work.glob("vectors/*"))}
+    mark_version(tmp_path / "out", "17")
+    simulate(rows="merged,pooled", generations=0)
+    assert {path for path, time in times.items() if path.stat().st_mtime_ns != time} == pooled != set()
+
+
+def test_notes_report_test_set_leakage_untrainable_hospital_and_capped_generations(simulate, images, tmp_path):
+    shutil.copytree(images / "test", tmp_path / "copies")
+    draw_images(tmp_path / "tiny", seed=9, images=4)
+    data = [images / "north", tmp_path / "tiny"]
+    copies, untrained, capped = simulate(data, aggregator_images=tmp_path / "copies", rows="base", generations=5).notes
+    assert copies.startswith("36 of the 36 test images")
+    assert untrained.startswith("tiny cannot train, and uploads no vector")
+    assert capped.startswith("the last generation is 3")
+
+
+def test_untrainable_hospitals_are_excluded_from_merge_but_not_from_pooled_training(simulate, images, tmp_path):
+    untrainable = [tmp_path / name for name in ("few", "fewer", "screening")]
+    for seed, folder in enumerate(untrainable):
+        draw_images(folder, seed=10 + seed, images=4)
+    shutil.rmtree(tmp_path / "screening/melanoma")
+    shutil.rmtree(tmp_path / "screening/keratosis")
+    options = {"rows": "alone,merged,pooled", "generations": 0}
+    result = simulate([*(images / name for name in HOSPITALS), *untrainable], **options)
+    assert [note.split()[0] for note in result.notes if "cannot train" in note] == ["few", "fewer", "screening"]
+    simulate(output=tmp_path / "control", **options)
+
+    def is_unchanged(file):
+        return (tmp_path / "out" / file).read_bytes() == (tmp_path / "control" / file).read_bytes()
+
+    assert is_unchanged("work/logits/Merged, generation 0.npy")
+    assert not is_unchanged("work/logits/Pooled training, 1 epochs.npy")
+    with pytest.raises(DataError, match="no hospital can train"):
+        simulate(untrainable, output=tmp_path / "none", **options)
+
+
+@pytest.mark.parametrize("label_options", [{"labels": "multilabel"}, {"pictures": 2}], ids=["multi-label", "cases"])
+def test_simulate_supports_multilabel_and_case_level_labels(simulate, images, tmp_path, label_options):
+    manifest = tmp_path / "manifest.csv"
+    with manifest.open("w", encoding="utf-8", newline="") as file:
+        writer = csv.writer(file)
+        writer.writerow(("file", "label", "patient", "hospital"))
+        for name in HOSPITALS:
+            for image in sorted((images / name).rglob("*.png")):
+                label = image.parent.name
+                if "labels" in label_options and label == "nevus":
+                    label = "No Finding"
+                writer.writerow((image, label, f"{name}-{label}-{int(image.stem) // 2}", name))
+    result = simulate(manifest, test=None, rows="merged,zero,pooled", rounds=2, generations=0, **label_options)
+    assert 0.15 <= result.test_patients / 90 <= 0.45  # a fifth of each class; with findings, also of their absence
+    assert result.test_images == result.test_patients * (1 if "pictures" in label_options else 2)
+    assert [row.kind for row in result.rows] == ["merged", "zero", "fedavg", "pooled"]
+    assert all(row.auroc.value > 0.7 for row in result.rows if row.kind != "fedavg")  # it has too few steps
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"rows": "best"},
+        {"method": "average"},
+        {"policy": "A B"},
+        {"epochs": -1},
+        {"rounds": 0},
+        *({"fedavg_learning_rate": rate} for rate in (0, -1e-5, 2.5, float("nan"), "1e-5")),
+    ],
+)
+def test_invalid_simulate_options_are_rejected_before_writing_output(simulate, tmp_path, options):
+    with pytest.raises(UsageError):
+        simulate(**options)
+    assert not (tmp_path / "out").exists()
+
+
+def test_fedavg_learning_rate_changes_only_fedavg_and_pairs_with_finished_rows(simulate, tmp_path):
+    options = {"rounds": 2, "generations": 0}
+    untuned = simulate(rows="merged", **options)
+    tuned = simulate(rows="merged", fedavg_learning_rate=2.5e-5, **options)
+    assert [row.model for row in tuned.rows] == ["Merged, generation 0", "FedAvg, 2 rounds, rate 2.5e-05"]
+    assert tuned.merged.auroc == untuned.merged.auroc
+    difference = tuned.to_dict()["rows"][1]["merged_minus_this"]["auroc"]["value"]
+    assert difference == pytest.approx(tuned.merged.auroc.value - tuned.rows[1].auroc.value, abs=1e-5)
+
+    def logits(folder, row):
+        return np.load(tmp_path / folder / f"work/logits/{row.model}, 1 epochs.npy")
+
+    settings = {"training.learning_rate": 2.5e-5}
+    control = simulate(rows="fedavg", settings=settings, output=tmp_path / "control", **options)
+    assert np.array_equal(logits("out", tuned.rows[1]), logits("control", control.rows[0]))
+    assert not np.array_equal(logits("out", tuned.rows[1]), logits("out", untuned.rows[1]))
+
+
+def test_fedavg_learning_rate_above_recipe_limit_is_rejected_before_training(simulate, tmp_path):
+    with pytest.raises(UsageError, match=r"at most 0\.0001"):
+        simulate(rows="alone", fedavg_learning_rate=2e-4)
+    assert not list((tmp_path / "out").glob("work/vectors/*"))
+
+
+def test_per_hospital_results_use_local_test_patients_and_escape_names_in_html(simulate, images, tmp_path):
+    titles = {"north": "東京 <b>", "south": "Łódź $x_$"}
+    files = {name: sorted((images / name).rglob("*.png")) for name in HOSPITALS}
+    lines = [
+        f"{file},{file.parent.name},{titles[name]},{'train' if index % (3 if name == 'north' else 5) else 'test'}"
+        for name in HOSPITALS
+        for index, file in enumerate(files[name])
+    ]
+    (tmp_path / "all.csv").write_text("\n".join(["file,label,hospital,split", *lines]), encoding="utf-8")
+    result = simulate(tmp_path / "all.csv", test=None, rows="alone,merged", generations=0)
+
+    north, south = result.hospitals
+    assert [(north.hospital, north.test_patients), (south.hospital, south.test_patients)] == [
+        (titles["north"], 30),
+        (titles["south"], 18),
+    ]
+    north_test_files = files["north"][::3]
+    labels = [prediction["label"] for prediction in predict(result.release, north_test_files)]
+    accuracy = np.mean([label == file.parent.name for label, file in zip(labels, north_test_files, strict=True)])
+    assert north.merged.accuracy.value == pytest.approx(accuracy)
+    logits = np.load(tmp_path / "out/work/logits/b alone.npy")[:30]
+    assert north.alone.accuracy.value == pytest.approx(np.mean(logits.argmax(axis=1) == np.arange(30) // 10))
+    gain = result.to_dict()["hospitals"][0]["gain"]["accuracy"]["value"]
+    assert gain == pytest.approx(accuracy - north.alone.accuracy.value, abs=1e-5)
+
+    with (tmp_path / "out/predictions.csv").open(encoding="utf-8-sig") as file:
+        rows = [row for row in csv.DictReader(file) if row["hospital"] == titles["north"]]
+    assert [(row["file"], row["label"]) for row in rows] == [(str(file), file.parent.name) for file in north_test_files]
+    truth = np.array([row["label"] for row in rows])
+    for model in result.to_dict()["cross_site"]["rows"]:
+        scores = {label: np.array([float(row[f"{model['model']}: {label}"]) for row in rows]) for label in set(truth)}
+        expected = np.mean([auroc_by_pairs(values, truth == label) for label, values in scores.items()])
+        assert model["aurocs"][0] == pytest.approx(expected, abs=1e-5)
+    assert (tmp_path / "out/predictions.csv").stat().st_mode & 0o777 == 0o600
+    assert [*result.cross_site.gains] == [
+        "at_home",
+        "at_home_with_local_head",
+        "at_home_with_personalised_model",
+        "at_other_hospitals",
+    ]
+    assert result.summary().count("\nModel ") == 1
+
+    assert result["b alone"] is result["東京 <b> alone"]
+    html = result._repr_html_()
+    assert html.count("<table>") == 5
+    assert "東京 &lt;b&gt; alone" in html
+    assert "<b>" not in html
+    assert repr(result) == str(result)
+
+
+def test_notes_report_near_duplicates_and_small_classes_in_test_set(simulate, images, tmp_path):
+    for file in sorted((images / "north").rglob("*.png"))[::10]:
+        (tmp_path / "test" / file.parent.name).mkdir(parents=True, exist_ok=True)
+        Image.open(file).save(tmp_path / "test" / file.parent.name / f"copy-{file.stem}.jpg", quality=90)
+    small_classes, near_duplicates, _ = simulate(test=tmp_path / "test", rows="base").notes
+    assert "'melanoma' (3)" in small_classes
+    # North holds the other four originals out of training.
+    assert near_duplicates.startswith("5 of the 9 test images look nearly like a training image")
+
+
+def test_failed_merge_becomes_a_note_unless_it_is_the_only_row(simulate, monkeypatch):
+    attempts = []
+
+    def fail(_store, version):
+        attempts.append(version)
+        raise ReleaseError("the logits are constant", remedy="train again")
+
+    monkeypatch.setattr("datavector.apps.simulation.virtual_aggregator.build_version", fail)
+    result = simulate(rows="alone,merged,sum")
+    assert [row.kind for row in result.rows] == ["alone", "alone", "sum"]
+    assert "Merged, generation 1 is missing: the logits are constant; train again" in result.notes
+    assert (result.release, len(attempts)) == (None, 1)
+    with pytest.raises(ReleaseError):
+        simulate(rows="merged")
+
+
+def test_finished_rows_are_saved_before_another_error_is_raised(simulate, tmp_path, monkeypatch):
+    def fail(*_):
+        raise GpuBusy("out of memory", remedy="wait")
+
+    monkeypatch.setattr(Federation, "train", fail)
+    with pytest.raises(GpuBusy):
+        simulate(rows="base,alone")
+    saved = json.loads((tmp_path / "out/results.json").read_bytes())
+    assert [row["kind"] for row in saved["rows"]] == ["base"]
+    assert any(note.startswith("north alone is missing") for note in saved["notes"])
+
+
+def test_simulate_accepts_tilde_paths_on_file_system_without_locks_modes_or_links(
+    simulate, images, tmp_path, monkeypatch
+):
+    def unsupported(*_, **__):
+        raise OSError(errno.ENOTSUP, os.strerror(errno.ENOTSUP))
+
+    shutil.copytree(images / "north", tmp_path / "north")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.chdir(images)
+    for name in ("fcntl.flock", "os.chmod", "os.fchmod", "os.utime", "os.link", "os.symlink"):
+        monkeypatch.setattr(name, unsupported)
+    result = simulate(["~/north", "south"], output="~/runs/first", rows="merged", generations=0)
+    assert result.release == tmp_path / "runs/first/release"
+    (prediction,) = datavector.load_release("~/runs/first/release").predict("~/north/nevus/00.png")
+    assert "label" in prediction
+
+
+def test_schedule_with_equal_timings_ends_with_the_lock_step_model(simulate, images):
+    result = simulate(rows="merged", aggregator_images=images / "aggregator", schedule="north=30m")
+    last = result.timeline.releases[-1]
+    assert (last.vectors, last.has_final_head, last.is_served) == ([2, 2], True, True)
+    [weights] = result.release.parent.glob(f"work/stores/schedule-*/versions/{last.row.model}/weights.safetensors")
+    assert sha256_file(weights) == json.loads((result.release / "release.json").read_bytes())["weights_sha256"]
+    assert [cost.trainings for cost in result.timeline.hospitals] == [2, 2]
+
+
+@pytest.mark.parametrize(("expect_members", "trainings"), [(False, [4, 3, 2]), (True, [2, 2, 2])])
+def test_schedule_reports_a_late_joiner_and_resumes(simulate, images, tmp_path, monkeypatch, expect_members, trainings):
+    draw_images(tmp_path / "west", seed=7, images=30)
+    data = [*(images / name for name in HOSPITALS), tmp_path / "west"]
+    options = {"rows": "base", "schedule": "west=@10h", "expect_members": expect_members}
+    result = simulate(data, **options)
+    timeline = json.loads((tmp_path / "out/results.json").read_bytes())["timeline"]
+    assert [hospital["trainings"] for hospital in timeline["hospitals"]] == trainings
+    assert [release["vectors"] for release in timeline["releases"] if release["served"]][-1] == [3, 3]
+    assert "3 + 3" in str(result)
+    monkeypatch.setattr("datavector.apps.simulation.federation.train", None)
+    assert str(simulate(data, **options)) == str(result)
+
+
+@pytest.mark.parametrize(
+    "schedule", ["", "north", "north=", "north=5", "north=0m", "north=@9999d", "x=1h", "north=1h,north=2h"]
+)
+def test_invalid_schedule_is_refused_before_any_work(simulate, tmp_path, schedule):
+    with pytest.raises(UsageError, match="--schedule"):
+        simulate(schedule=schedule)
+    assert not (tmp_path / "out").exists()
+
+
+def test_refused_images_and_unranked_classes_are_reported(simulate, tmp_path):
+    random = np.random.default_rng(0)
+    colours = {"a": (150, 100, 90), "b": (170, 115, 100), "c": (160, 108, 95)}
+    for hospital, labels, gains in (("reference", "abc", 1), ("north", "ac", 1), ("West", "bc", (0.6, 1.1, 1.8))):
+        for number in range(90):
+            label = labels[number % len(labels)]
+            (tmp_path / hospital / label).mkdir(parents=True, exist_ok=True)
+            pixels = random.normal(colours[label], 8, (10, 10, 3)) * gains
+            Image.fromarray(pixels.astype(np.uint8)).save(tmp_path / hospital / label / f"{number}.png")
+    data = [tmp_path / "north", tmp_path / "West"]
+    result = simulate(data, test=None, reference_images=tmp_path / "reference", rows="merged", generations=0)
+    rows = [*csv.DictReader((tmp_path / "out/predictions.csv").read_text(encoding="utf-8").splitlines())]
+    served = datavector.load_release(result.release).classify(row["file"] for row in rows)
+    assert [row["out_of_distribution"] == "1" for row in rows] == [entry["status"] != "classified" for entry in served]
+    west, north = result.refusals
+    assert west.refused == west.images == sum("West" in row["file"] for row in rows)
+    assert north.refused == 0
+    assert result.matrix_cells(result.cross_site, result.cross_site.rows[0])[1] == "refused"
+    summary = " ".join(result.summary().split())
+    assert f"{west} at {west.hospital}" in summary
+    assert "does not test a against b," in summary
+    assert "Pooled Within hospitals" in summary
