@@ -16,9 +16,9 @@ from agent.transport.privacy_budget import PrivacyBudget, spent_mu
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.local_layers import read_local_layers
 from datavector.artifacts.vector import open_vector
-from datavector.differential_privacy import DELTA, auroc_from_mu, epsilon_from_mu
 from datavector.errors import BaseModelError, UsageError
 from datavector.evaluation.roc import BIN_EDGES, SCORE_BINS
+from datavector.head.differential_privacy import DELTA, auroc_from_mu, epsilon_from_mu
 from datavector.head.linear import one_vs_rest_classes
 from datavector.head.nested_statistics import without_padding
 from datavector.head.ridge import FeatureStatistics

@@ -13,7 +13,7 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.local_layers import local_layers_path
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.backbones.factory import build_model
-from datavector.case_pooling import CaseSizes
+from datavector.head.case_pooling import CaseSizes
 from datavector.merge.apply_vector import read_local_weights
 from datavector.personalisation.overview import OWN_MODEL
 from datavector.training.inference import run_inference

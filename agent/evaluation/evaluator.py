@@ -41,7 +41,6 @@ from datavector.artifacts.base_model import BaseModel, is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray
 from datavector.artifacts.vector import open_vector
 from datavector.backbones.factory import load_weights
-from datavector.case_pooling import find_decisive_images, flag_ood_cases
 from datavector.data import DecodedImages, ImageRecord
 from datavector.errors import ReleaseError, UsageError
 from datavector.evaluation.patient_counts import (
@@ -58,6 +57,7 @@ from datavector.evaluation.patient_counts import (
 )
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.evaluation.score_noise import ScoreNoise
+from datavector.head.case_pooling import find_decisive_images, flag_ood_cases
 from datavector.head.linear import features_by_label, is_one_vs_rest, one_vs_rest_labels
 from datavector.head.nested_statistics import allowed_dimensions, leading_dimensions, pad
 from datavector.head.ridge import FeatureStatistics, compute_row_statistics

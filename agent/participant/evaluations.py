@@ -23,9 +23,9 @@ from agent.releases.fetched import fetched_releases
 from agent.runtime import Agent
 from agent.training.finetune import TrainingInputs, load_images, report_progress
 from agent.transport.privacy_budget import PrivacyBudget
-from datavector.card_fields import read_about
 from datavector.data import DecodedImages
 from datavector.errors import ReleaseError
+from datavector.release.card_fields import read_about
 from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 

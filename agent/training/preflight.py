@@ -23,8 +23,6 @@ from agent.transport.disclosure_ledger import EntryKind, Ledger
 from agent.transport.privacy_budget import PrivacyBudget, last_guest_decision, spent_mu
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.local_layers import describe_head_disclosure
-from datavector.card_fields import HOSPITAL_FIELDS, read_about
-from datavector.differential_privacy import auroc_from_mu
 from datavector.errors import (
     BaseModelError,
     DataVectorError,
@@ -35,7 +33,9 @@ from datavector.errors import (
     UsageError,
     WrongHospital,
 )
+from datavector.head.differential_privacy import auroc_from_mu
 from datavector.pki.certificate import days_until, read_credentials
+from datavector.release.card_fields import HOSPITAL_FIELDS, read_about
 from datavector.training.disk_usage import (
     RETRAINING_COPIES,
     estimate_state_bytes,

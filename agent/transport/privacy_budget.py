@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from agent.transport.disclosure_ledger import Entry, EntryKind, Ledger, noise_scales
-from datavector.differential_privacy import FIXED_POINT_SCALE, mu_from_auroc
+from datavector.head.differential_privacy import FIXED_POINT_SCALE, mu_from_auroc
 from datavector.utils.console import format_count
 
 

@@ -13,9 +13,9 @@ from datavector.artifacts.base_model import REFERENCE_ACTIVATIONS_FILE, BaseMode
 from datavector.artifacts.reference_images import ReferenceImages, load_reference
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import Recipe
-from datavector.case_pooling import pool_logits
 from datavector.evaluation.classification import balanced_accuracy
 from datavector.evaluation.patient_counts import EvaluationResults, evaluate_logits
+from datavector.head.case_pooling import pool_logits
 from datavector.head.linear import LinearHead, features_by_label, fit_bias_offsets, one_vs_rest_labels
 from datavector.head.ridge import FeatureStatistics, compute_row_statistics
 from datavector.labels import Classes, Labels

@@ -12,9 +12,9 @@ from pydantic import BeforeValidator, Field, StringConstraints, model_validator
 
 from aggregator.resources.common import Condition, FrozenModel, Metadata, Name, Resource
 from aggregator.resources.update import UpdateStatus
-from datavector.card_fields import CardFields
 from datavector.errors import ConfigError
 from datavector.merge import configure_method
+from datavector.release.card_fields import CardFields
 
 PolicyName = Annotated[str, StringConstraints(pattern=r"^[a-z0-9]([a-z0-9.-]{0,50}[a-z0-9])?$")]
 Seconds = Annotated[float, Field(ge=0, le=10 * 365 * 86400)]

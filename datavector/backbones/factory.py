@@ -28,8 +28,8 @@ from datavector.backbones.timm_network import (
     install_remedy,
     verify_probes,
 )
-from datavector.case_pooling import SHARPNESS
 from datavector.errors import BaseModelError, UsageError, WrongLayout
+from datavector.head.case_pooling import SHARPNESS
 
 DEFAULT = "dinov2_small"  # the default architecture
 IMAGENET_MEAN = (0.485, 0.456, 0.406)
@@ -135,7 +135,7 @@ def preprocess(images: torch.Tensor, input_: Input) -> torch.Tensor:
 def log_mean_exp_pool(logits: torch.Tensor) -> torch.Tensor:
     """Pool the logits of a case's images, shape (images, outputs), to shape (1, outputs) by log-mean-exp.
 
-    This is the differentiable counterpart of the pooling in `datavector.case_pooling`.
+    This is the differentiable counterpart of the pooling in `datavector.head.case_pooling`.
     """
     max_logits = logits.detach().amax(dim=0, keepdim=True)
     return max_logits + (SHARPNESS * (logits - max_logits)).exp().mean(dim=0, keepdim=True).log() / SHARPNESS

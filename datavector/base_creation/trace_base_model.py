@@ -24,8 +24,8 @@ from datavector.artifacts.base_model import (
 )
 from datavector.artifacts.safetensors_io import FLOAT
 from datavector.backbones.factory import log_mean_exp_pool, preprocess
-from datavector.case_pooling import SHARPNESS
 from datavector.errors import ReleaseError
+from datavector.head.case_pooling import SHARPNESS
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.release import IMAGE_PROBABILITIES, IMAGE_WEIGHTS
 from datavector.release.graph.onnx_graph import MAX_PROTOBUF_BYTES, PIXELS, WEIGHT_PREFIX

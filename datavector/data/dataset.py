@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from datavector.artifacts.base_model import Input
-from datavector.case_pooling import CaseSizes
 from datavector.data.case_input import Case, load_case
 from datavector.data.checks.class_counts import DataSummary, can_train, summarise
 from datavector.data.decode import read_images
@@ -33,6 +32,7 @@ from datavector.data.records import (
 )
 from datavector.data.study_inspection import StudyInspection
 from datavector.errors import DataError, DataErrorCode, UnreadableData
+from datavector.head.case_pooling import CaseSizes
 from datavector.labels import UNNAMED_CLASSES, Classes, encode_labels
 from datavector.utils.console import ProgressCallback
 from datavector.utils.console import progress as progress_bar

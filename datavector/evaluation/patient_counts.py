@@ -120,7 +120,7 @@ class PatientEvaluation:
 
     Attributes:
         subgroups: score histograms by subgroup.
-        about: the description of the hospital's images, by the fields of `datavector.card_fields`.
+        about: the description of the hospital's images, by the fields of `datavector.release.card_fields`.
         untouched: False if the evaluated images may have been used in training, or if the agent is too old to say.
         flow: None from older agents.
         patient_ids: which of the hospital's images have a patient ID. Only with all is the split by patient.

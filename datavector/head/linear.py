@@ -1,8 +1,9 @@
 """The linear classification head, and the one-vs-rest encoding in which case-level heads are solved.
 
 The features of a case are the mean of its images' features, weighted by their pooling weights (see
-`datavector.case_pooling`). These weights differ by class, so a case has different features for each class. A case-level
-multi-class head is therefore solved one-vs-rest: like a multi-label head, with a pair of rows (rest, class) per class.
+`datavector.head.case_pooling`). These weights differ by class, so a case has different features for each class. A
+case-level multi-class head is therefore solved one-vs-rest: like a multi-label head, with a pair of rows (rest, class)
+per class.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorFile
-from datavector.case_pooling import CaseSizes, pool_logits, pooling_weights
 from datavector.evaluation.patient_counts import softmax
+from datavector.head.case_pooling import CaseSizes, pool_logits, pooling_weights
 from datavector.head.ridge import FeatureStatistics, compute_row_statistics, solve_head_by_group
 from datavector.labels import UNKNOWN, Classes, Labels, competing_classes, has_competing_classes, known_labels
 

@@ -1,6 +1,6 @@
 """Differentially private feature statistics of *guests*: hospitals that upload nothing but noisy sums.
 
-A guest sends per-class patient counts and feature sums (see `datavector.differential_privacy`), from which the
+A guest sends per-class patient counts and feature sums (see `datavector.head.differential_privacy`), from which the
 aggregator fits the classifier head. It sends no second moment: the covariance of the other participants is used
 instead. Features are first centred and scaled by constants (`ClippingFrame`) from the *reference set*, the aggregator's
 own labelled images, so that clipping and noise destroy as little signal as possible.
@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.differential_privacy import FIXED_POINT_SCALE, noisy_clipped_sum
+from datavector.head.differential_privacy import FIXED_POINT_SCALE, noisy_clipped_sum
 from datavector.head.ridge import TINY, FeatureStatistics, class_means
 from datavector.merge.vector_set import DoubleArray
 

@@ -23,11 +23,11 @@ from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import Input
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.case_pooling import is_case_ood
 from datavector.data import ImageDataset, StudyInspection, group_paths_by_case, inspect_files
 from datavector.data.decode import decode
 from datavector.errors import DataVectorError, ReleaseError, UsageError
 from datavector.evaluation.roc import apply_calibration
+from datavector.head.case_pooling import is_case_ood
 from datavector.inference.legacy_format import Prediction, to_legacy
 from datavector.inference.prediction_types import (
     DecisiveImage,

@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.case_pooling import flag_ood_cases, pool_logits
 from datavector.data import DecodedImages
 from datavector.evaluation.paired import number_patients
+from datavector.head.case_pooling import flag_ood_cases, pool_logits
 from datavector.personalisation.choice import Choice, HeldOut, Mask, find_trained_classes
 from datavector.personalisation.detector import DetectorSource, choose_images, cross_fitted_distances, local_options
 from datavector.release.graph.ensemble import Ensemble, Output

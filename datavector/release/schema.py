@@ -126,7 +126,7 @@ class HospitalMetrics(Metrics):
     byClass: list[HospitalClassResults]
     contradicted: NotRequired[list[int]]  # classes that are clearly worse than chance; it then chooses no thresholds
     leftOutByFinding: NotRequired[bool]  # it still chooses those of the findings that are not `contradicted`
-    about: dict[str, str]  # the hospital's description of its images; see `datavector.card_fields`
+    about: dict[str, str]  # the hospital's description of its images; see `datavector.release.card_fields`
 
 
 class RareClassResults(TypedDict):
@@ -266,4 +266,4 @@ class ReleaseInfo(Lineage):
     software: NotRequired[dict[str, str]]  # DataVector's version at export ("model") and at rendering ("pages")
     hasOodDetector: NotRequired[bool]  # True if the graph has an out-of-distribution score
     parity: NotRequired[dict[str, float]]  # the fields of `datavector.release.graph.parity_probes.Parity`
-    about: NotRequired[dict[str, str]]  # the operator's description of the model; see `datavector.card_fields`
+    about: NotRequired[dict[str, str]]  # the operator's description of the model; see `datavector.release.card_fields`

@@ -18,8 +18,8 @@ from torch import nn
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import INITIAL_HEAD_DIMENSIONS, Mode
-from datavector.case_pooling import CaseSizes
 from datavector.errors import Interrupted
+from datavector.head.case_pooling import CaseSizes
 from datavector.head.linear import LinearHead
 from datavector.labels import Labels, count_labels, has_competing_classes, known_labels
 from datavector.training.inference import inference_batch_size, run_inference

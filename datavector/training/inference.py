@@ -14,10 +14,10 @@ from torch import nn
 
 from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.factory import batchnorm_modules, build_model, preprocess
-from datavector.case_pooling import CaseSizes, pool_logits
 from datavector.errors import GpuBusy
 from datavector.evaluation.classification import Confusion, confusion_matrix
 from datavector.evaluation.patient_counts import evaluate_logits
+from datavector.head.case_pooling import CaseSizes, pool_logits
 from datavector.release.graph.ood import LAYER_AFTER_BLOCK
 from datavector.training.determinism import deterministic_kernels
 from datavector.training.device import CPU, move_model, translate_device_errors

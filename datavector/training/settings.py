@@ -7,8 +7,8 @@ from typing import Literal
 from pydantic import Field
 
 from datavector.artifacts.training_recipe import DEFAULT_BATCH_SIZE, MAX_CASE_SLOTS, MAX_LEARNING_RATE, Recipe
-from datavector.case_pooling import CaseSizes
 from datavector.config import Section
+from datavector.head.case_pooling import CaseSizes
 
 DeviceName = Literal["auto", "cpu", "cuda", "mps"]
 Precision = Literal["auto", "float32", "bfloat16", "float16"]

@@ -21,10 +21,10 @@ from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import Mode
 from datavector.backbones.factory import build_model, load_weights
-from datavector.case_pooling import CaseSizes
 from datavector.data import DecodedImages
 from datavector.errors import DataError, WrongLayout
 from datavector.evaluation.classification import Confusion
+from datavector.head.case_pooling import CaseSizes
 from datavector.head.linear import LinearHead
 from datavector.labels import MIN_TRAINING_IMAGES, known_labels, mask_rare_classes
 from datavector.training.activation_cache import count_batches, with_cached_activations

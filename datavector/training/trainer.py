@@ -30,9 +30,9 @@ from torch.utils.checkpoint import checkpoint as recompute_in_backward
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import write_tensors
 from datavector.backbones.factory import build_model, export_tensors, log_mean_exp_pool, preprocess
-from datavector.case_pooling import CaseSizes
 from datavector.errors import ArtifactError, DataVectorError, Interrupted
 from datavector.evaluation.classification import Confusion, accuracy, balanced_accuracy
+from datavector.head.case_pooling import CaseSizes
 from datavector.labels import UNKNOWN, count_labels, keep_classes
 from datavector.training.augment import augment_batch, derive_seed, sample_augmentation_params
 from datavector.training.cpu_allocator import reuse_freed_memory

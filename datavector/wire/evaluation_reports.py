@@ -25,7 +25,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from datavector import card_fields
 from datavector.errors import ProtocolError
 from datavector.evaluation import roc
 from datavector.evaluation.classification import CONFIDENCE_BINS
@@ -42,6 +41,7 @@ from datavector.evaluation.patient_ids import PatientIds
 from datavector.evaluation.roc import ScoreHistograms
 from datavector.head.ridge import FeatureStatistics
 from datavector.labels import Classes
+from datavector.release import card_fields
 from datavector.wire.names import EvaluationReport
 from datavector.wire.v1 import exchange_pb2
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from datavector.differential_privacy import FIXED_POINT_SCALE
 from datavector.errors import ProtocolError
+from datavector.head.differential_privacy import FIXED_POINT_SCALE
 from datavector.head.private_statistics import ClippingFrame, NoisyStatistics
 from datavector.wire.evaluation_reports import MAX_IMAGES
 from datavector.wire.v1 import exchange_pb2

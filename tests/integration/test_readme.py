@@ -13,8 +13,8 @@ from agent.settings import AgentSettings, Data
 from aggregator.embedded.policy_file import load_policies
 from aggregator.settings import AggregatorSettings
 from datavector.apps.pacs.settings import ArchiveSettings
-from datavector.card_fields import read_about
 from datavector.config import load_settings
+from datavector.release.card_fields import read_about
 from devcluster.pages import blocks
 from tests.integration.processes import ROOT
 

@@ -36,10 +36,11 @@ class AttributeDict(dict[str, Any]):
 
 
 RENAMED = {
-    "datavector.about": "datavector.card_fields",
+    "datavector.about": "datavector.release.card_fields",
     "datavector.archive": "datavector.apps.pacs",
     "datavector.archive.settings": "datavector.apps.pacs.settings",
     "datavector.artifacts.networks": "datavector.backbones.factory",
+    "datavector.card_fields": "datavector.release.card_fields",
     "datavector.identity": "datavector.pki",
     "datavector.identity.certificate": "datavector.pki.certificate",
     "datavector.pacs.settings": "datavector.apps.pacs.settings",

@@ -20,10 +20,10 @@ from datavector.apps.simulation.report.within_hospitals import MIN_SCORED_PATIEN
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.backbones.factory import build_model, load_weights
-from datavector.case_pooling import pool_logits
 from datavector.data import DecodedImages
 from datavector.evaluation.class_pairs import ClassPair, find_unranked_pairs
 from datavector.evaluation.patient_ids import PatientIds
+from datavector.head.case_pooling import pool_logits
 from datavector.head.linear import LinearHead
 from datavector.training.activation_cache import compute_shared_activations
 from datavector.training.inference import ModelOutputs, run_inference

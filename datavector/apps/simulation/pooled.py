@@ -13,7 +13,7 @@ from datavector.apps.simulation.inputs.hospital import Hospital, concatenate
 from datavector.apps.simulation.options import RowKind
 from datavector.apps.simulation.report.curves import CurvePoint, save_curve
 from datavector.artifacts.safetensors_io import FloatArray, write_tensors
-from datavector.case_pooling import pool_logits
+from datavector.head.case_pooling import pool_logits
 from datavector.head.linear import (
     LinearHead,
     fit_bias_offsets,

@@ -62,7 +62,7 @@ from datavector.utils.console import format_list
 MAX_MATRIX_SIZE = 25  # hospitals or classes; a larger matrix is replaced by a list of its most notable entries
 MAX_HOSPITALS = 40  # per table
 MAX_LISTED = 20  # rows of a list that replaces a matrix
-FIELD_TITLES = {  # for the free-text fields of `datavector.card_fields`, except `purpose`
+FIELD_TITLES = {  # for the free-text fields of `datavector.release.card_fields`, except `purpose`
     "critical": "must not be overlooked", "care": "care pathway", "users": "who may use it", "patients": "patients",
     "period": "period", "devices": "devices", "labels": "labels", "blinding": "blinding",
     "site": "the aggregator's reference set", "inequalities": "known inequalities", "protocol": "protocol",

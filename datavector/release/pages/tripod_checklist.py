@@ -3,7 +3,7 @@
 They are numbered as in TRIPOD+AI (doi 10.1136/bmj-2023-078378), the guideline for reports on prediction models. Its
 items cover those of CLAIM (imaging) and STARD-AI (diagnostic accuracy) that apply, such as the reference standard, the
 devices and the test's thresholds. What a program cannot know, such as the ethics approval, comes from free-text fields
-(the key "about"; see `datavector.card_fields`).
+(the key "about"; see `datavector.release.card_fields`).
 
 `datavector.release.schema` explains the keys of `release.json`.
 """
@@ -206,7 +206,7 @@ def _format_missing_data(release: ReleaseInfo) -> str:
 
 
 def _format_field(release: ReleaseInfo, field: str) -> str:
-    """List the values of a field of `datavector.card_fields`: the aggregator operator's, then each hospital's."""
+    """List the values of a field of `card_fields`: the aggregator operator's, then each hospital's."""
     hospitals = release["evaluation"]["hospitals"]
     values = {name: metrics.get("about", {}).get(field, MISSING) for name, metrics in hospitals.items()}
     if policy_value := release.get("about", {}).get(field):

@@ -31,8 +31,8 @@ from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion
 from aggregator.store.private_statistics import GuestStore
 from datavector.data import DecodedImages
-from datavector.differential_privacy import auroc_from_mu
 from datavector.errors import AlreadyWithdrawn, DataError, DataVectorError, Unreachable, UsageError
+from datavector.head.differential_privacy import auroc_from_mu
 from datavector.head.private_statistics import ClippingFrame
 from datavector.wire.names import EvaluationReport
 from datavector.wire.poll_reply import PollReply
@@ -120,7 +120,7 @@ def test_guest_uploads_only_noisy_feature_statistics(guest, aggregator, tmp_path
 
 
 def test_statistics_of_all_patients_equal_sum_of_single_patient_statistics(guest, tmp_path, monkeypatch):
-    monkeypatch.setattr("datavector.differential_privacy.sample_discrete_gaussian", lambda _: 0)
+    monkeypatch.setattr("datavector.head.differential_privacy.sample_discrete_gaussian", lambda _: 0)
     offer = PollReply.from_message(guest.client.poll(as_guest=True))
     images = guest.load_images()
 

@@ -6,7 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from aggregator.pipeline.screening import find_contradicting_hospitals
-from datavector.differential_privacy import mu_from_auroc
+from datavector.head.differential_privacy import mu_from_auroc
 from datavector.head.private_statistics import ClippingFrame, compute_noisy_statistics, to_effective_statistics
 from datavector.head.ridge import compute_feature_statistics, solve_ridge_head
 from datavector.labels import Classes

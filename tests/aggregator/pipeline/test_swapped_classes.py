@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from aggregator.pipeline.swapped_classes import find_swapped_classes
-from datavector.differential_privacy import mu_from_auroc
+from datavector.head.differential_privacy import mu_from_auroc
 from datavector.head.private_statistics import ClippingFrame, compute_noisy_statistics, to_effective_statistics
 from datavector.head.ridge import compute_feature_statistics
 from datavector.labels import Classes, multilabel_classes

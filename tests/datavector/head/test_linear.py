@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from agent.evaluation.evaluator import compute_disclosable_statistics
-from datavector.case_pooling import pool_logits
 from datavector.data import DecodedImages, ImageRecord
 from datavector.evaluation.patient_counts import softmax
+from datavector.head.case_pooling import pool_logits
 from datavector.head.linear import (
     LinearHead,
     features_by_label,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from datavector.differential_privacy import FIXED_POINT_SCALE, mu_from_auroc
+from datavector.head.differential_privacy import FIXED_POINT_SCALE, mu_from_auroc
 from datavector.head.private_statistics import (
     COUNT_WEIGHT,
     FEATURE_WEIGHT,
@@ -28,7 +28,7 @@ def random_features(patients: int, seed: int, *, classes: int = 3) -> tuple[np.n
 @pytest.fixture
 def no_noise(monkeypatch):
     """Disable the DP noise, so that statistics can be compared exactly."""
-    monkeypatch.setattr("datavector.differential_privacy.sample_discrete_gaussian", lambda _: 0)
+    monkeypatch.setattr("datavector.head.differential_privacy.sample_discrete_gaussian", lambda _: 0)
 
 
 def noisy_statistics(features, labels, patients, **changes) -> NoisyStatistics:

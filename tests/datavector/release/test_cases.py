@@ -12,9 +12,9 @@ from pydicom.uid import SecondaryCaptureImageStorage, UltrasoundImageStorage
 
 from datavector.artifacts.base_model import BaseModel
 from datavector.backbones.factory import preprocess
-from datavector.case_pooling import pool_logits, pooling_weights
 from datavector.data import ImageDataset, ImageRecord
 from datavector.evaluation.patient_counts import softmax
+from datavector.head.case_pooling import pool_logits, pooling_weights
 from datavector.inference.predict import Model, predict
 from datavector.inference.prevalence import Prevalence
 from datavector.labels import Classes

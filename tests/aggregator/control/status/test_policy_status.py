@@ -25,8 +25,8 @@ from aggregator.resources.vector import DataVector
 from aggregator.resources.version import Phase
 from aggregator.store.deny_list import parse_deny_list
 from datavector.artifacts.base_model import BaseModel
-from datavector.card_fields import CardFields
 from datavector.errors import DiskFull, StoreMissing
+from datavector.release.card_fields import CardFields
 from tests.aggregator.control.states import EAST, NORTH, SOUTH, without_file
 from tests.aggregator.samples import BASE, START, at, policy, vector, version
 from tests.cluster.kstatus import kstatus

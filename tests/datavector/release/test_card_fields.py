@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from datavector.card_fields import read_about
 from datavector.errors import ConfigError
+from datavector.release.card_fields import read_about
 
 
 def test_card_fields_collapse_whitespace_and_omit_blank_values(tmp_path: Path):

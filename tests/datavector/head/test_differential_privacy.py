@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from bench.privacy.guarantee import attack
-from datavector.differential_privacy import (
+from datavector.head.differential_privacy import (
     FIXED_POINT_SCALE,
     auroc_from_mu,
     epsilon_from_mu,
@@ -51,7 +51,7 @@ def test_auroc_mu_and_epsilon_conversions_match_their_definitions():
     "values", [(3e9, -4e9), (math.nan, 1), (math.inf, 0), (1e200, 1e200), (0.6, 0.8), (0.70710678118, 0.70710678119)]
 )
 def test_clipping_bounds_the_l2_sensitivity_of_the_sum(values, monkeypatch):
-    monkeypatch.setattr("datavector.differential_privacy.sample_discrete_gaussian", lambda _: 0)
+    monkeypatch.setattr("datavector.head.differential_privacy.sample_discrete_gaussian", lambda _: 0)
     others = [np.array([0.5, -0.25]), np.array([0.0, 1.0])]
     sum_without, _ = noisy_clipped_sum(others, 2, 1.0)
     sum_with, _ = noisy_clipped_sum([*others, np.array(values, dtype=float)], 2, 1.0)

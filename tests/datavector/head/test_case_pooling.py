@@ -7,7 +7,13 @@ import pytest
 import torch
 
 from datavector.backbones.factory import log_mean_exp_pool
-from datavector.case_pooling import SHARPNESS, find_decisive_images, pool_logits, pool_without_images, pooling_weights
+from datavector.head.case_pooling import (
+    SHARPNESS,
+    find_decisive_images,
+    pool_logits,
+    pool_without_images,
+    pooling_weights,
+)
 
 CASE_SIZES = (1, 3, 2)
 
