@@ -12,9 +12,9 @@ from agent.evaluation.prevalence_adjusted import BASE
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.local_layers import local_layers_path
 from datavector.artifacts.safetensors_io import FloatArray
+from datavector.artifacts.weights_files import read_local_weights
 from datavector.backbones.factory import build_model
 from datavector.head.case_pooling import CaseSizes
-from datavector.merge.apply_vector import read_local_weights
 from datavector.personalisation.overview import OWN_MODEL
 from datavector.training.inference import run_inference
 from datavector.utils.digest_cache import cached_sha256

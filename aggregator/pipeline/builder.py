@@ -22,11 +22,11 @@ from aggregator.store.files import Store
 from aggregator.store.private_statistics import GuestStore
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.local_layers import unmerged_layers
+from datavector.artifacts.weights_files import replace_tensors
 from datavector.errors import ArtifactError
 from datavector.evaluation.classification import cap_sample_counts
 from datavector.evaluation.patient_counts import EvaluationResults
 from datavector.merge import MergeInput, merge_vectors
-from datavector.merge.apply_vector import replace_tensors
 from datavector.merge.batchnorm import batchnorm_delta_norms, pool_batchnorm_statistics
 from datavector.merge.outliers import find_fully_tuned_outliers, find_outliers
 from datavector.merge.short_vectors import find_too_short, find_untrained, measure_vectors

@@ -22,6 +22,7 @@ import numpy as np
 from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, BaseModel, is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorSpec
 from datavector.artifacts.training_recipe import CNN_RECIPE
+from datavector.artifacts.weights_files import write_full_weights
 from datavector.checkpoints import StoredTensor, load_checkpoint
 from datavector.checkpoints.alignment import Alignment, align
 from datavector.checkpoints.output import (
@@ -32,7 +33,6 @@ from datavector.checkpoints.output import (
 )
 from datavector.errors import ArtifactError, UsageError
 from datavector.merge import MergeInput, configure_method, gram_matrix, merge_tensors, merge_vectors
-from datavector.merge.apply_vector import write_full_weights
 from datavector.merge.vector_set import DoubleArray, VectorSet
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import atomic_write, user_path

@@ -35,10 +35,10 @@ from datavector.artifacts.local_layers import write_vector_for_upload
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import Mode
 from datavector.artifacts.vector import write_vector
+from datavector.artifacts.weights_files import read_local_weights, write_local_weights
 from datavector.errors import DataVectorError
 from datavector.head.nested_statistics import allowed_dimensions, pad
 from datavector.head.ridge import FeatureStatistics
-from datavector.merge.apply_vector import read_local_weights, write_local_weights
 from datavector.release.formatting import describe_untrained
 from datavector.training.lr_schedule import BatchSchedule
 from datavector.training.train import train

@@ -16,7 +16,7 @@ from onnx import helper, numpy_helper
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.layer_scale import scaled_layers
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.merge.apply_vector import read_local_weights
+from datavector.artifacts.weights_files import read_local_weights
 from datavector.release import IMAGE_PROBABILITIES, MODEL_FILE, OOD_SCORE
 from datavector.release.graph.onnx_graph import (
     BATCH_SIZE,

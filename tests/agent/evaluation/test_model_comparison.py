@@ -20,10 +20,10 @@ from agent.evaluation.comparison_tables import table_paths, write_tables
 from agent.evaluation.model_comparison import Comparison
 from agent.evaluation.prevalence_adjusted import BASE, LOCAL_HEAD, describe_gain
 from datavector.artifacts.vector import write_vector
+from datavector.artifacts.weights_files import write_local_weights
 from datavector.backbones.factory import build_model, export_tensors, load_weights
 from datavector.inference.prevalence import Prevalence
 from datavector.labels import multilabel_classes
-from datavector.merge.apply_vector import write_local_weights
 from datavector.personalisation.overview import OWN_MODEL, RELEASE
 from datavector.training.inference import run_inference
 from tests.datavector.release.pages.page_checks import text_of

@@ -17,8 +17,8 @@ from agent.transport.disclosure_ledger import EntryKind
 from datavector.artifacts.base_model import BaseModel
 from datavector.artifacts.local_layers import local_layers_path
 from datavector.artifacts.vector import open_vector
+from datavector.artifacts.weights_files import write_local_weights
 from datavector.data import ImageDataset, ImageRecord
-from datavector.merge.apply_vector import write_local_weights
 from datavector.training.train import TUNED_WEIGHTS_FILE
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 from tests.agent.conftest import make_agent_settings

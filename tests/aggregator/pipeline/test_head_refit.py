@@ -17,11 +17,11 @@ from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import full_fine_tuning_recipe
 from datavector.artifacts.vector import write_vector
+from datavector.artifacts.weights_files import write_local_weights
 from datavector.head.linear import LinearHead
 from datavector.head.nested_statistics import leading_dimensions, pad
 from datavector.head.ridge import FeatureStatistics, class_means, compute_feature_statistics
 from datavector.labels import Classes
-from datavector.merge.apply_vector import write_local_weights
 from datavector.release.graph.onnx_graph import extract_features
 from tests.aggregator.images import reference, synthetic_images
 from tests.peers.serving import make_base

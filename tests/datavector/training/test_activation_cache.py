@@ -7,10 +7,10 @@ import pytest
 import torch
 
 from datavector.artifacts.vector import open_vector, write_vector
+from datavector.artifacts.weights_files import write_full_weights
 from datavector.backbones.factory import build_model
 from datavector.errors import Interrupted
 from datavector.merge import MergeInput, merge_vectors
-from datavector.merge.apply_vector import write_full_weights
 from datavector.training import activation_cache
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings

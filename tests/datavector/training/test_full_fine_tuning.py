@@ -12,12 +12,12 @@ from safetensors.torch import save_file
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
 from datavector.artifacts.training_recipe import LAST_BLOCKS_RECIPE
 from datavector.artifacts.vector import open_vector, write_vector
+from datavector.artifacts.weights_files import write_local_weights
 from datavector.backbones.factory import build_model, load_weights
 from datavector.base_creation.create_base import create_base
 from datavector.base_creation.trace_base_model import write_graph
 from datavector.errors import Interrupted
 from datavector.merge import MergeInput, gram_matrix, merge_vectors
-from datavector.merge.apply_vector import write_local_weights
 from datavector.release.graph.onnx_graph import extract_features, fill_graph
 from datavector.training.head_init import MAX_SAMPLES_PER_CLASS, Probe, solve_initial_head
 from datavector.training.inference import run_inference
