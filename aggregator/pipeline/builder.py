@@ -26,7 +26,7 @@ from datavector.artifacts.weights_files import replace_tensors
 from datavector.errors import ArtifactError
 from datavector.evaluation.classification import cap_sample_counts
 from datavector.evaluation.patient_counts import EvaluationResults
-from datavector.merge import MergeInput, merge_vectors
+from datavector.merge import MergeInput, merge_vector_files
 from datavector.merge.batchnorm import batchnorm_delta_norms, pool_batchnorm_statistics
 from datavector.merge.outliers import find_fully_tuned_outliers, find_outliers
 from datavector.merge.short_vectors import find_too_short, find_untrained, measure_vectors
@@ -141,7 +141,7 @@ class VersionBuilder:
         inherited = {entry.hospital for entry in self.version.spec.inputs if entry.is_inherited}
         participation = len(contributors) / len(contributors | inherited)
         statistics = pool_batchnorm_statistics(self.base, [vector.path for vector in inputs])
-        merge_vectors(
+        merge_vector_files(
             self.base,
             inputs,
             method.name,

@@ -22,7 +22,7 @@ from datavector.base_creation.create_base import create_base
 from datavector.base_creation.trace_base_model import write_graph
 from datavector.data import DecodedImages, ImageRecord
 from datavector.errors import DataVectorError
-from datavector.merge import MergeInput, merge_vectors
+from datavector.merge import MergeInput, merge_vector_files
 from datavector.release.graph.onnx_graph import extract_features
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
@@ -97,7 +97,7 @@ def run_family(member: Member, folder: Path) -> str:
         vectors = [train_vector(base, seed, folder / f"hospital-{seed}") for seed in range(2)]
         stage = "merge"
         merged = folder / "merged.safetensors"
-        merge_vectors(base, vectors, base.recipe.method, {}, merged)
+        merge_vector_files(base, vectors, base.recipe.method, {}, merged)
         stage = "export"
         network = build_model(base)
         write_graph(base, network)

@@ -23,7 +23,7 @@ from datavector.artifacts.vector import write_vector
 from datavector.backbones.factory import build_model, preprocess
 from datavector.base_creation.create_base import NetworkOptions, create_base
 from datavector.data import DecodedImages
-from datavector.merge import MergeInput, merge_vectors
+from datavector.merge import MergeInput, merge_vector_files
 from datavector.release.graph.onnx_session import Runtime, open_model
 from datavector.training.activation_cache import cache_activations
 from datavector.training.device import choose_device, find_matching_gpus, list_gpus, move_model
@@ -85,7 +85,7 @@ def measure_merge(base: BaseModel, folder: Path) -> dict[str, str]:
         weights = {spec.name: file.read(spec.name) + 1 for spec in base.trainable_layout.tensors}
     write_vector(folder / "vector", base, weights)
     inputs = [MergeInput(folder / "vector", str(number)) for number in range(MERGED_VECTORS)]
-    seconds = fastest_seconds(lambda: merge_vectors(base, inputs, base.recipe.method, {}, folder / "merged"))
+    seconds = fastest_seconds(lambda: merge_vector_files(base, inputs, base.recipe.method, {}, folder / "merged"))
     return {f"merging {MERGED_VECTORS} vectors on the CPU, s": f"{seconds:.2f}"}
 
 

@@ -23,7 +23,7 @@ from safetensors.numpy import load_file, save_file
 from bench.common.resources import Usage, measure_command, resident_mib
 from datavector.artifacts.base_model import BaseModel, Input, save_base
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, write_tensors
-from datavector.merge import MergeInput, merge_vectors, method_names
+from datavector.merge import MergeInput, merge_vector_files, method_names
 
 VIT_WIDTH = 768
 VIT_DEPTH = 12
@@ -206,7 +206,7 @@ def _merge_and_print_usage(method: str, base_path: Path, *vectors: Path) -> None
     if method == COPY_BASELINE:
         _read_and_write(base, vectors, output)
     else:
-        merge_vectors(base, inputs, method, {}, output)
+        merge_vector_files(base, inputs, method, {}, output)
     print(time.perf_counter() - wall_start, time.process_time() - cpu_start, resident_mib(os.getpid(), peak=True))
     output.unlink()
 

@@ -7,7 +7,7 @@ import datavector.merge.methods  # noqa: F401  Importing the methods registers t
 from datavector.merge.engine import MergeInput as MergeInput
 from datavector.merge.engine import gram_matrix as gram_matrix
 from datavector.merge.engine import merge_tensors as merge_tensors
-from datavector.merge.engine import merge_vectors as merge_vectors
+from datavector.merge.engine import merge_vector_files as merge_vector_files
 from datavector.merge.registry import ConfiguredMethod as ConfiguredMethod
 from datavector.merge.registry import configure_method as configure_method
 from datavector.merge.registry import get_method as get_method

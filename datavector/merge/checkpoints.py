@@ -32,7 +32,7 @@ from datavector.checkpoints.output import (
     safetensors_target,
 )
 from datavector.errors import ArtifactError, UsageError
-from datavector.merge import MergeInput, configure_method, gram_matrix, merge_tensors, merge_vectors
+from datavector.merge import MergeInput, configure_method, gram_matrix, merge_tensors, merge_vector_files
 from datavector.merge.vector_set import DoubleArray, VectorSet
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import atomic_write, user_path
@@ -102,7 +102,7 @@ def merge_checkpoints(
     model_paths = _as_paths(models)
     if samples and len(samples) != len(models):
         raise UsageError(f"{len(samples)} samples for {len(models)} models", remedy="give one --samples for each model")
-    # Sorted by path: sorting by digest, as `merge_vectors` does, would read every file once more.
+    # Sorted by path: sorting by digest, as `merge_vector_files` does, would read every file once more.
     inputs = [
         MergeInput(path, samples=count)
         for path, count in sorted(zip(model_paths, samples or [1] * len(models), strict=True))
@@ -188,7 +188,7 @@ def _merge_data_vectors(
     progress: ProgressCallback | None,
 ) -> MergeResult:
     method = method or base.recipe.method
-    merge_vectors(base, vectors, method, parameters, output, progress=progress)
+    merge_vector_files(base, vectors, method, parameters, output, progress=progress)
     if base.trained:  # only some layers are trainable, so the frozen ones must be added
         write_full_weights(output, base, output)
     return MergeResult(output, method, has_batchnorm=bool(base.batchnorm_layers), notes=())

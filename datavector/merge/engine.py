@@ -41,7 +41,7 @@ class MergeInput:
 
     Attributes:
         path: The vector file.
-        digest: "sha256:<hex>" of the file. If it is empty, `merge_vectors` computes it.
+        digest: "sha256:<hex>" of the file. If it is empty, `merge_vector_files` computes it.
         samples: Number of training images, for methods that weight by dataset size.
     """
 
@@ -62,7 +62,7 @@ class _Task(NamedTuple):
         return self.end - self.start
 
 
-def merge_vectors(
+def merge_vector_files(
     base: BaseModel,
     vectors: Sequence[MergeInput],
     method: str,

@@ -17,7 +17,7 @@ from datavector.artifacts.vector import open_vector, write_vector
 from datavector.head.linear import LinearHead, one_vs_rest_classes
 from datavector.head.ridge import is_solvable
 from datavector.labels import mask_rare_classes
-from datavector.merge import MergeInput, merge_vectors
+from datavector.merge import MergeInput, merge_vector_files
 from datavector.merge.batchnorm import pool_batchnorm_statistics
 from datavector.training.head_init import RIDGE_PENALTY, Probe, solve_initial_head
 from datavector.utils.fs import link_or_copy
@@ -30,7 +30,7 @@ def plain_sum(federation: Federation) -> Path:
     with TemporaryDirectory(dir=federation.folder) as folder:
         vectors = [federation.whole_vector(vector, Path(folder)) for vector in federation.vectors().values()]
         inputs = [MergeInput(vector, vector.name) for vector in vectors]
-        merge_vectors(base, inputs, "sum", {}, path, batchnorm_statistics=pool_batchnorm_statistics(base, vectors))
+        merge_vector_files(base, inputs, "sum", {}, path, batchnorm_statistics=pool_batchnorm_statistics(base, vectors))
     return path
 
 

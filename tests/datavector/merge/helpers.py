@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from datavector.artifacts.base_model import BaseModel, Input, save_base
 from datavector.artifacts.safetensors_io import TensorFile, write_tensors
-from datavector.merge import MergeInput, merge_vectors
+from datavector.merge import MergeInput, merge_vector_files
 from datavector.utils.fs import sha256_file
 
 SHAPES = {
@@ -72,7 +72,7 @@ def flatten(deltas):
 
 
 def merged_bytes(base: BaseModel, inputs, output: Path, method: str, **parameters) -> bytes:
-    merge_vectors(base, inputs, method, parameters, output)
+    merge_vector_files(base, inputs, method, parameters, output)
     return output.read_bytes()
 
 

@@ -10,7 +10,7 @@ from datavector.artifacts.vector import open_vector, write_vector
 from datavector.artifacts.weights_files import write_full_weights
 from datavector.backbones.factory import build_model
 from datavector.errors import Interrupted
-from datavector.merge import MergeInput, merge_vectors
+from datavector.merge import MergeInput, merge_vector_files
 from datavector.training import activation_cache
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
@@ -39,7 +39,7 @@ def test_vector_holds_only_trainable_tensors_and_merge_keeps_frozen_ones(base, t
     with open_vector(tmp_path / "vector", base) as vector:
         assert all(vector.read(name).any() for name in base.trainable_layout.by_name)
     assert (tmp_path / "vector").stat().st_size < 0.8 * base.layout.size
-    merge_vectors(base, [MergeInput(tmp_path / "vector")], "mean", {}, tmp_path / "merged")
+    merge_vector_files(base, [MergeInput(tmp_path / "vector")], "mean", {}, tmp_path / "merged")
     write_full_weights(tmp_path / "whole", base, tmp_path / "merged")
     full_weights = (tmp_path / "whole").read_bytes()
     with base.open() as pretrained:

@@ -17,7 +17,7 @@ from datavector.backbones.factory import build_model, load_weights
 from datavector.base_creation.create_base import create_base
 from datavector.base_creation.trace_base_model import write_graph
 from datavector.errors import Interrupted
-from datavector.merge import MergeInput, gram_matrix, merge_vectors
+from datavector.merge import MergeInput, gram_matrix, merge_vector_files
 from datavector.release.graph.onnx_graph import extract_features, fill_graph
 from datavector.training.head_init import MAX_SAMPLES_PER_CLASS, Probe, solve_initial_head
 from datavector.training.inference import run_inference
@@ -202,7 +202,7 @@ def test_merged_head_is_mean_of_trained_heads_in_every_generation(base, tmp_path
         vectors, tensors = zip(
             *(train_vector(start, tmp_path / f"{generation}-{seed}", seed) for seed in (1, 2)), strict=True
         )
-        merge_vectors(start, vectors, method, {}, tmp_path / f"merged-{generation}", participation=participation)
+        merge_vector_files(start, vectors, method, {}, tmp_path / f"merged-{generation}", participation=participation)
         merged = read_all(base.open_weights(tmp_path / f"merged-{generation}"))
         for name in base.head_tensors:
             np.testing.assert_allclose(merged[name], (tensors[0][name] + tensors[1][name]) / 2, atol=1e-6)
@@ -223,11 +223,11 @@ def test_merged_backbone_delta_has_rms_norm_of_hospital_deltas_excluding_heads(b
 
     squared_norms = [squared_distance(weights) for weights in tensors]
     np.testing.assert_allclose(np.diag(gram_matrix(base, vectors)), squared_norms, rtol=1e-4)
-    merge_vectors(base, vectors, base.recipe.method, {}, tmp_path / "merged")
+    merge_vector_files(base, vectors, base.recipe.method, {}, tmp_path / "merged")
     assert squared_distance(read_all(base.open_weights(tmp_path / "merged"))) == pytest.approx(
         np.mean(squared_norms), rel=3e-3
     )
-    merge_vectors(base, vectors[::-1], base.recipe.method, {}, tmp_path / "again")
+    merge_vector_files(base, vectors[::-1], base.recipe.method, {}, tmp_path / "again")
     assert (tmp_path / "again").read_bytes() == (tmp_path / "merged").read_bytes()
 
 

@@ -12,7 +12,7 @@ from datavector.artifacts.training_recipe import LAST_BLOCKS_CASE_LEVEL_RECIPE, 
 from datavector.artifacts.vector import write_vector
 from datavector.backbones.factory import build_model, load_weights
 from datavector.labels import UNKNOWN, Classes, multilabel_classes
-from datavector.merge import MergeInput, merge_vectors
+from datavector.merge import MergeInput, merge_vector_files
 from datavector.training import trainer
 from datavector.training.head_init import MAX_SAMPLES_PER_CLASS, Probe
 from datavector.training.inference import run_inference
@@ -66,7 +66,7 @@ def test_finding_survives_retraining_by_hospitals_that_do_not_label_it(make_base
             result = train(base, multilabel_images(base, seed, labelled=labelled), None, SETTINGS, folder)
             write_vector(folder / "vector", base, result.tensors(base))
             vectors.append(MergeInput(folder / "vector"))
-        merge_vectors(base, vectors, base.recipe.method, {}, tmp_path / name)
+        merge_vector_files(base, vectors, base.recipe.method, {}, tmp_path / name)
         return tmp_path / name
 
     def margin(weights):

@@ -17,7 +17,7 @@ from datavector.base_creation.warm_start import LabelledSplit, warm_start_base
 from datavector.data import DecodedImages
 from datavector.errors import Interrupted
 from datavector.labels import Classes, multilabel_classes
-from datavector.merge import MergeInput, merge_vectors
+from datavector.merge import MergeInput, merge_vector_files
 from datavector.release.graph.onnx_graph import extract_features, fill_graph
 from datavector.training.inference import run_inference
 from datavector.training.lr_schedule import parameter_groups
@@ -48,7 +48,7 @@ def merge_two_hospitals(base, folder):
         result = train(base, noisy_colours(24, seed), None, SETTINGS, folder / str(seed))
         write_vector(folder / f"vector-{seed}", base, result.tensors(base))
         vectors.append(MergeInput(folder / f"vector-{seed}"))
-    merge_vectors(base, vectors, base.recipe.method, {}, folder / "merged")
+    merge_vector_files(base, vectors, base.recipe.method, {}, folder / "merged")
     return folder / "merged"
 
 
