@@ -26,7 +26,7 @@ from aggregator.control.planning.actions import (
 )
 from aggregator.control.planning.anonymity_cohorts import revealed_hospitals
 from aggregator.control.planning.versions import parse_evaluation
-from aggregator.control.publishing import sign_release
+from aggregator.control.publishing import finalise_release
 from aggregator.control.registry import Registry
 from aggregator.control.status.update_progress import UPDATE_ENDED, UPDATE_STARTED, UPDATE_STEP, start_and_end_events
 from aggregator.resources.common import Resource
@@ -151,7 +151,7 @@ class StoreFiles:
 
     def finalise_release(self, version: ModelVersion, policy: MergePolicy | None) -> ModelVersion:
         """Write the policy's model card fields into a Ready version's release, and sign the release."""
-        return sign_release(version, self.store, policy.spec.about.stated() if policy else None)
+        return finalise_release(version, self.store, policy.spec.about.stated() if policy else None)
 
     def record_releases(self, versions: Iterable[ModelVersion]) -> None:
         """Add versions to the store's release history, which is keyed by `spec.backbone_id`.

@@ -21,7 +21,7 @@ from datavector.utils.fs import sha256_file
 logger = logging.getLogger(__name__)
 
 
-def sign_release(version: ModelVersion, store: Store, about: Mapping[str, str] | None = None) -> ModelVersion:
+def finalise_release(version: ModelVersion, store: Store, about: Mapping[str, str] | None = None) -> ModelVersion:
     """Regenerate the reports in a Ready version's release, and sign the release if a key is configured.
 
     The returned version records the digest of the release's immutable files. A release is signed again after each
@@ -57,7 +57,7 @@ def publish_releases(versions: Collection[ModelVersion], store: Store) -> None:
         is_released = version.status.phase is Phase.READY and version.name in complete
         if is_released and not _is_finalised(store.release(version.name), signed=store.signing is not None):
             try:
-                sign_release(version, store)
+                finalise_release(version, store)
             except (DataVectorError, OSError) as error:  # the symlinks must be updated regardless
                 logger.error("%s is not signed: %s", version.name, error)
     served = {} if RestoreState.read(store).on_hold else served_by_policy(versions)

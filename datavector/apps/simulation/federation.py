@@ -20,7 +20,7 @@ from agent.training.finetune import without_suppressed_labels
 from agent.training.retraining import retraining_seed
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.slot_table import last_generation
-from aggregator.control.publishing import sign_release
+from aggregator.control.publishing import finalise_release
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
@@ -92,7 +92,7 @@ class Generation:
 
     def export(self, folder: Path) -> None:
         """Copy the final release, with its pages as the aggregator publishes them, into a folder."""
-        sign_release(self.final, self.store, self.state.policy.spec.about.stated())
+        finalise_release(self.final, self.store, self.state.policy.spec.about.stated())
         shutil.rmtree(folder, ignore_errors=True)
         release = self.store.release(self.final.name)
         for source in filter(Path.is_file, release.rglob("*")):  # `copytree` fails where a share refuses chmod

@@ -17,7 +17,7 @@ from agent.transport.connection import CertificateFiles
 from agent.transport.offline_client import OfflineClient
 from agent.transport.offline_spool import CALLS
 from agent.transport.upload import upload
-from aggregator.control.publishing import sign_release
+from aggregator.control.publishing import finalise_release
 from datavector.artifacts.base_model import BaseModel
 from datavector.errors import (
     AlreadyWithdrawn,
@@ -145,7 +145,7 @@ def test_release_being_re_signed_is_bundled_with_valid_signature(
     def read_then_sign(folder: Path, ca: Path) -> dict[str, str]:
         signed.append(read_signature(folder, ca))
         if len(signed) == 1:
-            sign_release(version, receiver.store)  # the signature catches up with the page
+            finalise_release(version, receiver.store)  # the signature catches up with the page
         return signed[-1]
 
     monkeypatch.setattr("aggregator.receiver.offline.read_signature", read_then_sign)

@@ -511,7 +511,7 @@ def test_unrestorable_resources_erase_nothing_and_withdrawal_still_applies(store
         file = store.release(ready.name) / name
         file.parent.mkdir(exist_ok=True)
         file.touch()
-    monkeypatch.setattr("aggregator.control.publishing.sign_release", lambda *_: None)  # the files are empty
+    monkeypatch.setattr("aggregator.control.publishing.finalise_release", lambda *_: None)  # the files are empty
     with contextlib.closing(RegistryWithoutCrds(tmp_path / "objects.sqlite")) as registry:
         registry.set_policies([merge_policy])
         objects = [registry.add(resource) for resource in (north, south, ready)]

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from aggregator.control.publishing import sign_release
+from aggregator.control.publishing import finalise_release
 from aggregator.control.reconciler import Reconciler
 from aggregator.embedded.main import open_registry, print_status, run
 from aggregator.embedded.registry import SqliteRegistry
@@ -192,7 +192,7 @@ def test_release_copied_during_update_is_signed_again(store, small_base, authori
     start(store, small_base)
     release = (store.root / "releases" / "small").resolve()
     earlier = (release / outdated).read_bytes()
-    sign_release(View.read(store.root).versions[0], store, {"purpose": "Another one."})
+    finalise_release(View.read(store.root).versions[0], store, {"purpose": "Another one."})
     (release / outdated).write_bytes(earlier)
     assert not verify_release(release, authority / "ca.crt").ok
     start(store, small_base)
