@@ -13,7 +13,7 @@ from google.protobuf.json_format import ParseDict, ParseError
 from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import WITHDRAWALS, Entry, EntryKind, noise_scales
 from agent.transport.privacy_budget import PrivacyBudget, spent_mu
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.local_layers import read_local_layers
 from datavector.artifacts.vector import open_vector
 from datavector.errors import BaseModelError, UsageError
@@ -108,7 +108,7 @@ def _describe_entry(entry: Entry, state: StateFolder) -> Iterator[str]:
         return
     folder = state.base(entry.base)
     try:
-        base = BaseModel.load_description(folder)
+        base = BaseModelFolder.load_description(folder)
     except BaseModelError:
         yield f"The base model is no longer in {folder}; use `--json` to see the raw content."
         return
@@ -124,7 +124,7 @@ def _format_payload(entry: Entry) -> list[str]:
     return json.dumps(entry.payload, indent=2).splitlines()
 
 
-def _describe_announcement(info: VectorInfo, base: BaseModel) -> Iterator[str]:
+def _describe_announcement(info: VectorInfo, base: BaseModelFolder) -> Iterator[str]:
     samples = format_count(info.sample_count, base.classes.unit)
     yield f"It announces vector {info.sha256[:16]}, trained on {samples}:"
     if info.class_counts:  # older agents sent no class counts
@@ -136,7 +136,7 @@ def _describe_announcement(info: VectorInfo, base: BaseModel) -> Iterator[str]:
         yield f"It is a top-up, on the same images as the vector with sequence number {info.top_up_of}."
 
 
-def _describe_vector(entry: Entry, path: Path, base: BaseModel) -> Iterator[str]:
+def _describe_vector(entry: Entry, path: Path, base: BaseModelFolder) -> Iterator[str]:
     """List the vector's tensors, each with its size and root mean square."""
     yield "A data vector: the change in each weight of the model from training on this hospital's images."
     if not path.is_file() or sha256_file(path) != entry.sha256:
@@ -152,7 +152,7 @@ def _describe_vector(entry: Entry, path: Path, base: BaseModel) -> Iterator[str]
             yield f"{values.size:>10,}  {np.sqrt(np.square(values, dtype=np.float64).mean()):>16.3g}  {spec.name}"
 
 
-def _describe_evaluation(report: EvaluationReport, base: BaseModel) -> Iterator[str]:
+def _describe_evaluation(report: EvaluationReport, base: BaseModelFolder) -> Iterator[str]:
     """List everything that an evaluation report reveals about the hospital's data."""
     yield f"The report on {report.version}."
     if report.refusal:
@@ -180,7 +180,7 @@ def _describe_evaluation(report: EvaluationReport, base: BaseModel) -> Iterator[
         yield from _describe_private_statistics(report.guest, base)
 
 
-def _describe_results(counts: Counts, base: BaseModel) -> Iterator[str]:
+def _describe_results(counts: Counts, base: BaseModelFolder) -> Iterator[str]:
     yield "Confusion matrix of the evaluated patients (label -> prediction):"
     for label, prediction, patients in zip(counts.labels, counts.predictions, counts.images, strict=True):
         yield f"{patients:>10,}  {base.classes[label]} -> {base.classes[prediction]}"
@@ -196,7 +196,7 @@ def _describe_results(counts: Counts, base: BaseModel) -> Iterator[str]:
                 yield f"{count:>10,}  {name}"
 
 
-def _describe_rare_classes(rest: Rest, base: BaseModel) -> Iterator[str]:
+def _describe_rare_classes(rest: Rest, base: BaseModelFolder) -> Iterator[str]:
     yield "Patients of all small classes, pooled, by prediction:"
     for name, count in zip(base.classes, rest.answers, strict=True):
         if count:
@@ -215,7 +215,7 @@ def _format_reliability(results: Counts | Rest) -> Iterator[str]:
         yield f"{patients:>10,}  {correct:>6,}  {confidence:>10.4f}  {decile * 10} to {decile * 10 + 10} %"
 
 
-def _format_histograms(scores: Sequence[int], base: BaseModel, population: str) -> Iterator[str]:
+def _format_histograms(scores: Sequence[int], base: BaseModelFolder, population: str) -> Iterator[str]:
     """Format score histograms of shape (classes, 2, BINS), flattened, with one row per non-empty bin."""
     yield f"{population}, by their score for each class: without the class, with it:"
     for label, (negatives, positives) in zip(base.classes, np.reshape(scores, (-1, 2, SCORE_BINS)), strict=True):
@@ -228,7 +228,7 @@ def _format_score_range(bin_index: np.intp) -> str:
     return f"{edges[bin_index]:.3g} to {edges[bin_index + 1]:.3g}"
 
 
-def _describe_feature_statistics(statistics: FeatureSums, base: BaseModel) -> Iterator[str]:
+def _describe_feature_statistics(statistics: FeatureSums, base: BaseModelFolder) -> Iterator[str]:
     classes = one_vs_rest_classes(base.classes)
     dimensions = len(statistics.sums) // len(classes)
     yield f"Training {classes.unit}s:"
@@ -270,7 +270,7 @@ def _is_unprotected(entry: Entry) -> bool:
     )
 
 
-def _describe_private_statistics(message: GuestSums, base: BaseModel) -> Iterator[str]:
+def _describe_private_statistics(message: GuestSums, base: BaseModelFolder) -> Iterator[str]:
     classes = one_vs_rest_classes(base.classes)
     dimensions = len(message.sums) // len(classes)
     statistics = from_guest_message(message, len(classes), dimensions).dequantize(classes.softmax_size)

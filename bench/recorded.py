@@ -31,7 +31,7 @@ from datavector.apps.simulation.report.cross_site import LOCAL_HEADS, PERSONALIS
 from datavector.apps.simulation.report.results import Row, SimulationResult
 from datavector.apps.simulation.report.verdict import with_verdict
 from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.evaluation.patient_ids import PatientIds
@@ -155,7 +155,7 @@ def add_models(simulation: Path, predictions: Path, data: Path) -> str:
     for name, default in DEFAULT_INPUTS.items():
         if inputs[name] != default:  # the recipe's name does not tell it from the default
             raise SystemExit(f"{simulation} has the {name} {inputs[name]}; simulate with the default {name}")
-    base = BaseModel.load(simulation / "work/base")
+    base = BaseModelFolder.load(simulation / "work/base")
     samples = {Path(row["file"]).name: row for row in read_table(predictions)}
     labels_by_model = defaultdict(list)
     for column in next(iter(samples.values())):
@@ -173,7 +173,7 @@ def add_models(simulation: Path, predictions: Path, data: Path) -> str:
     return folder.name
 
 
-def recipe_name(base: BaseModel) -> str:
+def recipe_name(base: BaseModelFolder) -> str:
     return f"{base.input.size}px-{base.recipe.epochs}-epochs-{base.recipe.min_steps}-steps"
 
 
@@ -203,7 +203,7 @@ def _read_manifest(data: Path, folder: Path) -> list[dict[str, str]]:
 def open_federation(simulation: Path, data: Path) -> Federation:
     """Load the hospitals and the test set of a simulation with the default settings."""
     work = simulation / "work"
-    base = BaseModel.load(work / "base")
+    base = BaseModelFolder.load(work / "base")
     settings = load_agent_settings(None, {})
     sources = Sources([data / "manifest.csv"])
     partition = read_partition(sources, settings.require_data().manifest_options(base.classes), settings)

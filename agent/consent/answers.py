@@ -10,7 +10,7 @@ import pydantic
 
 from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import Entry, EntryKind
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.utils.fs import write_json
 
 MAX_CORRECTED_VERSIONS = 32  # the served version may be older than many that a gate holds back
@@ -76,7 +76,7 @@ class Answers:
         closed = {backbones.get(entry.version, entry.version) for entry in self._closed_with("sums", "guest")}
         return backbones.get(version, version) in closed
 
-    def note_backbone(self, version: str, base: BaseModel, weights: Path) -> None:
+    def note_backbone(self, version: str, base: BaseModelFolder, weights: Path) -> None:
         """Remember which backbone a version has, which the protocol does not say."""
         backbone = hashlib.sha256()
         with base.open_weights(weights) as file:

@@ -40,7 +40,7 @@ from agent.state_folder import StateFolder
 from agent.transport.client import Client
 from agent.transport.disclosure_ledger import EntryKind
 from agent.transport.offline_spool import discard_spooled_work
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import ImageDataset, OverrideWarning, WarningNote, is_image_folder
 from datavector.data.image_identity import short_digest
 from datavector.errors import DataVectorError, ImagesChanged, Interrupted
@@ -100,7 +100,7 @@ class ConsentGuard:
         update: the number of the aggregator's running or last update; 0 if it is unknown.
     """
 
-    def __init__(self, settings: AgentSettings, base: BaseModel, stop: threading.Event, update: int = 0) -> None:
+    def __init__(self, settings: AgentSettings, base: BaseModelFolder, stop: threading.Event, update: int = 0) -> None:
         self._settings = settings
         self._data = settings.require_data()
         self._state = StateFolder(settings.state)
@@ -335,7 +335,7 @@ def may_write_spooled_work(settings: AgentSettings) -> bool:
     reason = "it is not known which images they have read"
     try:
         if roster.base:
-            base = BaseModel.load(state.base(roster.base))
+            base = BaseModelFolder.load(state.base(roster.base))
             sources = [Data.model_validate(roster.data)]
             if settings.data and _describe(settings.data) != roster.data:
                 sources.append(settings.data)

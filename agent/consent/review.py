@@ -22,7 +22,7 @@ from agent.data.patient_recognition import Role
 from agent.data.training_history import TrainingHistory
 from agent.settings import Data
 from agent.state_folder import StateFolder
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import MANIFEST_FILE, ImageDataset, ImageRecord, OverrideWarning, is_image_folder
 from datavector.data.image_identity import KnownFiles, short_digest
 from datavector.errors import DataError
@@ -152,7 +152,7 @@ def review_images(
     state: StateFolder,
     roster: Roster,
     data: Data,
-    base: BaseModel,
+    base: BaseModelFolder,
     *,
     update: int = 0,
     read_only: bool = False,
@@ -180,7 +180,7 @@ def review_images(
     return review
 
 
-def _require_no_override(state: StateFolder, roster: Roster, data: Data, base: BaseModel, review: Review) -> None:
+def _require_no_override(state: StateFolder, roster: Roster, data: Data, base: BaseModelFolder, review: Review) -> None:
     """Raise ConsentUnknown if a roster of 0.19 loses a sample only because one row now overrides another.
 
     That row may be an objection, or another examination. Only the hospital knows, and an erasure cannot be undone.

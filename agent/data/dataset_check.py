@@ -21,7 +21,7 @@ from rich.table import Table
 from agent.data.splits import identify_for_history, split_for_training
 from agent.settings import Data
 from agent.state_folder import StateFolder
-from datavector.artifacts.base_model import BaseModel, Input, InputOptions
+from datavector.artifacts.base_model import BaseModelFolder, Input, InputOptions
 from datavector.backbones.dinov2 import DEFAULT_INPUT_PIXELS
 from datavector.backbones.factory import IMAGENET_MEAN, IMAGENET_STD
 from datavector.base_creation.create_base import create_base
@@ -76,7 +76,7 @@ def run_check(
         min_patients: the setting `privacy.min_class_size`.
         preprocessing: pixel value type, window and percentiles.
     """
-    base_model = BaseModel.load(base) if base else None
+    base_model = BaseModelFolder.load(base) if base else None
     class_names = read_classes(classes) if classes else ()
     listed_classes = (
         multilabel_classes(class_names, max_images=max_images)
@@ -168,7 +168,7 @@ def print_finding_counts(summary: DataSummary) -> None:
 
 
 def estimate_training_cost(
-    images: ImageDataset, base: BaseModel | None, training: TrainSettings, **preprocessing: Unpack[InputOptions]
+    images: ImageDataset, base: BaseModelFolder | None, training: TrainSettings, **preprocessing: Unpack[InputOptions]
 ) -> str:
     """Train for a few steps, and extrapolate the time, memory and disk space of a full training on this machine.
 
@@ -215,7 +215,7 @@ def estimate_training_cost(
     )
 
 
-def _count_forward_batches(base: BaseModel, images: ImageDataset, epochs: int, device: torch.device) -> int:
+def _count_forward_batches(base: BaseModelFolder, images: ImageDataset, epochs: int, device: torch.device) -> int:
     """Count the forward-only batches that add noticeable time to a training.
 
     These fill the cache of frozen-layer outputs, or, if the recipe fits the head locally, compute the

@@ -9,7 +9,7 @@ import torch
 
 from agent.data.last_result import cached_array
 from agent.evaluation.prevalence_adjusted import BASE
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.local_layers import local_layers_path
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.weights_files import read_local_weights
@@ -21,7 +21,12 @@ from datavector.utils.digest_cache import cached_sha256
 
 
 def run_baselines(
-    base: BaseModel, vector: Path | None, inputs: torch.Tensor, sizes: CaseSizes, folder: Path, device: torch.device
+    base: BaseModelFolder,
+    vector: Path | None,
+    inputs: torch.Tensor,
+    sizes: CaseSizes,
+    folder: Path,
+    device: torch.device,
 ) -> dict[str, FloatArray]:
     """Compute the logits of the local model and of the base model, by model name.
 

@@ -27,7 +27,7 @@ from agent.evaluation.threshold_check import OperatingPoints
 from agent.identity import Identity
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder, read_stored
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages, ImageDataset
 from datavector.data.decode import decode
@@ -160,7 +160,7 @@ def _write_predictions(comparison: Comparison, hospital: str, path: Path) -> Non
 
 
 def _add_baselines(
-    comparison: Comparison, base: BaseModel, state: StateFolder, device: torch.device, scratch: Path
+    comparison: Comparison, base: BaseModelFolder, state: StateFolder, device: torch.device, scratch: Path
 ) -> Comparison:
     """Add the logits of the base model and, if the hospital has fine-tuned it, of the local model."""
     vector = None
@@ -178,7 +178,7 @@ def _add_baselines(
 
 
 def _select_images(
-    images: ImageDataset, settings: AgentSettings, base: BaseModel | None, *, use_all: bool
+    images: ImageDataset, settings: AgentSettings, base: BaseModelFolder | None, *, use_all: bool
 ) -> tuple[ImageDataset, list[str]]:
     """Return the images to evaluate on, and warnings about any overlap with training data."""
     if settings.privacy.as_guest:  # a guest has no splits: it sends differentially private statistics of all images
@@ -257,11 +257,11 @@ def _operating_points(release: Path, model: Model) -> Mapping[str, OperatingPoin
     return {label: metrics["points"] for label, metrics in by_class.items() if label not in model.untrained}
 
 
-def _find_base_model(state: StateFolder, model: Model) -> BaseModel | None:
+def _find_base_model(state: StateFolder, model: Model) -> BaseModelFolder | None:
     """Load the release's base model from the state folder; None if it is not there."""
     digest = model.session.get_modelmeta().custom_metadata_map.get("base", "")
     try:
-        return BaseModel.load(state.base(digest), digest=digest)
+        return BaseModelFolder.load(state.base(digest), digest=digest)
     except BaseModelError:
         return None
 

@@ -37,7 +37,7 @@ from agent.settings import PrivacySettings
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
 from agent.transport.disclosure_ledger import EntryKind, Ledger
-from datavector.artifacts.base_model import BaseModel, is_batchnorm_statistic
+from datavector.artifacts.base_model import BaseModelFolder, is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray
 from datavector.artifacts.vector import open_vector
 from datavector.backbones.factory import load_weights
@@ -112,7 +112,7 @@ class ReleaseEvaluator:
     max_per_day: int
     client: Client
     ledger: Ledger
-    base: BaseModel
+    base: BaseModelFolder
     vector: Path | None
     announced: Sequence[int]
     load_images: Callable[[str], DecodedImages]
@@ -371,12 +371,12 @@ def _round_up(number: int, step: int) -> int:
     return (number + step - 1) // step * step
 
 
-def send_report(client: Client, report: EvaluationReport, base: BaseModel) -> str:
+def send_report(client: Client, report: EvaluationReport, base: BaseModelFolder) -> str:
     """Upload a report, and return the text of the aggregator's reply."""
     return client.submit_evaluation(report, base).said  # a released name
 
 
-def read_projection(poll: PollReply, base: BaseModel) -> FloatArray:
+def read_projection(poll: PollReply, base: BaseModelFolder) -> FloatArray:
     """Decode the feature projection that the aggregator requests, shape (dimensions, features).
 
     Raises:
@@ -392,7 +392,7 @@ def read_projection(poll: PollReply, base: BaseModel) -> FloatArray:
     return np.frombuffer(poll.projection, dtype=FLOAT).reshape(-1, base.features or 1)
 
 
-def read_ood_detector(poll: PollReply, base: BaseModel) -> OodDetector | None:
+def read_ood_detector(poll: PollReply, base: BaseModelFolder) -> OodDetector | None:
     """Decode the release's out-of-distribution detector; None if it has none.
 
     Raises:
@@ -471,7 +471,7 @@ def compute_disclosable_statistics(
     return int(sample_mask.sum()), compute_row_statistics(design_matrix, row_labels, len(is_announced))
 
 
-def require_near_base(base: BaseModel, vector: Path, weights: Path, max_ratio: float) -> None:
+def require_near_base(base: BaseModelFolder, vector: Path, weights: Path, max_ratio: float) -> None:
     """Check that `weights` are not much farther (L2) from the base model than the hospital's own fine-tuned weights.
 
     This is a heuristic: known attacks that leak images need weights far from those that training produces. BatchNorm

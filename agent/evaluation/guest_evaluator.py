@@ -31,7 +31,7 @@ from agent.evaluation.evaluator import (
 from agent.transport.client import Client
 from agent.transport.disclosure_ledger import EntryKind, Ledger, noise_scales
 from agent.transport.privacy_budget import PrivacyBudget
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.backbones.factory import load_weights
 from datavector.data import DecodedImages
@@ -70,7 +70,7 @@ class GuestEvaluator:
     client: Client
     ledger: Ledger
     answers: Answers
-    base: BaseModel
+    base: BaseModelFolder
     load_images: Callable[[], DecodedImages]
     report_progress: Callable[[Callable[[int, int], None], int, int], None]
     device: torch.device
@@ -185,7 +185,7 @@ def compute_private_statistics(
     logits: FloatArray,
     images: DecodedImages,
     normalisation: ClippingFrame,
-    base: BaseModel,
+    base: BaseModelFolder,
     mu: float,
 ) -> NoisyStatistics:
     """Compute a guest's differentially private feature statistics.

@@ -20,7 +20,7 @@ from agent.training import preflight
 from agent.training.finetune import TrainingInputs, load_images
 from agent.training.image_choice import can_keep_roster, choose_images, keep_roster
 from agent.training.time_window import unknown_zone
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import DataError, TryAgain, Unreachable
 from datavector.inference.prevalence import Prevalence
 from datavector.utils.fs import write_json
@@ -33,7 +33,7 @@ FOREIGN_VECTOR = (
     "results are marked as possibly overlapping training. Restore its backup, and run one agent per certificate"
 )
 
-DataCheck = Callable[[Agent, BaseModel, PolicyInfo], tuple[TrainingInputs, str]]
+DataCheck = Callable[[Agent, BaseModelFolder, PolicyInfo], tuple[TrainingInputs, str]]
 
 
 def check_this_machine(settings: AgentSettings, report: preflight.CheckReporter) -> None:
@@ -70,7 +70,7 @@ def prepare(
     ledger = agent.state.ledger
     checks = preflight.Preflight(report)
 
-    def check_images(base: BaseModel, policy: PolicyInfo) -> tuple[TrainingInputs, str]:
+    def check_images(base: BaseModelFolder, policy: PolicyInfo) -> tuple[TrainingInputs, str]:
         if change := describe_changed_settings(settings, base.classes):
             checks.check("settings", lambda: change)
         inputs, summary = check_data(agent, base, policy)
@@ -102,14 +102,14 @@ def prepare(
     return inputs
 
 
-def preview_images(agent: Agent, base: BaseModel, policy: PolicyInfo) -> tuple[TrainingInputs, str]:
+def preview_images(agent: Agent, base: BaseModelFolder, policy: PolicyInfo) -> tuple[TrainingInputs, str]:
     """Check the images that an agent would work with, and leave the roster as it is."""
     review = ConsentGuard(agent.settings, base, agent.stop, policy.next_update.number).preview()
     choice = choose_images(agent.settings, base, policy, review)
     return choice.inputs, choice.summary
 
 
-def adopt_images(agent: Agent, base: BaseModel, policy: PolicyInfo, *, scans: bool) -> tuple[TrainingInputs, str]:
+def adopt_images(agent: Agent, base: BaseModelFolder, policy: PolicyInfo, *, scans: bool) -> tuple[TrainingInputs, str]:
     """Act on exclusions, choose the images to work with, and put them on the roster.
 
     Args:

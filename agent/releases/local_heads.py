@@ -12,7 +12,7 @@ from torch import nn
 
 from agent.data.last_result import cached_array
 from agent.state_folder import StateFolder
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages
 from datavector.errors import ReleaseError
@@ -47,7 +47,7 @@ class LocalHeads:
     """The local heads in a state folder, and the last backbone's features, which its later releases use again."""
 
     state: StateFolder
-    base: BaseModel
+    base: BaseModelFolder
 
     def fit(
         self, version: str, network: nn.Module, training: DecodedImages, run_network: Callable[[], ModelOutputs]

@@ -6,13 +6,13 @@ import shutil
 
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
-from datavector.artifacts.base_model import DIGEST_PATTERN, DISTRIBUTED_FILES, BaseModel
+from datavector.artifacts.base_model import DIGEST_PATTERN, DISTRIBUTED_FILES, BaseModelFolder
 from datavector.errors import BaseModelError, ProtocolError
 from datavector.utils.fs import fsync, locked
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 
 
-def load_or_fetch_base(state: StateFolder, client: Client, policy: PolicyInfo) -> tuple[BaseModel, str]:
+def load_or_fetch_base(state: StateFolder, client: Client, policy: PolicyInfo) -> tuple[BaseModelFolder, str]:
     """Load a policy's base model from the state folder, downloading it if needed. Its digest is always verified.
 
     Args:
@@ -35,15 +35,15 @@ def load_or_fetch_base(state: StateFolder, client: Client, policy: PolicyInfo) -
     folder.parent.mkdir(exist_ok=True)
     with locked(folder.with_suffix(".lock")):  # `--preflight` may download while an agent is running
         try:
-            return BaseModel.load(folder, digest=digest), "cached"
+            return BaseModelFolder.load(folder, digest=digest), "cached"
         except BaseModelError as error:
             source = f"fetched again, as {error.message}" if folder.is_dir() else "fetched"
         partial = folder.with_suffix(".partial")
         for file in policy.base_files:
             client.fetch(file, partial / file.name, base_digest=digest)
         # Verify the download before it replaces the cached folder.
-        BaseModel.load(partial, digest=digest)
+        BaseModelFolder.load(partial, digest=digest)
         shutil.rmtree(folder, ignore_errors=True)
         partial.rename(folder)
         fsync(folder.parent)
-        return BaseModel.load(folder, digest=digest), source
+        return BaseModelFolder.load(folder, digest=digest), source

@@ -26,7 +26,7 @@ from agent.state_folder import read_stored
 from agent.training.time_window import StopOrWindowEnd
 from agent.transport.disclosure_ledger import Ledger
 from agent.transport.upload import Delivery, upload
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.local_layers import write_vector_for_upload
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.vector import vector_sha256, write_vector
@@ -63,7 +63,7 @@ class TrainingInputs:
     """
 
     policy: PolicyInfo
-    base: BaseModel
+    base: BaseModelFolder
     images: ImageDataset
     has_waiting_images: bool = False
     can_train: bool = True
@@ -230,7 +230,7 @@ def fine_tune(
     return training_images, sha256
 
 
-def _write_vector(path: Path, base: BaseModel, tuned: Mapping[str, FloatArray], ledger: Ledger) -> str:
+def _write_vector(path: Path, base: BaseModelFolder, tuned: Mapping[str, FloatArray], ledger: Ledger) -> str:
     """Write the vector to upload, and return its SHA-256. One that an older agent has sent whole stays whole.
 
     Without its local layers it would count as a new vector, and complete a cohort although it adds nothing. The
@@ -268,7 +268,7 @@ def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:
 # --- The images -----------------------------------------------------------------------------------------------
 
 
-def disclosable_counts(training: DecodedImages, base: BaseModel, min_patients: int) -> tuple[int, list[int]]:
+def disclosable_counts(training: DecodedImages, base: BaseModelFolder, min_patients: int) -> tuple[int, list[int]]:
     """Count the training images for the announcement, in total and per class, suppressing small counts.
 
     A class with fewer than `min_patients` patients is reported as 0. If there is only one such class, the total omits
@@ -289,7 +289,7 @@ def disclosable_counts(training: DecodedImages, base: BaseModel, min_patients: i
     return int(total), reported
 
 
-def without_suppressed_labels(training: DecodedImages, base: BaseModel, min_patients: int) -> DecodedImages:
+def without_suppressed_labels(training: DecodedImages, base: BaseModelFolder, min_patients: int) -> DecodedImages:
     """Mark the labels of classes with fewer than `min_patients` patients as unknown, so that they shape no vector."""
     labels = training.labels.numpy()
     patients = PatientIndex.from_labels(labels, [record.group for record in training.records])
@@ -298,7 +298,7 @@ def without_suppressed_labels(training: DecodedImages, base: BaseModel, min_pati
 
 
 def _log_suppressed_classes(
-    base: BaseModel, training: DecodedImages, labelled: DecodedImages, min_patients: int
+    base: BaseModelFolder, training: DecodedImages, labelled: DecodedImages, min_patients: int
 ) -> None:
     """Warn of suppressed classes that have enough images to train on. The data check names the others."""
     counts, remaining = (count_labels(images.labels.numpy(), len(base.classes)) for images in (training, labelled))
@@ -355,7 +355,7 @@ def _find_unread(images: ImageDataset, decoded: Sequence[DecodedImages]) -> set[
     return {pixels for record in affected for pixels in record.pixels} - read
 
 
-def _log_dataset_problems(agent: Agent, base: BaseModel, datasets: Sequence[DecodedImages]) -> None:
+def _log_dataset_problems(agent: Agent, base: BaseModelFolder, datasets: Sequence[DecodedImages]) -> None:
     """Log what `datavector check` would report about the decoded images. None of it stops the training."""
     max_corrupt = agent.settings.require_data().max_corrupt
     with progress("comparing images") as on_progress:

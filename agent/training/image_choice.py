@@ -15,7 +15,7 @@ from agent.data.training_history import TrainingHistory, delivered_vectors, has_
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder, read_stored
 from agent.training.finetune import TrainingInputs
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import ImageDataset, WarningNote
 from datavector.errors import DiskFull
 from datavector.training.disk_usage import (
@@ -45,7 +45,7 @@ class ImageChoice(NamedTuple):
     new_roster: ImageDataset | None = None
 
 
-def choose_images(settings: AgentSettings, base: BaseModel, policy: PolicyInfo, review: Review) -> ImageChoice:
+def choose_images(settings: AgentSettings, base: BaseModelFolder, policy: PolicyInfo, review: Review) -> ImageChoice:
     """Choose the images, and check that they match the base model, and fit into the state folder once decoded."""
     if not can_keep_roster(settings, base, policy, review):
         return take_current_images(settings, base, policy, review)
@@ -64,7 +64,7 @@ def calls_for_new_vector(review: Review, update: NextUpdate) -> bool:
     return bool(review.added or review.is_edited or review.loss(review.remaining) or has_outdated_vector)
 
 
-def can_keep_roster(settings: AgentSettings, base: BaseModel, policy: PolicyInfo, review: Review) -> bool:
+def can_keep_roster(settings: AgentSettings, base: BaseModelFolder, policy: PolicyInfo, review: Review) -> bool:
     """Whether the roster has a training, or a vector, that is still of use."""
     roster = review.roster
     state = StateFolder(settings.state)
@@ -82,7 +82,7 @@ def can_keep_roster(settings: AgentSettings, base: BaseModel, policy: PolicyInfo
             return _is_current_vector(state, base, policy, vector) and _aggregator_has_vector(state, policy)
 
 
-def _is_current_vector(state: StateFolder, base: BaseModel, policy: PolicyInfo, sha256: str) -> bool:
+def _is_current_vector(state: StateFolder, base: BaseModelFolder, policy: PolicyInfo, sha256: str) -> bool:
     is_withdrawn = (base.digest, sha256) in state.ledger.vectors(withdrawn=True)
     return state.vector.is_file() and not (is_withdrawn or has_foreign_vector(state, policy))
 
@@ -96,7 +96,7 @@ def _aggregator_has_vector(state: StateFolder, policy: PolicyInfo) -> bool:
 
 
 def keep_roster(
-    settings: AgentSettings, base: BaseModel, policy: PolicyInfo, review: Review, *, until: str
+    settings: AgentSettings, base: BaseModelFolder, policy: PolicyInfo, review: Review, *, until: str
 ) -> ImageChoice:
     """Go on with the roster's remaining images, in their splits. `until` says what new images are left for."""
     images = review.remaining
@@ -105,7 +105,9 @@ def keep_roster(
     return ImageChoice(TrainingInputs(policy, base, images, has_waiting_images=is_waiting), summary)
 
 
-def take_current_images(settings: AgentSettings, base: BaseModel, policy: PolicyInfo, review: Review) -> ImageChoice:
+def take_current_images(
+    settings: AgentSettings, base: BaseModelFolder, policy: PolicyInfo, review: Review
+) -> ImageChoice:
     """Split the current images anew. While new ones must wait, take only those of the last vector, if all are left."""
     state = StateFolder(settings.state)
     history = review.history
@@ -135,12 +137,12 @@ def _describe_update(update: NextUpdate) -> str:
     )
 
 
-def _describe_waiting(count: int, base: BaseModel, until: str) -> str:
+def _describe_waiting(count: int, base: BaseModelFolder, until: str) -> str:
     return f" Left for {until}: {format_count(count, f'new {base.classes.unit}')}." if count else ""
 
 
 def _split_and_check(
-    settings: AgentSettings, base: BaseModel, policy: PolicyInfo, listed: ImageDataset
+    settings: AgentSettings, base: BaseModelFolder, policy: PolicyInfo, listed: ImageDataset
 ) -> tuple[ImageDataset, str]:
     """Return the images with their splits, and a summary. Before the first training, record the test fraction."""
     data = settings.require_data()
@@ -172,7 +174,7 @@ def _split_and_check(
     return images, _with_notes(f"{format_count(len(images), unit)}: too few to train on.", images)
 
 
-def _check_for_training(settings: AgentSettings, base: BaseModel, images: ImageDataset) -> str:
+def _check_for_training(settings: AgentSettings, base: BaseModelFolder, images: ImageDataset) -> str:
     summary = images.summary().raise_for_faults()
     cache_bytes = _training_cache_bytes(settings, base, len(images.image_refs))
     _require_disk_space(StateFolder(settings.state), base, images, cache_bytes)
@@ -184,7 +186,7 @@ def _with_notes(text: str, images: ImageDataset) -> str:
     return " ".join((text, *(note for note in images.notes if not isinstance(note, WarningNote))))
 
 
-def _training_cache_bytes(settings: AgentSettings, base: BaseModel, image_count: int) -> int:
+def _training_cache_bytes(settings: AgentSettings, base: BaseModelFolder, image_count: int) -> int:
     """Estimate the further disk space for cached activations, and for the inputs that training processes share."""
     from datavector.training.device import choose_device, count_processes  # imports torch, which takes seconds
 
@@ -199,14 +201,14 @@ def _training_cache_bytes(settings: AgentSettings, base: BaseModel, image_count:
     return size
 
 
-def _require_disk_space(state: StateFolder, base: BaseModel, images: ImageDataset, extra_bytes: int = 0) -> None:
+def _require_disk_space(state: StateFolder, base: BaseModelFolder, images: ImageDataset, extra_bytes: int = 0) -> None:
     """Raise DiskFull unless the state folder has space for the decoded images plus `extra_bytes`."""
     needed, freed = images.cache_requirements(base.input, state.images)
     if shutil.disk_usage(state.root).free + freed < needed + extra_bytes:
         raise DiskFull(state.root, needed=needed + extra_bytes)
 
 
-def _require_no_data_loss(state: StateFolder, base: BaseModel, policy: PolicyInfo, images: ImageDataset) -> None:
+def _require_no_data_loss(state: StateFolder, base: BaseModelFolder, policy: PolicyInfo, images: ImageDataset) -> None:
     """Raise DataError if a class, or over a fifth of the images, is gone since the last vector was trained.
 
     A vector from the remaining images would replace the better one, which the aggregator then erases permanently. There

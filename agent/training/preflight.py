@@ -21,7 +21,7 @@ from agent.transport.client import Client
 from agent.transport.connection import require_hospital
 from agent.transport.disclosure_ledger import EntryKind, Ledger
 from agent.transport.privacy_budget import PrivacyBudget, last_guest_decision, spent_mu
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.local_layers import describe_head_disclosure
 from datavector.errors import (
     BaseModelError,
@@ -308,7 +308,7 @@ def check_aggregator(settings: AgentSettings, client: Client) -> tuple[PolicyInf
     return policy, f"{client.address}, policy {policy.name}: {policy.waiting_for}"
 
 
-def check_base_model(settings: AgentSettings, client: Client, policy: PolicyInfo) -> tuple[BaseModel, str]:
+def check_base_model(settings: AgentSettings, client: Client, policy: PolicyInfo) -> tuple[BaseModelFolder, str]:
     """Load the policy's base model, downloading it if needed, and describe it."""
     base, source = load_or_fetch_base(StateFolder(settings.state), client, policy)
     if base.timm is not None:

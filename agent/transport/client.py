@@ -21,7 +21,7 @@ from google.protobuf.message import Message
 
 from agent.transport.connection import CertificateFiles, Connection, ConnectionOptions
 from agent.transport.disclosure_ledger import Disclosure, EntryKind, EntryState, Ledger
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import ArtifactError, NotFound, OtherVersion, ProtocolError
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import atomic_write, fsync, sha256_file, translate_disk_full
@@ -297,7 +297,7 @@ class Client(Connection):
             remedy="ask the aggregator to upgrade; a withdrawal itself works there, too",
         )
 
-    def submit_evaluation(self, report: EvaluationReport, base: BaseModel) -> EvaluationReceipt:
+    def submit_evaluation(self, report: EvaluationReport, base: BaseModelFolder) -> EvaluationReceipt:
         """Send the report on a release: evaluation results, or the reason for declining."""
         with self._sending(EntryKind.EVALUATION, report, base=base.digest, version=report.version) as sending:
             return self.with_retries(lambda: self.unary(SUBMIT_EVALUATION, report, EvaluationReceipt), sending)

@@ -26,7 +26,7 @@ from aggregator.store.private_statistics import GuestStore
 from aggregator.store.restore_hold import HOLD_DURATION, RestoreState
 from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.updates import UpdateRecords
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.release.lineage import has_thresholds, left_out_results, lowest_thresholds
 
 
@@ -208,6 +208,6 @@ def _read_policy_state(
     )
 
 
-def _bytes_for_next_version(base: BaseModel) -> int:
+def _bytes_for_next_version(base: BaseModelFolder) -> int:
     """Return the disk space for one more vector, the merged weights, and a release with the full model."""
     return 2 * base.vector_layout.size + base.layout.size

@@ -20,7 +20,7 @@ from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion, VersionInput
 from aggregator.store.files import Store
 from aggregator.store.private_statistics import GuestStore
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.local_layers import unmerged_layers
 from datavector.artifacts.weights_files import replace_tensors
 from datavector.errors import ArtifactError
@@ -51,7 +51,7 @@ class VersionBuilder:
 
     store: Store
     version: ModelVersion
-    base: BaseModel
+    base: BaseModelFolder
     vectors: Mapping[str, MergeInput]
 
     @classmethod

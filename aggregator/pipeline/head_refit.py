@@ -1,7 +1,7 @@
 """Refits the linear head of a merged model in closed form, in two stages.
 
 1. The *provisional* head is fitted on the reference set, shrunk towards the *merged head*, which results from merging
-   the vectors. If hospitals keep their heads (`BaseModel.keeps_heads_local`), it is shrunk towards zero.
+   the vectors. If hospitals keep their heads (`BaseModelFolder.keeps_heads_local`), it is shrunk towards zero.
 2. The *final* head is fitted on the feature statistics that hospitals upload when they evaluate the model, shrunk
    towards the provisional head. Hospitals compute these statistics in a low-dimensional *projection* of the features.
 """
@@ -23,7 +23,7 @@ from aggregator.pipeline.screening import StatisticsRule, find_contradicting_hos
 from aggregator.pipeline.swapped_classes import find_swapped_classes
 from aggregator.pipeline.untrained_classes import find_untrained, suppress
 from aggregator.resources.version import HeadReport
-from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import Recipe
 from datavector.artifacts.vector import open_vector
@@ -99,7 +99,7 @@ class FinalHead(NamedTuple):
 
 
 def fit_head(
-    base: BaseModel,
+    base: BaseModelFolder,
     weights: Path,
     vectors: Sequence[Path],
     image_counts: Sequence[int],
@@ -170,7 +170,7 @@ def fit_head(
 
 
 def _has_examples(
-    base: BaseModel, rare_classes: Collection[int], statistics: Sequence[FeatureStatistics]
+    base: BaseModelFolder, rare_classes: Collection[int], statistics: Sequence[FeatureStatistics]
 ) -> NDArray[np.bool_]:
     """Return for each class whether it is in the reference set, in the uploaded heads or in the statistics."""
     reference_counts = base.reference_summary.get("images", {})
@@ -214,7 +214,7 @@ class MergedModel:
     rule: StatisticsRule = StatisticsRule.HARM
 
     @classmethod
-    def load(cls, base: BaseModel, weights: Path) -> MergedModel:
+    def load(cls, base: BaseModelFolder, weights: Path) -> MergedModel:
         with base.open_weights(weights) as file:
             head = LinearHead.read(file, base)
         if base.keeps_heads_local:  # Older agents upload theirs all the same, and these must not reach a release.
@@ -408,7 +408,7 @@ class MergedModel:
         return average_with_discriminant(prior.refit(balanced, penalty=penalty), balanced)
 
 
-def evaluate_merged(base: BaseModel, weights: Path) -> EvaluationResults:
+def evaluate_merged(base: BaseModelFolder, weights: Path) -> EvaluationResults:
     """Evaluate merged weights, with a provisional head, for screening. There must be a reference set."""
     merged = MergedModel.load(base, weights)
     assert merged.reference  # noqa: S101
@@ -417,14 +417,14 @@ def evaluate_merged(base: BaseModel, weights: Path) -> EvaluationResults:
     return merged.reference.for_screening(base.recipe).evaluate(head)
 
 
-def evaluate_start_model(base: BaseModel) -> EvaluationResults:
+def evaluate_start_model(base: BaseModelFolder) -> EvaluationResults:
     """Evaluate the model that training started from, for screening. There must be a reference set."""
     weights = base.start or base.path / BASE_WEIGHTS_FILE
     with base.open_weights(weights) as file:
         return embed_for_screening(base, weights).evaluate(LinearHead.read(file, base))
 
 
-def hospital_heads(base: BaseModel, vectors: Sequence[Path]) -> list[LinearHead]:
+def hospital_heads(base: BaseModelFolder, vectors: Sequence[Path]) -> list[LinearHead]:
     """Return the base model's head plus each vector's head delta, even for vectors retrained from a merged model."""
     with base.open() as file:
         base_head = LinearHead.read(file, base)

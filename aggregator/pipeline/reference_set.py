@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from datavector.artifacts.base_model import REFERENCE_ACTIVATIONS_FILE, BaseModel
+from datavector.artifacts.base_model import REFERENCE_ACTIVATIONS_FILE, BaseModelFolder
 from datavector.artifacts.reference_images import ReferenceImages, load_reference
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import Recipe
@@ -42,7 +42,7 @@ class ReferenceSplit:
     classes: Classes
 
     @classmethod
-    def embed(cls, base: BaseModel, weights: Path, reference: ReferenceImages) -> ReferenceSplit:
+    def embed(cls, base: BaseModelFolder, weights: Path, reference: ReferenceImages) -> ReferenceSplit:
         """Run a backbone on reference images. If the base model caches activations, these must be all of them."""
         features = extract_features(base, weights, _backbone_inputs(base, reference))
         return cls(features, reference.labels, reference.sizes, base.classes)
@@ -101,7 +101,7 @@ class ReferenceSet(NamedTuple):
     held_out: ReferenceSplit
 
     @classmethod
-    def load(cls, base: BaseModel, weights: Path) -> ReferenceSet | None:
+    def load(cls, base: BaseModelFolder, weights: Path) -> ReferenceSet | None:
         """Embed the base model's reference images with merged `weights`. Return None if there are none."""
         reference = load_reference(base)
         if reference is None:
@@ -118,7 +118,7 @@ class ReferenceSet(NamedTuple):
         return self.held_out if recipe.mode.is_full_fine_tuning else self.full
 
 
-def embed_for_screening(base: BaseModel, weights: Path) -> ReferenceSplit:
+def embed_for_screening(base: BaseModelFolder, weights: Path) -> ReferenceSplit:
     """Embed only the samples of `ReferenceSet.for_screening`. There must be a reference set."""
     reference = load_reference(base)
     assert reference  # noqa: S101
@@ -127,7 +127,7 @@ def embed_for_screening(base: BaseModel, weights: Path) -> ReferenceSplit:
     return ReferenceSplit.embed(base, weights, reference)
 
 
-def _backbone_inputs(base: BaseModel, reference: ReferenceImages) -> BackboneInput:
+def _backbone_inputs(base: BaseModelFolder, reference: ReferenceImages) -> BackboneInput:
     """Return the input of the trainable layers: the images, or the frozen layers' output, which is cached on disk."""
     if not base.caches_activations:
         return reference.images

@@ -13,7 +13,7 @@ from aggregator.receiver.resource_view import ResourceView
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
 from aggregator.store.result_withdrawals import ALL_VERSIONS, ResultWithdrawals
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.evaluation.contradictions import find_contradicted_classes
 from datavector.evaluation.patient_counts import PatientEvaluation
@@ -92,7 +92,7 @@ class Evaluations:
         projection = self._store.load_projection(version.spec.backbone_id)
         return projection if projection is not None and len(projection) else None
 
-    def complete(self, hospital: str, version: ModelVersion, base: BaseModel, report: EvaluationReport) -> str:
+    def complete(self, hospital: str, version: ModelVersion, base: BaseModelFolder, report: EvaluationReport) -> str:
         """Store a hospital's evaluation results and feature statistics.
 
         An agent can safely retry after a lost reply: only results that are left out are replaced, by ones that are not.
@@ -136,7 +136,7 @@ class Evaluations:
             return remaining < set(contradicted) if evaluation.counts.is_multilabel else not remaining
         return hospital not in self._store.evaluators(version.name)
 
-    def _max_announced_counts(self, hospital: str, base: BaseModel) -> list[int]:
+    def _max_announced_counts(self, hospital: str, base: BaseModelFolder) -> list[int]:
         """Return, per class, the largest training image count among the hospital's vectors of this base model."""
         counts_per_vector = [
             vector.spec.class_counts

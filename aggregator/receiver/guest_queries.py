@@ -16,7 +16,7 @@ from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
 from aggregator.store.private_statistics import DpQuery, GuestStore
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import AlreadyWithdrawn, NotReady
 from datavector.head.linear import one_vs_rest_classes
 from datavector.wire import guest_statistics as wire
@@ -72,7 +72,7 @@ class GuestQueries:
         return [exchange_pb2.Look(**query._asdict()) for query in self._guest_store.queries(hospital)]
 
     def complete(
-        self, hospital: str, version: ModelVersion, base: BaseModel, report: EvaluationReport, sha256: str
+        self, hospital: str, version: ModelVersion, base: BaseModelFolder, report: EvaluationReport, sha256: str
     ) -> str:
         """Store a guest's noisy feature statistics. Sending the same report again changes nothing.
 

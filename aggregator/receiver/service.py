@@ -54,7 +54,7 @@ from aggregator.store.inbox import VIEW_FILE
 from aggregator.store.restore_hold import RestoreHold, RestoreState
 from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.updates import AgentStatus, UpdateRecords
-from datavector.artifacts.base_model import DIGEST_PATTERN, DISTRIBUTED_FILES, BaseModel
+from datavector.artifacts.base_model import DIGEST_PATTERN, DISTRIBUTED_FILES, BaseModelFolder
 from datavector.errors import (
     BaseModelError,
     DataVectorError,
@@ -140,7 +140,7 @@ class Receiver:
         self._gate = CallGate(settings, self.metrics, self._record_call)
         self._credentials: ReloadingCredentials | None = None
         self._expiry_dates = dict(CertificateExpiry.read(store.root).dates)
-        self._bases: dict[str, BaseModel] = {}  # by digest
+        self._bases: dict[str, BaseModelFolder] = {}  # by digest
         self._uploads = Uploads(store, self.resources, self.metrics, wake, settings.limits)
         self._evaluations = Evaluations(store, self.resources, self.metrics, wake)
         self._guest_queries = GuestQueries(store, self.resources, self.metrics, wake)
@@ -652,7 +652,7 @@ class Receiver:
 
     # --- Base models
 
-    async def _require_base(self, digest: str) -> BaseModel:
+    async def _require_base(self, digest: str) -> BaseModelFolder:
         """Return the base model with this digest. Verification is slow, so the result is cached."""
         if (
             digest not in self._bases
@@ -666,7 +666,7 @@ class Receiver:
             )
         return self._bases[digest]
 
-    async def _policy_base(self, policy: MergePolicy) -> BaseModel | None:
+    async def _policy_base(self, policy: MergePolicy) -> BaseModelFolder | None:
         """Return a policy's base model, or None if it is missing, ambiguous or damaged."""
         reference = policy.spec.base_model_ref
         cached = find_bases(self._bases.values(), reference)
@@ -749,7 +749,7 @@ def _describe_last_vector(hospital: str, state: PolicyState) -> VectorInfo | Non
     return None
 
 
-def _base_files(base: BaseModel) -> dict[str, Path]:
+def _base_files(base: BaseModelFolder) -> dict[str, Path]:
     """Return the files of a base model that hospitals may download, by name."""
     return {name: base.path / name for name in DISTRIBUTED_FILES}
 

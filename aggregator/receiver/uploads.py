@@ -44,7 +44,7 @@ from aggregator.resources.vector import (
 from aggregator.resources.version import ModelVersion
 from aggregator.settings import Limits
 from aggregator.store.files import PARTIAL_FILE, PENDING_RECORD_FILE, Store
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import Layout
 from datavector.artifacts.vector import VectorScanner, vector_name
 from datavector.errors import (
@@ -72,7 +72,7 @@ MAX_VECTORS_PER_DAY = 100  # per hospital, because every vector's resource is re
 
 
 def parse_announcement(
-    hospital: str, base: BaseModel, info: VectorInfo, start_version: ModelVersion | None = None
+    hospital: str, base: BaseModelFolder, info: VectorInfo, start_version: ModelVersion | None = None
 ) -> DataVector:
     """Validate a hospital's announcement of a vector against the base model, and return the vector's resource.
 
@@ -108,7 +108,7 @@ def parse_announcement(
     )
 
 
-def _is_valid_announcement(info: VectorInfo, base: BaseModel, start_version: ModelVersion | None) -> bool:
+def _is_valid_announcement(info: VectorInfo, base: BaseModelFolder, start_version: ModelVersion | None) -> bool:
     if not SHA256_PATTERN.fullmatch(info.sha256):
         return False
     if not (1 <= info.sequence <= MAX_SEQUENCE and 1 <= info.sample_count <= MAX_SAMPLE_COUNT):

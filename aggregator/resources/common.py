@@ -12,8 +12,7 @@ from datetime import UTC, datetime, timedelta
 from types import MappingProxyType
 from typing import Annotated, Any, ClassVar, Literal, Self, get_args
 
-from pydantic import BaseModel as Schema  # in this project, BaseModel is the pretrained classifier
-from pydantic import ConfigDict, Field, StringConstraints
+from pydantic import BaseModel, ConfigDict, Field, StringConstraints
 from pydantic.alias_generators import to_camel
 
 GROUP = "datavector.dev"
@@ -28,7 +27,7 @@ Name = Annotated[str, StringConstraints(pattern=r"^[a-z0-9]([a-z0-9.-]{0,61}[a-z
 Digest = Annotated[str, StringConstraints(pattern=r"^sha256:[0-9a-f]{64}$")]
 
 
-class FrozenModel(Schema):
+class FrozenModel(BaseModel):
     """An immutable pydantic model with camelCase JSON keys that rejects unknown fields."""
 
     model_config = ConfigDict(
@@ -114,13 +113,13 @@ class Resource(FrozenModel):
         return cls.model_validate(fields, extra=unknown, by_alias=True, by_name=False)
 
 
-def field_paths(model: type[Schema], prefix: str = "") -> Iterator[str]:
+def field_paths(model: type[BaseModel], prefix: str = "") -> Iterator[str]:
     """Yield the dotted JSON path of every field: `spec`, `spec.trigger`, `spec.trigger.minHospitals`, and so on."""
     for name, field in model.model_fields.items():
         path = f"{prefix}{field.alias or name}"
         yield path
         for nested in (field.annotation, *get_args(field.annotation)):  # get_args unwraps tuple[Toleration, ...]
-            if isinstance(nested, type) and issubclass(nested, Schema):
+            if isinstance(nested, type) and issubclass(nested, BaseModel):
                 yield from field_paths(nested, f"{path}.")
 
 

@@ -22,7 +22,7 @@ from datavector.apps.simulation.federation import Federation
 from datavector.apps.simulation.inputs.hospital import Hospital
 from datavector.apps.simulation.inputs.partition import Partition
 from datavector.apps.simulation.options import PolicyOptions, load_agent_settings
-from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel
+from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModelFolder
 from datavector.artifacts.local_layers import local_layers_path
 from datavector.backbones.dinov2 import CPU_INPUT_PIXELS, DINOV2_CONFIGS
 from datavector.backbones.factory import DEFAULT
@@ -137,7 +137,7 @@ def _parse_run(text: str) -> tuple[str, int]:
 
 
 def create_federation(
-    folder: Path, base: BaseModel, hospitals: Mapping[str, Hospital], test: DecodedImages, settings: AgentSettings
+    folder: Path, base: BaseModelFolder, hospitals: Mapping[str, Hospital], test: DecodedImages, settings: AgentSettings
 ) -> Federation:
     evaluator = Evaluator(base, test, folder / "features", choose_device(settings.training.device))
     return Federation(folder, base, hospitals, settings, POLICY.for_base(base), evaluator)
@@ -176,7 +176,7 @@ def without_evaluations(federation: Federation) -> Federation:
     return replace(federation, settings=federation.settings.model_copy(update={"evaluation": evaluation}))
 
 
-def _base_model(folder: Path, partition: Partition, seed: int, options: TrainingOptions) -> BaseModel:
+def _base_model(folder: Path, partition: Partition, seed: int, options: TrainingOptions) -> BaseModelFolder:
     if not (folder / "base" / BASE_GRAPH_FILE).is_file():
         folder.mkdir(parents=True, exist_ok=True)
         images = folder / "aggregator.csv"
@@ -191,4 +191,4 @@ def _base_model(folder: Path, partition: Partition, seed: int, options: Training
             epochs=options.base_epochs,
             **options.sized_network,
         )
-    return BaseModel.load(folder / "base")
+    return BaseModelFolder.load(folder / "base")

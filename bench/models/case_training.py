@@ -26,7 +26,7 @@ from bench.common.resources import resident_mib
 from bench.common.tables import print_table
 from bench.models.studies import SLICES, draw_volume
 from datavector.apps.simulation.report.bootstrap import auroc
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.dinov2 import CPU_INPUT_PIXELS
 from datavector.backbones.factory import build_model, load_weights
 from datavector.base_creation.create_base import create_base
@@ -72,7 +72,7 @@ def measure_cost(case_size: int, folder: Path) -> None:
     print_table("Images per case", ("Images per step", "CPU seconds", "Peak memory, MiB"), {str(case_size): cells})
 
 
-def draw_stacks(count: int, seed: int, base: BaseModel) -> DecodedImages:
+def draw_stacks(count: int, seed: int, base: BaseModelFolder) -> DecodedImages:
     stacks = []
     for number in range(count):
         random = np.random.default_rng([seed, number])

@@ -30,7 +30,7 @@ from bench.models.recorded_personalised import FINAL_MODEL
 from bench.safeguards.ood_margin import sample_images
 from datavector.apps.simulation.report.personalised import with_pooled_thresholds
 from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages, ImageDataset, ManifestOptions
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, softmax
@@ -64,7 +64,7 @@ def main() -> None:
 
 def fit_models(simulation: Path) -> Iterator[Hospital]:
     work = simulation / "work"
-    base = BaseModel.load(work / "base")
+    base = BaseModelFolder.load(work / "base")
     for vector in sorted(work.glob("vectors/*.0.safetensors")):
         name = vector.name.partition(".")[0]
         manifest = work / "hospitals" / f"{name}.csv"

@@ -22,7 +22,7 @@ from datavector.apps.simulation.federation import Federation, Generation
 from datavector.apps.simulation.inputs.deal import patient_id
 from datavector.apps.simulation.report.bootstrap import METRICS, Bootstrap, bootstrap
 from datavector.apps.simulation.report.results import format_difference, format_estimate
-from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import Mode
 from datavector.head.linear import LinearHead
@@ -44,7 +44,7 @@ class OtherHeadFederation(Federation):
     def train(
         self, name: str, previous: Generation | None = None, on_step: ProgressCallback = lambda _done, _all: None
     ) -> Path:
-        def solve(base: BaseModel, features: FloatArray, probe: Probe) -> dict[str, FloatArray]:
+        def solve(base: BaseModelFolder, features: FloatArray, probe: Probe) -> dict[str, FloatArray]:
             with base.open_weights(base.start or base.path / BASE_WEIGHTS_FILE) as file:
                 head = self.initial_head(LinearHead.read(file, base), features, probe)
             return {key: np.float32(base.recipe.head_scale) * tensor for key, tensor in head.tensors(base).items()}

@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.timm_spec import TIMM_PREFIX, ModelArguments
 from datavector.artifacts.vector import write_vector
 from datavector.backbones.factory import build_model, load_weights
@@ -71,7 +71,7 @@ def synthetic_images(seed: int, size: int) -> DecodedImages:
     return DecodedImages(pixels, labels, records, ())
 
 
-def train_vector(base: BaseModel, seed: int, folder: Path) -> MergeInput:
+def train_vector(base: BaseModelFolder, seed: int, folder: Path) -> MergeInput:
     result = train(base, synthetic_images(seed, base.input.size), None, SETTINGS, folder)
     write_vector(folder / "vector", base, result.tensors(base))
     return MergeInput(folder / "vector")

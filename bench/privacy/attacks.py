@@ -49,7 +49,7 @@ from bench.privacy.pool_attack import HeadAttack, match_statistics, output_span
 from datavector.apps.simulation.experiment import Experiment
 from datavector.apps.simulation.federation import Federation
 from datavector.apps.simulation.inputs.deal import patient_id
-from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray, write_tensors
 from datavector.artifacts.training_recipe import INITIAL_HEAD_DIMENSIONS, Mode
 from datavector.artifacts.vector import open_vector
@@ -312,12 +312,12 @@ def _with_other_seed(federation: Federation) -> Federation:
     return replace(federation, folder=federation.folder / "variants" / "retrained", settings=settings)
 
 
-def _read_head(base: BaseModel, weights: Path) -> LinearHead:
+def _read_head(base: BaseModelFolder, weights: Path) -> LinearHead:
     with base.open_weights(weights) as file:
         return LinearHead.read(file, base)
 
 
-def _statistics(sample: Sample, base: BaseModel) -> FeatureStatistics:
+def _statistics(sample: Sample, base: BaseModelFolder) -> FeatureStatistics:
     return compute_feature_statistics(sample.features, sample.labels, len(base.classes))
 
 
@@ -335,7 +335,7 @@ def _mahalanobis(sample: Sample, means: Array, covariance: Array) -> Array:
     return np.asarray((residuals @ np.linalg.pinv(covariance, hermitian=True) * residuals).sum(axis=1))
 
 
-def _fit_head(sample: Sample, base: BaseModel, penalty: float) -> LinearHead:
+def _fit_head(sample: Sample, base: BaseModelFolder, penalty: float) -> LinearHead:
     return LinearHead.zeros(base).refit(_statistics(sample, base), penalty=penalty)
 
 

@@ -17,7 +17,7 @@ import numpy as np
 
 from bench.common.cli import create_parser
 from bench.common.tables import print_table
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.base_creation.create_and_warm_start import create_and_warm_start
 from datavector.data import ImageDataset, ManifestOptions
@@ -63,7 +63,7 @@ def main() -> None:
     print_table("Updates", ("Mean", "Best combination", "Control", "If vectors were orthogonal"), rows)
 
 
-def train_vector(base: BaseModel, images: ImageDataset, seed: int) -> FloatArray:
+def train_vector(base: BaseModelFolder, images: ImageDataset, seed: int) -> FloatArray:
     """Return a sample of the change of the backbone's weights."""
     training, validation = (images.subset(split).decode(base.input) for split in ("train", "val"))
     with tempfile.TemporaryDirectory() as folder, base.open() as pretrained:

@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from bench.privacy.membership import Array, standardise
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.vector import open_vector
 from datavector.backbones.dinov2 import Dinov2
 from datavector.backbones.factory import build_model, preprocess
@@ -50,7 +50,9 @@ class GradientAttack:
         outsiders: images that are at no hospital, for the whitening.
     """
 
-    def __init__(self, base: BaseModel, vectors: Mapping[Path, float], head: Tensor, outsiders: DecodedImages) -> None:
+    def __init__(
+        self, base: BaseModelFolder, vectors: Mapping[Path, float], head: Tensor, outsiders: DecodedImages
+    ) -> None:
         torch.manual_seed(0)
         self.base = base
         self.model = cast(Dinov2, build_model(base).requires_grad_(False))
@@ -113,7 +115,7 @@ class GradientAttack:
         return tokens[torch.arange(len(tokens))[:, None, None], with_class_token].flatten(0, 1)
 
 
-def _read_changes(base: BaseModel, vectors: Mapping[Path, float]) -> dict[str, Tensor]:
+def _read_changes(base: BaseModelFolder, vectors: Mapping[Path, float]) -> dict[str, Tensor]:
     changes = {spec.name: torch.zeros(spec.shape) for spec in base.trainable_layout.tensors}
     for path, coefficient in vectors.items():
         with open_vector(path, base) as vector:

@@ -21,7 +21,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from bench.privacy.membership import Array, Sample
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.layer_scale import SCALED_LAYERS
 from datavector.artifacts.vector import open_vector
 from datavector.backbones.dinov2 import BLOCK_NAME, DINOV2_CONFIGS, FINAL_NORM
@@ -34,7 +34,7 @@ LEARNING_RATE = 0.2
 MOMENT_PENALTY = 1e-3  # keeps the multipliers of `match_statistics` finite
 
 
-def output_span(base: BaseModel, coefficients: Mapping[Path, float]) -> Tensor:
+def output_span(base: BaseModelFolder, coefficients: Mapping[Path, float]) -> Tensor:
     """Return a soft projector, shape (width, width), onto the outputs that a combination of vectors changes most."""
     projectors = []
     with ExitStack() as stack:

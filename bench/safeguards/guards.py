@@ -18,7 +18,7 @@ from bench.common.tables import print_table
 from bench.models.recipes import RECIPES, with_recipe
 from datavector.apps.simulation.experiment import Experiment
 from datavector.apps.simulation.federation import Federation, Generation
-from datavector.artifacts.base_model import BaseModel, is_batchnorm_statistic
+from datavector.artifacts.base_model import BaseModelFolder, is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.vector import open_vector, write_vector
 
@@ -84,12 +84,12 @@ def print_distances(federation: Federation, generations: list[Generation]) -> No
     print_table(heading, [f"Generation {generation.number}" for generation in generations], rows)
 
 
-def _distance_from_base(base: BaseModel, weights: Path) -> float:
+def _distance_from_base(base: BaseModelFolder, weights: Path) -> float:
     with base.open() as pretrained, base.open_weights(weights) as merged:
         return _norm(merged.read(name) - pretrained.read(name) for name in _backbone_tensors(base))
 
 
-def _backbone_tensors(base: BaseModel) -> list[str]:
+def _backbone_tensors(base: BaseModelFolder) -> list[str]:
     names = [spec.name for spec in base.trainable_layout.tensors]
     return [name for name in names if name not in base.head_tensors and not is_batchnorm_statistic(name)]
 

@@ -19,7 +19,7 @@ from bench.common.cli import create_parser
 from bench.common.predictions import predict_or_exit
 from bench.common.tables import print_table
 from datavector.apps.simulation.report.bootstrap import auroc
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.reference_images import load_reference
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import ManifestOptions
@@ -50,7 +50,7 @@ def main() -> None:
         rows[name] = [str(len(flags)), "no detector" if None in flags else str(flags.count(True))]
     print_table("Flagged as out-of-distribution", ("Images", "Flagged"), rows)
     if arguments.base and arguments.weights:
-        print_leak(BaseModel.load(arguments.base), arguments.weights)
+        print_leak(BaseModelFolder.load(arguments.base), arguments.weights)
 
 
 def read_test_images(manifest: Path) -> dict[str, list[Path]]:
@@ -61,7 +61,7 @@ def read_test_images(manifest: Path) -> dict[str, list[Path]]:
     return dict(by_hospital)
 
 
-def print_leak(base: BaseModel, weights: Path) -> None:
+def print_leak(base: BaseModelFolder, weights: Path) -> None:
     reference = load_reference(base)
     if reference is None:
         raise SystemExit(f"{base.path} has no reference set")

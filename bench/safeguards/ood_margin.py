@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from bench.common.cli import create_parser
 from bench.common.tables import print_table
-from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel, Input
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder, Input
 from datavector.data import ImageDataset, ImageRecord
 from datavector.labels import Classes
 from datavector.personalisation.detector import local_options
@@ -40,7 +40,7 @@ def main() -> None:
     parser.add_argument("base", type=Path)
     parser.add_argument("data", type=Path, nargs="+", help="at least two data sets' folders")
     arguments = parser.parse_args()
-    base = BaseModel.load(arguments.base)
+    base = BaseModelFolder.load(arguments.base)
     options = local_options(base)._replace(margin=1)
     features = []
     for folder in arguments.data:

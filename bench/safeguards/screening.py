@@ -26,7 +26,7 @@ from aggregator.pipeline.screening import StatisticsRule
 from bench.common.cli import create_parser
 from bench.common.tables import print_table
 from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import full_fine_tuning_recipe
 from datavector.backbones.factory import build_model
@@ -81,7 +81,7 @@ class Features:
 
 def compute_features(images: ImageDataset, size: int, simulation: Path | None) -> FloatArray:
     if simulation:
-        base = BaseModel.load(simulation / "work/base")
+        base = BaseModelFolder.load(simulation / "work/base")
         pixels = images.decode(base.input, max_corrupt=0).images
         return read_head_and_features(simulation / "release" / MODEL_FILE, base, pixels.numpy())[1]
     with tempfile.TemporaryDirectory() as folder:

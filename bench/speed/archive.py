@@ -26,7 +26,7 @@ from agent.state_folder import StateFolder
 from bench.common.cli import create_parser
 from bench.common.tables import print_table
 from datavector.apps.simulation.api import simulate
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.dinov2 import DINOV2_CONFIGS, Dinov2Config
 from datavector.base_creation.create_base import create_base
 from datavector.commands.main import command_line
@@ -68,7 +68,7 @@ def prepare_models(folder: Path, manifest: Path) -> None:
         weights="random",
         size=SIZE,
     )
-    base = BaseModel.load(folder / "work/base")
+    base = BaseModelFolder.load(folder / "work/base")
     shutil.copytree(base.path, StateFolder(folder / "state").base(base.digest))
     (folder / "agent.toml").write_text(f'state = "{folder / "state"}"', encoding="utf-8")
     create_base(folder / "frozen", classes=CLASSES, architecture=ARCHITECTURE, weights="random", size=SIZE, blocks=1)
@@ -79,7 +79,7 @@ def check(models: Path, manifest: Path) -> None:
 
 
 def train_epoch(base_name: str, models: Path, manifest: Path) -> None:
-    base = BaseModel.load(models / base_name)
+    base = BaseModelFolder.load(models / base_name)
     dataset = ImageDataset.read(manifest, ManifestOptions(classes=base.classes))
     images = dataset.decode(base.input, cache=manifest.with_name("cache"))
     train(base, images, None, TrainSettings(epochs=1, device="cpu"), manifest.parent / base_name)

@@ -32,7 +32,7 @@ from agent.state_folder import StateFolder
 from bench.common.cli import create_parser
 from bench.common.tables import print_table
 from bench.speed.archive import ARCHITECTURE, CLASSES, SHAPE, SIZE
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.base_creation.create_base import create_base
 from datavector.config import load_settings
@@ -61,7 +61,7 @@ class Hospital:
         flags = {**PLACEHOLDER_CONNECTION, "data.path": folder / "images", "state": folder / "state"}
         self.folder = folder
         self.state = StateFolder(folder / "state")
-        self.base = BaseModel.load(folder / "base")
+        self.base = BaseModelFolder.load(folder / "base")
         self.guard = guard.ConsentGuard(
             load_settings(AgentSettings, None, flags, prefix=PREFIX), self.base, threading.Event()
         )

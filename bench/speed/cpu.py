@@ -28,7 +28,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from bench.common.resources import Usage, measure_command
 from bench.common.tables import print_table
 from bench.speed.network import BATCH_SIZE, CLASSES, random_images
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.dinov2 import CPU_INPUT_PIXELS
 from datavector.backbones.factory import build_model
 from datavector.base_creation.create_base import create_base
@@ -67,7 +67,7 @@ def _copy_off_heap(tensor: torch.Tensor) -> torch.Tensor:
     return copy.copy_(tensor.detach())
 
 
-def measure_step(base: BaseModel, folder: Path) -> tuple[float, float]:
+def measure_step(base: BaseModelFolder, folder: Path) -> tuple[float, float]:
     """Return the median CPU seconds of a training step, and of its products, which are repeated after each step."""
     images = random_images(base.input.size, STEPS * BATCH_SIZE)
     dtype = training_dtype(CPU, base)

@@ -18,7 +18,7 @@ from torch.nn import functional
 
 from bench.common.resources import fastest_seconds
 from bench.speed.network import BATCH_SIZE, CLASSES, export_model, print_columns, random_images
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.vector import write_vector
 from datavector.backbones.factory import build_model, preprocess
 from datavector.base_creation.create_base import NetworkOptions, create_base
@@ -56,7 +56,7 @@ def main() -> None:
     print_columns("No GPU: the CPU" if device.type == "cpu" else gpus, columns)
 
 
-def measure_training(base: BaseModel, folder: Path, device: torch.device) -> dict[str, str]:
+def measure_training(base: BaseModelFolder, folder: Path, device: torch.device) -> dict[str, str]:
     images = random_images(base.input.size, CPU_IMAGES if device.type == "cpu" else GPU_IMAGES)
     frozen_rate = "none"
     if base.caches_activations:
@@ -80,7 +80,7 @@ def measure_training(base: BaseModel, folder: Path, device: torch.device) -> dic
     return cells
 
 
-def measure_merge(base: BaseModel, folder: Path) -> dict[str, str]:
+def measure_merge(base: BaseModelFolder, folder: Path) -> dict[str, str]:
     with base.open() as file:
         weights = {spec.name: file.read(spec.name) + 1 for spec in base.trainable_layout.tensors}
     write_vector(folder / "vector", base, weights)
@@ -89,7 +89,7 @@ def measure_merge(base: BaseModel, folder: Path) -> dict[str, str]:
     return {f"merging {MERGED_VECTORS} vectors on the CPU, s": f"{seconds:.2f}"}
 
 
-def measure_inference(base: BaseModel) -> dict[str, str]:
+def measure_inference(base: BaseModelFolder) -> dict[str, str]:
     model = export_model(base)
     runtime = Runtime(model)
     cells = {"the release": runtime.description}
@@ -102,14 +102,14 @@ def measure_inference(base: BaseModel) -> dict[str, str]:
 
 
 def training_rate(
-    base: BaseModel, images: DecodedImages, folder: Path, *, batch_size: int = BATCH_SIZE, processes: int = 1
+    base: BaseModelFolder, images: DecodedImages, folder: Path, *, batch_size: int = BATCH_SIZE, processes: int = 1
 ) -> float:
     """Images per second in the last epoch of a hospital's training."""
     settings = TrainSettings(epochs=2, batch_size=batch_size, processes=processes)
     return train(base, images, None, settings, folder).history[-1].images_per_second
 
 
-def plain_training_rate(base: BaseModel, images: DecodedImages, device: torch.device) -> float:
+def plain_training_rate(base: BaseModelFolder, images: DecodedImages, device: torch.device) -> float:
     """Images per second of a loop that only computes, with all images in the device's memory."""
     network = build_model(base).train()
     move_model(network, device)

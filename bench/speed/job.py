@@ -23,7 +23,7 @@ from bench.common.resources import Usage, measure_command
 from bench.common.runs import create_runs_parser, open_runs, without_evaluations
 from bench.common.tables import print_table
 from datavector.apps.simulation.federation import Federation
-from datavector.artifacts.base_model import BaseModel, is_batchnorm_statistic
+from datavector.artifacts.base_model import BaseModelFolder, is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FloatArray, write_tensors
 from datavector.artifacts.vector import open_vector
 
@@ -69,7 +69,7 @@ def measure(federation: Federation, folder: Path, count: int) -> Usage:
     return usages[0]
 
 
-def _write_noisy_copy(base: BaseModel, vector: Path, output: Path, seed: int) -> Path:
+def _write_noisy_copy(base: BaseModelFolder, vector: Path, output: Path, seed: int) -> Path:
     random = np.random.default_rng(seed)
 
     def add_noise(name: str, values: FloatArray) -> FloatArray:

@@ -21,7 +21,7 @@ import numpy as np
 from safetensors.numpy import load_file, save_file
 
 from bench.common.resources import Usage, measure_command, resident_mib
-from datavector.artifacts.base_model import BaseModel, Input, save_base
+from datavector.artifacts.base_model import BaseModelFolder, Input, save_base
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, write_tensors
 from datavector.merge import MergeInput, merge_vector_files, method_names
 
@@ -79,7 +79,7 @@ def small_shapes() -> Mapping[str, tuple[int, ...]]:
     return {"body.weight": (900, 1000)} | {f"layer_{index:02}.weight": (50, 100) for index in range(20)}
 
 
-def _compare_methods(base: BaseModel, vectors: list[Path]) -> None:
+def _compare_methods(base: BaseModelFolder, vectors: list[Path]) -> None:
     total_bytes = base.layout.size * (len(vectors) + 2)
     print(f"\n8 vectors of ViT-B/16's size: {total_bytes / 2**20:,.0f} MiB read and written; best of {REPEATS}")
     print(f"{'':18}{'wall s':>8}{'CPU s':>8}{'ratio':>8}{'peak RSS MiB':>14}   goal: mean and sum 1.5, RSS 128 MB")
@@ -91,7 +91,7 @@ def _compare_methods(base: BaseModel, vectors: list[Path]) -> None:
         print(f"{method:18}{wall:8.2f}{cpu:8.2f}{wall / baseline_seconds:8.2f}{rss:14.0f}", flush=True)
 
 
-def _compare_with_mergekit(folder: Path, base: BaseModel, vectors: list[Path]) -> None:
+def _compare_with_mergekit(folder: Path, base: BaseModelFolder, vectors: list[Path]) -> None:
     """Merge the same checkpoints with both tools, each as a whole process."""
     folder.mkdir()
     shutil.copy(base.path / "base.safetensors", folder / "base.safetensors")
@@ -167,7 +167,7 @@ def _compare_vector_counts(root: Path) -> None:
 
 def _write_base_and_vectors(
     root: Path, hospitals: int, shapes: Mapping[str, tuple[int, ...]]
-) -> tuple[BaseModel, list[Path]]:
+) -> tuple[BaseModelFolder, list[Path]]:
     random = np.random.default_rng(0)
     tensors: dict[str, FloatArray] = {
         name: random.standard_normal(shape, dtype=FLOAT) * np.float32(0.02) for name, shape in shapes.items()
@@ -198,7 +198,7 @@ def _measure_in_child(method: str, base: Path, *vectors: Path) -> Usage:
 
 def _merge_and_print_usage(method: str, base_path: Path, *vectors: Path) -> None:
     """The child's side of `_measure_in_child`."""
-    base = BaseModel.load(base_path)
+    base = BaseModelFolder.load(base_path)
     output = base.path / "output"
     inputs = [MergeInput(path, f"sha256:{path.stem:0>64}") for path in vectors]
     wall_start = time.perf_counter()
@@ -211,7 +211,7 @@ def _merge_and_print_usage(method: str, base_path: Path, *vectors: Path) -> None
     output.unlink()
 
 
-def _read_and_write(base: BaseModel, vectors: Sequence[Path], output: Path) -> None:
+def _read_and_write(base: BaseModelFolder, vectors: Sequence[Path], output: Path) -> None:
     """Read all vectors and the base model, and write and sync one file of that size. No merge can do less."""
     buffer = memoryview(bytearray(CHUNK_BYTES))
     for path in vectors:

@@ -20,7 +20,7 @@ from torch.nn import functional
 
 from bench.common.resources import fastest_seconds, resident_mib
 from bench.common.tables import print_table
-from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.backbones.factory import build_model, preprocess
 from datavector.base_creation.create_base import create_base
 from datavector.base_creation.trace_base_model import write_graph
@@ -67,7 +67,7 @@ def print_columns(heading: str, columns: Mapping[str, Mapping[str, str]]) -> Non
     print_table(heading, columns, {name: [column[name] for column in columns.values()] for name in names})
 
 
-def measure(base: BaseModel, folder: Path) -> dict[str, str]:
+def measure(base: BaseModelFolder, folder: Path) -> dict[str, str]:
     images = random_images(base.input.size, BATCH_SIZE)
     network = build_model(base)
     forward_seconds = fastest_seconds(lambda: run_inference(network, base, images.images)) / BATCH_SIZE
@@ -91,7 +91,7 @@ def measure(base: BaseModel, folder: Path) -> dict[str, str]:
     return cells
 
 
-def export_model(base: BaseModel) -> bytes:
+def export_model(base: BaseModelFolder) -> bytes:
     """Serialise the base model as ONNX, in the form of a release."""
     write_graph(base, build_model(base))
     return bytes(fill_graph(base, base.path / BASE_WEIGHTS_FILE).SerializeToString())
@@ -99,7 +99,7 @@ def export_model(base: BaseModel) -> bytes:
 
 def train_as_hospital(folder: str) -> None:
     """Train, and print a step's seconds per image, the total seconds, and this process's peak memory in GiB."""
-    base = BaseModel.load(Path(folder, "base"))
+    base = BaseModelFolder.load(Path(folder, "base"))
     started = time.perf_counter()
     train_set = random_images(base.input.size, TRAINING_IMAGES)
     val_set = random_images(base.input.size, VALIDATION_IMAGES)
@@ -109,7 +109,7 @@ def train_as_hospital(folder: str) -> None:
     print(1 / images_per_second, seconds, resident_mib(os.getpid(), peak=True) / 1024)
 
 
-def create_plain_step(base: BaseModel, images: DecodedImages) -> Callable[[], None]:
+def create_plain_step(base: BaseModelFolder, images: DecodedImages) -> Callable[[], None]:
     """Create a training step that does nothing but its arithmetic. Frozen blocks are run beforehand."""
     cpu = torch.device("cpu")
     network = build_model(base).train()

@@ -28,7 +28,7 @@ from aggregator.resources.policy import MergePolicy, PolicyMetadata, PolicySpec,
 from aggregator.resources.vector import DataVector, VectorSpec
 from aggregator.store.files import Store
 from bench.common.resources import cpu_seconds, resident_mib
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from devcluster.local.control_plane import ControlPlane
 from devcluster.ports import free_port
 from devcluster.programs import NoCluster, install
@@ -211,7 +211,7 @@ class OperatorBenchmark:
         return cpu_seconds(self._operator.pid)
 
 
-def _waiting_policy(number: int, bases: list[BaseModel]) -> MergePolicy:
+def _waiting_policy(number: int, bases: list[BaseModelFolder]) -> MergePolicy:
     """A policy that waits: for a base model, for more hospitals than exist, or for its quiet period."""
     base = bases[number // 2 % BASES].name if number % 2 else f"absent-{number}"
     if number // 2 < BASES:

@@ -20,7 +20,7 @@ from agent.transport.connection import CertificateFiles
 from agent.transport.disclosure_ledger import Ledger
 from agent.transport.upload import upload
 from bench.common.resources import cpu_seconds, resident_mib
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital
 from datavector.wire.upload_chunks import CHUNK_BYTES
 from tests.peers.link import Link, Mode
@@ -56,7 +56,7 @@ class UploadBenchmark:
         init_authority(self.certificates)
         issue_aggregator(self.certificates, server_names=["localhost"])
         issue_hospital(self.certificates, "north")
-        self.base: BaseModel = make_base(folder / "base", elements=VECTOR_BYTES // 4)
+        self.base: BaseModelFolder = make_base(folder / "base", elements=VECTOR_BYTES // 4)
         self.vector = write_random_vector(folder / "vector", self.base)
         self.info = announce(self.vector, self.base)
 

@@ -4,8 +4,8 @@ A head that is fitted on a few hundred images holds their class means in all fea
 a patient. So does the last block: the gradients of its output layers are combinations of the head's rows, which the
 singular vectors of their change give back.
 
-Where `BaseModel.keeps_heads_local`, a vector therefore has placeholders for these tensors, which no image influences.
-The trained ones are saved in a file beside the vector, and only complete the hospital's local model.
+Where `BaseModelFolder.keeps_heads_local`, a vector therefore has placeholders for these tensors, which no image
+influences. The trained ones are saved in a file beside the vector, and only complete the hospital's local model.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray, Layout, TensorFile, write_tensors
 from datavector.artifacts.vector import open_vector, write_vector
 from datavector.utils.console import format_list
@@ -32,7 +32,7 @@ def local_layers_path(vector: Path) -> Path:
     return vector.with_suffix(".local.safetensors")
 
 
-def write_vector_for_upload(path: Path, base: BaseModel, tuned: Mapping[str, FloatArray]) -> str:
+def write_vector_for_upload(path: Path, base: BaseModelFolder, tuned: Mapping[str, FloatArray]) -> str:
     """Write a hospital's vector as `write_vector` does, but without the layers that stay at the hospital.
 
     Returns:
@@ -45,7 +45,7 @@ def write_vector_for_upload(path: Path, base: BaseModel, tuned: Mapping[str, Flo
     return write_vector(path, base, {**tuned, **_placeholders(base)})
 
 
-def read_local_layers(vector: Path, base: BaseModel) -> dict[str, FloatArray]:
+def read_local_layers(vector: Path, base: BaseModelFolder) -> dict[str, FloatArray]:
     """Read the trained tensors that were kept out of a vector, by name; none if the vector is complete."""
     path = local_layers_path(vector)
     if not (base.keeps_heads_local and path.is_file()):
@@ -58,7 +58,7 @@ def read_local_layers(vector: Path, base: BaseModel) -> dict[str, FloatArray]:
         return {spec.name: file.read(spec.name) for spec in file.layout.tensors}
 
 
-def unmerged_layers(base: BaseModel, vectors: Sequence[Path]) -> dict[str, FloatArray]:
+def unmerged_layers(base: BaseModelFolder, vectors: Sequence[Path]) -> dict[str, FloatArray]:
     """Return the start weights of the backbone's local layers if a vector leaves them out, and otherwise no tensors.
 
     Merged, these layers would be those of the older agents alone, and perhaps of a single one, whom no cohort hides.
@@ -84,7 +84,7 @@ def _fill_unknown_classes(rows: FloatArray, is_known: NDArray[np.bool_]) -> Floa
     return filled
 
 
-def describe_head_disclosure(base: BaseModel) -> str:
+def describe_head_disclosure(base: BaseModelFolder) -> str:
     """Say for users whether the vectors of a base model contain the hospitals' heads, and what that reveals."""
     if base.keeps_heads_local and base.timm is None:
         warning = "each hospital's head and last block stay at the hospital, but other layers can reveal a patient"
@@ -99,7 +99,7 @@ def describe_head_disclosure(base: BaseModel) -> str:
     return f"warning: {warning} (see docs/privacy.md#membership-inference)"
 
 
-def _placeholders(base: BaseModel) -> dict[str, FloatArray]:
+def _placeholders(base: BaseModelFolder) -> dict[str, FloatArray]:
     """Return the local layers as they were before training, and the base model's head, scaled as a hospital's would be.
 
     Unscaled, the head could be far longer than those that older agents upload, and the vector would be quarantined.
@@ -112,7 +112,7 @@ def _placeholders(base: BaseModel) -> dict[str, FloatArray]:
     return tensors
 
 
-def _local_layout(base: BaseModel) -> Layout:
+def _local_layout(base: BaseModelFolder) -> Layout:
     """Select the head, and a built-in DINOv2's last block and final norm. timm's networks may need theirs."""
     tensors = base.trainable_layout.tensors
     blocks = {int(match[1]): match[0] for spec in tensors if (match := DINOV2_BLOCK.match(spec.name))}

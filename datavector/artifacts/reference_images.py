@@ -13,7 +13,7 @@ from zipfile import BadZipFile
 import numpy as np
 from numpy.typing import NDArray
 
-from datavector.artifacts.base_model import REFERENCE_FILE, BaseModel
+from datavector.artifacts.base_model import REFERENCE_FILE, BaseModelFolder
 from datavector.errors import BaseModelError
 from datavector.labels import known_labels
 from datavector.utils.fs import atomic_write
@@ -75,7 +75,7 @@ def _subsample_indices(reference: ReferenceImages) -> NDArray[np.int64]:
     return np.sort(by_priority[:MAX_REFERENCE_SAMPLES])
 
 
-def load_reference(base: BaseModel) -> ReferenceImages | None:
+def load_reference(base: BaseModelFolder) -> ReferenceImages | None:
     """Read a base model's reference set; return None if it was created without one."""
     if not base.reference_summary:
         return None

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, Layout, TensorFile, write_tensors
 from datavector.errors import ArtifactError, WrongLayout
 from datavector.utils.fs import sha256_file
@@ -21,7 +21,7 @@ from datavector.utils.fs import sha256_file
 MAX_ABS_VALUE = 1e12  # far above any real weight delta, and small enough for sums to stay finite
 
 
-def write_vector(path: Path, base: BaseModel, tuned: Mapping[str, FloatArray]) -> str:
+def write_vector(path: Path, base: BaseModelFolder, tuned: Mapping[str, FloatArray]) -> str:
     """Write the data vector of fine-tuned weights to a file that only its owner may read.
 
     Args:
@@ -35,7 +35,7 @@ def write_vector(path: Path, base: BaseModel, tuned: Mapping[str, FloatArray]) -
     return sha256_file(path)
 
 
-def _is_written(path: Path, base: BaseModel, tuned: Mapping[str, FloatArray]) -> bool:
+def _is_written(path: Path, base: BaseModelFolder, tuned: Mapping[str, FloatArray]) -> bool:
     try:
         if path.stat().st_mode & 0o077:  # others may read it, as after a volume's fsGroup was applied
             return False
@@ -46,7 +46,7 @@ def _is_written(path: Path, base: BaseModel, tuned: Mapping[str, FloatArray]) ->
         return False
 
 
-def vector_sha256(base: BaseModel, tuned: Mapping[str, FloatArray]) -> str:
+def vector_sha256(base: BaseModelFolder, tuned: Mapping[str, FloatArray]) -> str:
     """Return what `write_vector` would, without writing a file."""
     digest = hashlib.sha256(base.vector_layout.header)
     for delta in _weight_deltas(base, tuned):
@@ -65,7 +65,7 @@ def vector_name(hospital: str, base_digest: str, sha256: str) -> str:
     return f"{hospital}-{suffix}"
 
 
-def open_vector(path: Path, base: BaseModel) -> TensorFile:
+def open_vector(path: Path, base: BaseModelFolder) -> TensorFile:
     """Open a vector of `base` for reading."""
     return TensorFile(path, base.vector_layout)
 
@@ -133,7 +133,7 @@ class VectorScanner:
             )
 
 
-def _weight_deltas(base: BaseModel, tuned: Mapping[str, FloatArray]) -> Iterator[FloatArray]:
+def _weight_deltas(base: BaseModelFolder, tuned: Mapping[str, FloatArray]) -> Iterator[FloatArray]:
     with base.open_start_weights() as start:
         for spec in base.trainable_layout.tensors:
             yield _weight_delta(start, tuned, spec.name)

@@ -15,7 +15,7 @@ from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torchvision import models
 
-from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel, Input
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder, Input
 from datavector.artifacts.layer_scale import scaled_layers
 from datavector.artifacts.safetensors_io import FloatArray, TensorSpec
 from datavector.artifacts.timm_spec import TIMM_PREFIX, TimmSpec
@@ -45,7 +45,7 @@ def list_architectures() -> list[str]:
     )
 
 
-def build_model(base: BaseModel) -> nn.Module:
+def build_model(base: BaseModelFolder) -> nn.Module:
     """Build a base model's network with its start weights, in eval mode, on the CPU.
 
     The network maps normalised images, shape (N, 3, size, size), to logits, shape (N, classes).
@@ -59,7 +59,7 @@ def build_model(base: BaseModel) -> nn.Module:
     return network.eval()
 
 
-def _build_timm(base: BaseModel, spec: TimmSpec) -> TimmClassifier:
+def _build_timm(base: BaseModelFolder, spec: TimmSpec) -> TimmClassifier:
     try:
         network = create_classifier(
             base.architecture, spec.arguments, len(base.classes), base.input.size, created_with=spec.version
@@ -75,7 +75,7 @@ def _build_timm(base: BaseModel, spec: TimmSpec) -> TimmClassifier:
     return network
 
 
-def _build_builtin(base: BaseModel) -> nn.Module:
+def _build_builtin(base: BaseModelFolder) -> nn.Module:
     try:
         require_supported(base.architecture)
         network = _allocate(base)
@@ -96,7 +96,7 @@ def _build_builtin(base: BaseModel) -> nn.Module:
     return network
 
 
-def _allocate(base: BaseModel) -> nn.Module:
+def _allocate(base: BaseModelFolder) -> nn.Module:
     """Create a base model's network, whose weights must then be loaded.
 
     DINOv2 has no tensor that the weights file lacks, so it skips the random initialisation, which is most of the work.
@@ -151,7 +151,7 @@ def export_tensors(network: nn.Module) -> dict[str, FloatArray]:
     }
 
 
-def load_weights(network: nn.Module, base: BaseModel, path: Path) -> None:
+def load_weights(network: nn.Module, base: BaseModelFolder, path: Path) -> None:
     """Copy fine-tuned weights, merged weights or the base model's own from a file into the base model's network.
 
     Raises:

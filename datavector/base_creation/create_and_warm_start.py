@@ -12,7 +12,7 @@ from typing import Unpack
 
 import torch
 
-from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, WRITTEN_FORMATS, BaseModel
+from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, WRITTEN_FORMATS, BaseModelFolder
 from datavector.backbones.factory import build_model
 from datavector.base_creation.create_base import NetworkOptions, create_base
 from datavector.base_creation.trace_base_model import OPSET, write_graph
@@ -43,7 +43,7 @@ def create_and_warm_start(
     device: DeviceName = "auto",
     precision: Precision = "auto",
     **network_options: Unpack[NetworkOptions],
-) -> BaseModel:
+) -> BaseModelFolder:
     """Create a base model and its ONNX graph in the folder `output`. Repeating an interrupted call resumes it.
 
     Args:
@@ -89,14 +89,14 @@ def _require_overwritable(output: Path) -> None:
 
 
 def _train_on_reference_set(
-    initial: BaseModel,
+    initial: BaseModelFolder,
     images: Path,
     options: ManifestOptions,
     output: Path,
     work_folder: Path,
     settings: TrainSettings | None,
     device: torch.device,
-) -> BaseModel:
+) -> BaseModelFolder:
     with progress("decoding images") as on_progress:
         split = read_labelled_split(images, options, initial.input, progress=on_progress)
     training_samples = format_count(len(split.train_set), initial.classes.unit)

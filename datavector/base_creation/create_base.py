@@ -16,7 +16,7 @@ import torch
 from torch import nn
 from torchvision import models
 
-from datavector.artifacts.base_model import BaseModel, Input, InputOptions, Origin, save_base
+from datavector.artifacts.base_model import BaseModelFolder, Input, InputOptions, Origin, save_base
 from datavector.artifacts.timm_spec import TIMM_HEAD, ModelArguments, TimmSpec, is_timm
 from datavector.artifacts.training_recipe import (
     CNN_RECIPE,
@@ -80,7 +80,7 @@ def create_base(
     model_args: ModelArguments | None = None,
     seed: int = 0,
     **input_options: Unpack[InputOptions],
-) -> BaseModel:
+) -> BaseModelFolder:
     """Create a base model with a new head in the folder `path`.
 
     Args:

@@ -19,7 +19,7 @@ from datavector.artifacts.base_model import (
     BASE_GRAPH_FILE,
     BASE_WEIGHTS_FILE,
     CONSTANT_IMAGE_TOLERANCE,
-    BaseModel,
+    BaseModelFolder,
     Input,
 )
 from datavector.artifacts.safetensors_io import FLOAT
@@ -135,7 +135,7 @@ def torch_logits(served: ServedNetwork, batches: Sequence[ImageArray]) -> list[L
         return [served(torch.from_numpy(images))[0].numpy() for images in batches]
 
 
-def write_graph(base: BaseModel, network: nn.Module, *, opset: int = OPSET) -> Path:
+def write_graph(base: BaseModelFolder, network: nn.Module, *, opset: int = OPSET) -> Path:
     """Write `graph.onnx` into a base model's folder, as the template of its releases. Takes seconds to a minute.
 
     The graph includes preprocessing, and has dynamic batch, height and width. Every tensor of `base.safetensors` is in
@@ -225,7 +225,7 @@ def _remove_inner_resizes(graph: ir.Graph, size: int) -> None:
             )
 
 
-def _weights_to_inputs(model: ir.Model, base: BaseModel) -> list[ir.Value]:
+def _weights_to_inputs(model: ir.Model, base: BaseModelFolder) -> list[ir.Value]:
     """Turn the weights into graph inputs, in layout order, so that the optimiser cannot constant-fold them."""
     graph = model.graph
     missing = [spec.name for spec in base.layout.tensors if f"{WEIGHT_PREFIX}{spec.name}" not in graph.initializers]
@@ -241,7 +241,7 @@ def _weights_to_inputs(model: ir.Model, base: BaseModel) -> list[ir.Value]:
     return weights
 
 
-def _inputs_to_external_weights(model: ir.Model, base: BaseModel, weights: Sequence[ir.Value]) -> None:
+def _inputs_to_external_weights(model: ir.Model, base: BaseModelFolder, weights: Sequence[ir.Value]) -> None:
     """Turn the weight inputs back into initializers, whose data stays external in `base.safetensors`."""
     del model.graph.inputs[-len(weights) :]
     for spec, value in zip(base.layout.tensors, weights, strict=True):

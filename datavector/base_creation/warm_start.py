@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from datavector.artifacts.base_model import BaseModel, Input
+from datavector.artifacts.base_model import BaseModelFolder, Input
 from datavector.artifacts.reference_images import MIN_REFERENCE_IMAGES, ReferenceImages, save_reference
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import INITIAL_HEAD_DIMENSIONS, Mode
@@ -78,7 +78,7 @@ def read_labelled_split(
 
 
 def warm_start_base(
-    base: BaseModel,
+    base: BaseModelFolder,
     split: LabelledSplit,
     output: Path,
     *,
@@ -87,7 +87,7 @@ def warm_start_base(
     device: torch.device = CPU,
     on_step: ProgressCallback = lambda _done, _total: None,
     stop: threading.Event | None = None,
-) -> BaseModel:
+) -> BaseModelFolder:
     """Fine-tune `base` as a hospital would, and write the result as a new base model with its reference set.
 
     Args:
@@ -134,7 +134,7 @@ def warm_start_base(
     return warm_started
 
 
-def _suits_low_rank_head(base: BaseModel) -> bool:
+def _suits_low_rank_head(base: BaseModelFolder) -> bool:
     """Whether the model is of the kind on which that mode is measured, and its dimensions can separate the classes."""
     classes = base.classes
     is_simple_task = not (classes.is_multilabel or classes.is_case_level) and len(classes) <= INITIAL_HEAD_DIMENSIONS
@@ -142,7 +142,7 @@ def _suits_low_rank_head(base: BaseModel) -> bool:
 
 
 def warm_start_settings(
-    base: BaseModel, epochs: int | None, seed: int, device: DeviceName = "auto", precision: Precision = "auto"
+    base: BaseModelFolder, epochs: int | None, seed: int, device: DeviceName = "auto", precision: Precision = "auto"
 ) -> TrainSettings | None:
     """Return the hyperparameters for warm-starting `base`, or None if only its head is to be fitted.
 
@@ -157,7 +157,9 @@ def warm_start_settings(
     )
 
 
-def _with_ridge_head(base: BaseModel, train_set: DecodedImages, output: Path, device: torch.device) -> BaseModel:
+def _with_ridge_head(
+    base: BaseModelFolder, train_set: DecodedImages, output: Path, device: torch.device
+) -> BaseModelFolder:
     """Write a copy of `base` whose head is a ridge classifier on its pretrained features."""
     features = run_inference(build_model(base), base, train_set.images, device=device).features.numpy()
     passes = LAST_BLOCKS_HEAD_PASSES if base.recipe.mode.is_legacy else 1

@@ -177,11 +177,11 @@ def base_create(
 @base_app.command("graph")
 def base_graph(folder: Annotated[Path, typer.Argument(help="Folder of a base model.")]) -> None:
     """Add graph.onnx, which merging requires, to a base model from an older version."""
-    from datavector.artifacts.base_model import BaseModel
+    from datavector.artifacts.base_model import BaseModelFolder
     from datavector.backbones.factory import build_model
     from datavector.base_creation.trace_base_model import write_graph
 
-    base = BaseModel.load(folder)
+    base = BaseModelFolder.load(folder)
     typer.echo(write_graph(base, build_model(base)))
 
 

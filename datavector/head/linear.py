@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 from numpy.typing import NDArray
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorFile
 from datavector.evaluation.patient_counts import softmax
 from datavector.head.case_pooling import CaseSizes, pool_logits, pooling_weights
@@ -81,12 +81,12 @@ class LinearHead:
         return cls(weight, bias, classes)
 
     @classmethod
-    def zeros(cls, base: BaseModel) -> LinearHead:
+    def zeros(cls, base: BaseModelFolder) -> LinearHead:
         weight = np.zeros((len(one_vs_rest_classes(base.classes)), base.features), dtype=FLOAT)
         return cls(weight, weight[:, 0].copy(), base.classes)
 
     @classmethod
-    def read(cls, file: TensorFile, base: BaseModel) -> LinearHead:
+    def read(cls, file: TensorFile, base: BaseModelFolder) -> LinearHead:
         """Read the head from a weights file, or the head's change from a vector file (a hospital's weight update)."""
         return cls.from_network(file.read(f"{base.head}.weight"), file.read(f"{base.head}.bias"), base.classes)
 
@@ -96,7 +96,7 @@ class LinearHead:
             return self.weight, self.bias
         return self.weight[1::2] - self.weight[::2], self.bias[1::2] - self.bias[::2]
 
-    def tensors(self, base: BaseModel) -> dict[str, FloatArray]:
+    def tensors(self, base: BaseModelFolder) -> dict[str, FloatArray]:
         """Return the weight and bias in the network's layout, keyed by their state dict names."""
         weight, bias = self.to_network()
         return {f"{base.head}.weight": weight, f"{base.head}.bias": bias}

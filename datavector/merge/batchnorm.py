@@ -13,13 +13,13 @@ from pathlib import Path
 
 import numpy as np
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray
 from datavector.artifacts.vector import open_vector
 from datavector.merge.vector_set import DoubleArray
 
 
-def batchnorm_delta_norms(base: BaseModel, vectors: Sequence[Path]) -> DoubleArray:
+def batchnorm_delta_norms(base: BaseModelFolder, vectors: Sequence[Path]) -> DoubleArray:
     """Return the L2 norm of each vector's change to the BatchNorm statistics: `(num_vectors,)`."""
     names = [f"{layer}.{kind}" for layer in base.batchnorm_layers for kind in ("running_mean", "running_var")]
     norms = []
@@ -30,7 +30,7 @@ def batchnorm_delta_norms(base: BaseModel, vectors: Sequence[Path]) -> DoubleArr
     return np.array(norms)
 
 
-def pool_batchnorm_statistics(base: BaseModel, vectors: Sequence[Path]) -> dict[str, FloatArray]:
+def pool_batchnorm_statistics(base: BaseModelFolder, vectors: Sequence[Path]) -> dict[str, FloatArray]:
     """Compute the running means and variances over the images of all hospitals, weighting the hospitals equally.
 
     Args:

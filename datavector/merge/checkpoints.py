@@ -19,7 +19,7 @@ from pathlib import Path
 
 import numpy as np
 
-from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, BaseModel, is_batchnorm_statistic
+from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, BaseModelFolder, is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorSpec
 from datavector.artifacts.training_recipe import CNN_RECIPE
 from datavector.artifacts.weights_files import write_full_weights
@@ -110,7 +110,7 @@ def merge_checkpoints(
     require_not_an_input(output, [base, *model_paths])
     with safetensors_target(output) as target:
         if (base / BASE_DESCRIPTION_FILE).is_file():
-            result = _merge_data_vectors(BaseModel.load(base), inputs, target, method, parameters or {}, progress)
+            result = _merge_data_vectors(BaseModelFolder.load(base), inputs, target, method, parameters or {}, progress)
         else:
             result = _merge_fine_tuned(base, inputs, target, method or CNN_RECIPE.method, parameters or {}, progress)
     notes = (*result.notes, BATCHNORM_NOTE) if result.has_batchnorm else result.notes
@@ -127,7 +127,7 @@ def checkpoint_gram_matrix(base: str | Path, models: Sequence[str | Path]) -> Do
     base = user_path(base)
     model_paths = _as_paths(models)
     if (base / BASE_DESCRIPTION_FILE).is_file():
-        return gram_matrix(BaseModel.load(base), [MergeInput(path) for path in model_paths])
+        return gram_matrix(BaseModelFolder.load(base), [MergeInput(path) for path in model_paths])
     alignment = align(load_checkpoint(base), [load_checkpoint(path) for path in model_paths])
     return _task_vectors(alignment, _BaseWeights(alignment.merged)).gram
 
@@ -180,7 +180,7 @@ def _task_vectors(alignment: Alignment, base: _BaseWeights, samples: Sequence[in
 
 
 def _merge_data_vectors(
-    base: BaseModel,
+    base: BaseModelFolder,
     vectors: Sequence[MergeInput],
     output: Path,
     method: str | None,

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from datavector.artifacts.base_model import BaseModel, is_batchnorm_statistic
+from datavector.artifacts.base_model import BaseModelFolder, is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorSpec
 from datavector.artifacts.vector import open_vector
 from datavector.errors import ArtifactError, DataVectorError
@@ -63,7 +63,7 @@ class _Task(NamedTuple):
 
 
 def merge_vector_files(
-    base: BaseModel,
+    base: BaseModelFolder,
     vectors: Sequence[MergeInput],
     method: str,
     parameters: Mapping[str, Any],
@@ -159,14 +159,14 @@ def merge_tensors(
                 progress(merged_elements, total_elements)
 
 
-def gram_matrix(base: BaseModel, vectors: Sequence[MergeInput]) -> DoubleArray:
+def gram_matrix(base: BaseModelFolder, vectors: Sequence[MergeInput]) -> DoubleArray:
     """Compute the vectors' inner products, `(num_vectors, num_vectors)`, over the tensors of `open_vector_set`."""
     with open_vector_set(base, vectors) as vector_set, threadpool_limits(1, "blas"):
         return vector_set.gram
 
 
 @contextmanager
-def open_vector_set(base: BaseModel, vectors: Sequence[MergeInput]) -> Iterator[VectorSet]:
+def open_vector_set(base: BaseModelFolder, vectors: Sequence[MergeInput]) -> Iterator[VectorSet]:
     """Open the vector files in the given order. The set excludes BatchNorm statistics and a refitted head."""
     if not vectors:
         raise DataVectorError("there are no vectors to merge", remedy="wait until a hospital has uploaded one")
@@ -201,7 +201,7 @@ def _plan_tasks(vectors: VectorSet, *, whole_tensors: bool) -> list[_Task]:
     return sorted(tasks, key=lambda task: task.num_elements, reverse=True)
 
 
-def _refitted_head_tensors(base: BaseModel) -> tuple[TensorSpec, ...]:
+def _refitted_head_tensors(base: BaseModelFolder) -> tuple[TensorSpec, ...]:
     """Return the head's tensors if each hospital fits a new head from scratch, otherwise an empty tuple."""
     if not base.recipe.mode.has_ridge_head:
         return ()

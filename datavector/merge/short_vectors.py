@@ -15,7 +15,7 @@ from dataclasses import replace
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.merge.engine import MergeInput, open_vector_set
 from datavector.merge.vector_set import DoubleArray
 
@@ -25,7 +25,7 @@ SHORT_UPDATE_SIZE = 1.0
 MIN_LENGTH_RATIO = 0.2  # To the longest vector, whose cosine to the sum of the two is then 0.98.
 
 
-def measure_vectors(base: BaseModel, vectors: Sequence[MergeInput]) -> tuple[DoubleArray, DoubleArray]:
+def measure_vectors(base: BaseModelFolder, vectors: Sequence[MergeInput]) -> tuple[DoubleArray, DoubleArray]:
     """Compute the vectors' Gram matrix and each one's update size, in one pass over the files.
 
     Weight decay adds a multiple of each start tensor, which everybody knows and which therefore hides nothing. That

@@ -13,7 +13,7 @@ from enum import StrEnum
 import numpy as np
 from numpy.typing import NDArray
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import ImageRecord
 from datavector.release.graph.ood import OodDetector, OodOptions
@@ -33,7 +33,7 @@ class DetectorSource(StrEnum):
     REFUSES_TOO_MANY = "one fitted here refuses too many test patients, in all or of one class"
 
 
-def local_options(base: BaseModel) -> OodOptions:
+def local_options(base: BaseModelFolder) -> OodOptions:
     options = OodOptions.for_base(base, MAX_IMAGES)
     return options._replace(margin=min(options.margin, MARGIN), mean_noise=0)
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages
 from datavector.evaluation.paired import number_patients
@@ -59,7 +59,7 @@ class PersonalisedModel:
 
 def fit_personalised_model(
     release: Path,
-    base: BaseModel,
+    base: BaseModelFolder,
     own_model: OwnModel | None,
     training: DecodedImages,
     test: DecodedImages,

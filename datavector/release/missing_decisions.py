@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.release.lineage import thresholds
 from datavector.release.schema import OodTest, ReleaseInfo
 
@@ -11,7 +11,7 @@ NO_LINEAR_HEAD = "this architecture has no linear head, whose inputs an out-of-d
 UNUSABLE_REFERENCE_SET = "no out-of-distribution detector can be fitted on the reference set"
 
 
-def forecast_missing_decisions(base: BaseModel, images_flag: str) -> str:
+def forecast_missing_decisions(base: BaseModelFolder, images_flag: str) -> str:
     """Warn, before any hospital trains, if the releases of a base model will have no detector; "" if they will.
 
     Args:
@@ -32,7 +32,7 @@ def forecast_missing_decisions(base: BaseModel, images_flag: str) -> str:
     return f"releases will probably {outcome}, as {_describe_failure(test)}; {remedy}"
 
 
-def why_never_decides(base: BaseModel) -> str:
+def why_never_decides(base: BaseModelFolder) -> str:
     """Return the reason if no release of a base model can have a detector, and otherwise ""."""
     if not base.head:
         return NO_LINEAR_HEAD

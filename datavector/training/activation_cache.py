@@ -13,7 +13,7 @@ from typing import BinaryIO
 
 import torch
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.dinov2 import Dinov2
 from datavector.backbones.factory import build_model, preprocess
 from datavector.data.mapped_tensor import map_tensor
@@ -53,7 +53,7 @@ def with_cached_activations(
 
 
 def cache_activations(
-    base: BaseModel,
+    base: BaseModelFolder,
     images: torch.Tensor | Sequence[torch.Tensor],
     cache_path: Path,
     device: torch.device,
@@ -79,7 +79,7 @@ def cache_activations(
 @translate_device_errors()
 @torch.inference_mode()
 def _fill_cache(
-    base: BaseModel,
+    base: BaseModelFolder,
     parts: Sequence[torch.Tensor],
     output: BinaryIO,
     device: torch.device,
@@ -112,7 +112,7 @@ def _fill_cache(
 
 
 def compute_shared_activations(
-    base: BaseModel, images: torch.Tensor, folder: Path, device: torch.device
+    base: BaseModelFolder, images: torch.Tensor, folder: Path, device: torch.device
 ) -> torch.Tensor:
     """Compute the activations of the frozen blocks, which all models fine-tuned from `base` share.
 

@@ -8,7 +8,7 @@ from functools import cache
 
 import torch
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.dinov2 import CPU_INPUT_PIXELS, DINOV2_CONFIGS, PATCH_PIXELS
 from datavector.training.lr_schedule import BatchSchedule
 from datavector.training.precision import training_dtype
@@ -23,14 +23,14 @@ SLOWEST_FLOPS = 5e9  # work that is short even at this speed needs no measuremen
 EFFICIENCY = 0.6  # of a network, against one large matrix product
 
 
-def training_cost(base: BaseModel, schedule: BatchSchedule, images: int) -> float:
+def training_cost(base: BaseModelFolder, schedule: BatchSchedule, images: int) -> float:
     """Return the cost of a training. A backward pass costs two forward passes."""
     passes = schedule.total_steps / schedule.steps_per_pass
     factor = CACHED_COST_FACTOR if base.caches_activations else 1 - base.recipe.patch_dropout
     return images * (1 + 3 * factor * passes)
 
 
-def warn_if_slow(work: str, cost: float, base: BaseModel, device: torch.device, precision: Precision) -> None:
+def warn_if_slow(work: str, cost: float, base: BaseModelFolder, device: torch.device, precision: Precision) -> None:
     """Estimate the time from the network's size. A transformer uses each weight once per patch; CNNs are similar."""
     weights = sum(spec.elements for spec in base.layout.tensors)
     operations = cost * 2 * weights * (base.input.size / PATCH_PIXELS) ** 2
@@ -41,7 +41,7 @@ def warn_if_slow(work: str, cost: float, base: BaseModel, device: torch.device, 
         logger.warning("%s takes %s on this CPU; %s", work, format_duration(seconds), faster_options(base))
 
 
-def faster_options(base: BaseModel) -> str:
+def faster_options(base: BaseModelFolder) -> str:
     if base.architecture in DINOV2_CONFIGS and base.input.size > CPU_INPUT_PIXELS:
         speedup = (base.input.size / CPU_INPUT_PIXELS) ** 2
         return f"use a GPU, or a base model with --size {CPU_INPUT_PIXELS}, which is about {speedup:.1f} times as fast"

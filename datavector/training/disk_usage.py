@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 
 # Files in a run's folder.
 RESULT_FILE = "result.json"  # Exists once training has finished.
@@ -33,13 +33,13 @@ def estimate_state_bytes(
     return model_bytes + PEAK_TRAINABLE_COPIES * trainable_bytes + image_bytes
 
 
-def activation_cache_bytes(base: BaseModel, num_images: int) -> int:
+def activation_cache_bytes(base: BaseModelFolder, num_images: int) -> int:
     """Return the size of the activation cache in bytes, or 0 if `base` uses none. It is deleted after training."""
     if not base.caches_activations:
         return 0
     return FLOAT16_BYTES * num_images * base.layout.by_name["encoder.pos_embedding"].elements
 
 
-def retraining_bytes(base: BaseModel) -> int:
+def retraining_bytes(base: BaseModelFolder) -> int:
     """Return the space that retraining from a merged model needs beyond the first training, or 0 if there is none."""
     return RETRAINING_COPIES * base.trainable_layout.size if base.trained else 0

@@ -25,7 +25,7 @@ from typing import IO, Any
 import torch
 from torch import distributed
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data.mapped_tensor import map_tensor
 from datavector.errors import DataVectorError, GpuBusy, Interrupted, rebuild_error
 from datavector.training.device import choose_device, find_matching_gpus, translate_device_errors
@@ -212,7 +212,7 @@ def main() -> None:
         rendezvous_done.set()
         signal.signal(signal.SIGTERM, lambda *_: stop.set())
         data = _read_shared_data(Path(config["data"]))
-        base = BaseModel.load(Path(config["base"]))
+        base = BaseModelFolder.load(Path(config["base"]))
         if config["start"]:
             base = base.starting_from(Path(config["start"]))
         run = TrainingRun(base=base, settings=settings, folder=Path(config["folder"]), **data)

@@ -15,7 +15,7 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
-from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import INITIAL_HEAD_DIMENSIONS, Mode
 from datavector.errors import Interrupted
@@ -57,7 +57,7 @@ class Probe:
 
 def embed_probe(
     model: nn.Module,
-    base: BaseModel,
+    base: BaseModelFolder,
     images: torch.Tensor,
     probe: Probe,
     device: torch.device,
@@ -85,7 +85,7 @@ def embed_probe(
     return torch.cat(features).numpy()
 
 
-def solve_initial_head(base: BaseModel, features: FloatArray, probe: Probe) -> dict[str, FloatArray]:
+def solve_initial_head(base: BaseModelFolder, features: FloatArray, probe: Probe) -> dict[str, FloatArray]:
     """Solve the ridge classifier, shrunk towards the shared head, and scale it by the recipe's `head_scale`.
 
     The shared head is that of the model that training starts from. It also supplies the rows of the classes that the

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.factory import batchnorm_modules, build_model, preprocess
 from datavector.errors import GpuBusy
 from datavector.evaluation.classification import Confusion, confusion_matrix
@@ -80,7 +80,7 @@ class ModelOutputs:
 @translate_device_errors()
 def run_inference(
     model: nn.Module,
-    base: BaseModel,
+    base: BaseModelFolder,
     images: torch.Tensor,
     *,
     case_sizes: CaseSizes = (),
@@ -135,7 +135,7 @@ def run_inference(
     return ModelOutputs(torch.from_numpy(pooled_logits), features, image_logits, block_features)
 
 
-def build_on_device(base: BaseModel, device: torch.device) -> nn.Module:
+def build_on_device(base: BaseModelFolder, device: torch.device) -> nn.Module:
     """Build the base model's network, and reserve the GPU memory for its inference by running one batch.
 
     Call this before downloading weights for the network, so that a full GPU wastes no download.
@@ -151,7 +151,7 @@ def build_on_device(base: BaseModel, device: torch.device) -> nn.Module:
 
 
 def recompute_batchnorm_statistics(
-    model: nn.Module, base: BaseModel, images: torch.Tensor, *, device: torch.device = CPU
+    model: nn.Module, base: BaseModelFolder, images: torch.Tensor, *, device: torch.device = CPU
 ) -> None:
     """Replace the BatchNorm running averages from training with statistics over all images.
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import torch
 from torch import nn
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.training_recipe import count_steps
 from datavector.backbones.factory import layer_depths
 from datavector.training.augment import derive_seed
@@ -110,7 +110,7 @@ class ParameterGroup(NamedTuple):
     lr_scale: float
 
 
-def parameter_groups(model: nn.Module, base: BaseModel, weight_decay: float) -> list[ParameterGroup]:
+def parameter_groups(model: nn.Module, base: BaseModelFolder, weight_decay: float) -> list[ParameterGroup]:
     """Group the trainable parameters for the optimizer, with the recipe's layer-wise learning-rate decay.
 
     Weight matrices come first, then biases and normalization parameters, which get no weight decay. Checkpoints depend

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import torch
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.errors import UsageError
 from datavector.training.settings import Precision
@@ -15,7 +15,7 @@ from datavector.training.settings import Precision
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
 
 
-def training_dtype(device: torch.device, base: BaseModel, precision: Precision = "auto") -> torch.dtype:
+def training_dtype(device: torch.device, base: BaseModelFolder, precision: Precision = "auto") -> torch.dtype:
     """Return the type in which the device trains `base`: that of the setting `training.precision`, or else its fastest.
 
     A CPU with bfloat16 instructions uses them only for full fine-tuning of DINOv2, so that other base models keep their
@@ -33,7 +33,7 @@ def training_dtype(device: torch.device, base: BaseModel, precision: Precision =
     return torch.float32
 
 
-def feature_dtype(device: torch.device, base: BaseModel, precision: Precision) -> torch.dtype:
+def feature_dtype(device: torch.device, base: BaseModelFolder, precision: Precision) -> torch.dtype:
     """Return the type of the forward passes for head initialisation, feature statistics and simulations.
 
     Only a CPU needs bfloat16 for them, which is three times as fast there. On a GPU they take seconds in float32.

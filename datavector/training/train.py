@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import Mode
 from datavector.backbones.factory import build_model, load_weights
@@ -71,7 +71,7 @@ class TrainResult:
     validation: Confusion
     history: tuple[EpochReport, ...]
 
-    def tensors(self, base: BaseModel) -> dict[str, FloatArray]:
+    def tensors(self, base: BaseModelFolder) -> dict[str, FloatArray]:
         """Load the fine-tuned tensors by name."""
         with base.open_weights(self.weights) as file:
             return {spec.name: file.read(spec.name) for spec in file.layout.tensors}
@@ -83,7 +83,7 @@ class OtherResult(Exception):
 
 @translate_device_errors()
 def train(
-    base: BaseModel,
+    base: BaseModelFolder,
     train_set: DecodedImages,
     val_set: DecodedImages | None,
     settings: TrainSettings,
@@ -156,7 +156,7 @@ def train(
 
 
 def _resolve_settings(
-    settings: TrainSettings, base: BaseModel, case_sizes: CaseSizes, world_size: int
+    settings: TrainSettings, base: BaseModelFolder, case_sizes: CaseSizes, world_size: int
 ) -> TrainSettings:
     """Fill in the defaults of the base model's recipe, and apply its limits."""
     if settings.learning_rate > base.recipe.max_learning_rate:

@@ -27,7 +27,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint as recompute_in_backward
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import write_tensors
 from datavector.backbones.factory import build_model, export_tensors, log_mean_exp_pool, preprocess
 from datavector.errors import ArtifactError, DataVectorError, Interrupted
@@ -130,7 +130,7 @@ class TrainingRun:
             attributes, so the fingerprint omits them.
     """
 
-    base: BaseModel
+    base: BaseModelFolder
     images: torch.Tensor
     labels: torch.Tensor
     val_images: torch.Tensor
@@ -494,7 +494,7 @@ def _load_partial_state(model: nn.Module, tensors: Mapping[str, torch.Tensor]) -
 
 
 def forward_logits(
-    model: nn.Module, base: BaseModel, images: torch.Tensor, case_sizes: CaseSizes, dtype: torch.dtype
+    model: nn.Module, base: BaseModelFolder, images: torch.Tensor, case_sizes: CaseSizes, dtype: torch.dtype
 ) -> torch.Tensor:
     """Run a forward pass under autocast and pool the image logits of each case.
 
@@ -614,7 +614,7 @@ def is_significantly_worse(score: float, best_score: float, num_samples: int) ->
 # --- Files -------------------------------------------------------------------------------------------------------
 
 
-def write_weights(path: Path, base: BaseModel, model: nn.Module) -> None:
+def write_weights(path: Path, base: BaseModelFolder, model: nn.Module) -> None:
     """Write the model's trainable tensors as a safetensors file that only its owner can read."""
     tensors = export_tensors(model)
     layout = base.trainable_layout

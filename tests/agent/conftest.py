@@ -13,7 +13,7 @@ from agent.settings import AgentSettings, Data, Tls
 from agent.transport.client import Client
 from agent.transport.upload import upload
 from aggregator.resources.version import ModelVersion
-from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel, is_batchnorm_statistic
+from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModelFolder, is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FLOAT, write_tensors
 from datavector.artifacts.vector import open_vector, write_vector
 from datavector.backbones.factory import build_model, export_tensors
@@ -54,7 +54,7 @@ def _log_to_stdout() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session")
-def base(tmp_path_factory: pytest.TempPathFactory) -> BaseModel:
+def base(tmp_path_factory: pytest.TempPathFactory) -> BaseModelFolder:
     model = colour_base(tmp_path_factory.mktemp("base"))
     (model.path / BASE_GRAPH_FILE).touch()  # no Job runs here
     return model
@@ -66,7 +66,7 @@ def train_set() -> DecodedImages:
 
 
 @pytest.fixture(scope="session")
-def vector(base: BaseModel, train_set: DecodedImages, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def vector(base: BaseModelFolder, train_set: DecodedImages, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A vector like a trained one: every weight has changed, and the BatchNorm statistics are the training set's."""
     network = build_model(base)
     recompute_batchnorm_statistics(network, base, train_set.images)
@@ -85,7 +85,7 @@ class AggregatorWithVector:
 
     receiver: Serving
     client: Client
-    base: BaseModel
+    base: BaseModelFolder
     vector: Path
 
     def release(self, *, weights: float = 1, statistics: float = 1, dimensions: int = 2) -> PollResponse:
@@ -113,7 +113,7 @@ class AggregatorWithVector:
 
 @pytest.fixture
 def aggregator(
-    start_receiver: Callable[..., Serving], connect: Callable[..., Client], base: BaseModel, vector: Path
+    start_receiver: Callable[..., Serving], connect: Callable[..., Client], base: BaseModelFolder, vector: Path
 ) -> AggregatorWithVector:
     receiver = start_receiver(base)
     client = connect(receiver.address)

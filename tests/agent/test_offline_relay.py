@@ -21,7 +21,7 @@ from agent.settings import AgentSettings, Tls
 from agent.transport.client import Client
 from agent.transport.upload import upload
 from agent.withdrawal import withdraw
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import ArtifactError, DataVectorError, DiskFull, NotReady, Unreachable
 from datavector.pki.certificate import load_certificates
 from tests.agent.transport.offline_hospital import OfflineHospital, consents, queue_withdrawal
@@ -53,7 +53,7 @@ def signal_handlers() -> Iterator[None]:
 
 
 @pytest.fixture
-def receiver(start_receiver: Callable[..., Serving], small_base: BaseModel) -> Serving:
+def receiver(start_receiver: Callable[..., Serving], small_base: BaseModelFolder) -> Serving:
     return start_receiver(small_base)
 
 
@@ -86,7 +86,7 @@ def small_medium(south: OfflineHospital, small_disk: Callable[[Path, int], None]
 
 
 @pytest.fixture
-def delivered_vector(south: OfflineHospital, small_base: BaseModel, tmp_path: Path) -> None:
+def delivered_vector(south: OfflineHospital, small_base: BaseModelFolder, tmp_path: Path) -> None:
     """Deliver the hospital's vector to the aggregator, and the confirmation back to the hospital."""
     south.sync()
     south.round_trip()

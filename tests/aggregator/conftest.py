@@ -14,7 +14,7 @@ import pytest
 from aggregator.resources.common import Artifact, Metadata, utc_now
 from aggregator.resources.vector import DataVector, VectorSpec, VectorStatus
 from aggregator.store.files import Store
-from datavector.artifacts.base_model import BaseModel, is_batchnorm_statistic
+from datavector.artifacts.base_model import BaseModelFolder, is_batchnorm_statistic
 from datavector.artifacts.vector import write_vector
 from devcluster.client import Cluster
 from tests.cluster.aggregation import Namespace, RunningOperator, record
@@ -30,7 +30,7 @@ def deliver(tmp_path: Path) -> Deliver:
     """
 
     def store_vector(
-        store: Store, base: BaseModel, hospital: str, *, sequence: int = 1, images: int = 100, far: float = 0
+        store: Store, base: BaseModelFolder, hospital: str, *, sequence: int = 1, images: int = 100, far: float = 0
     ) -> DataVector:
         rng = np.random.default_rng([sequence, *hospital.encode()])
         with base.open() as weights:
@@ -67,7 +67,7 @@ def space(cluster: Cluster, crds: Any, namespace: str) -> Namespace:
 
 
 @pytest.fixture
-def store(tmp_path: Path, small_base: BaseModel) -> Store:
+def store(tmp_path: Path, small_base: BaseModelFolder) -> Store:
     new_store = Store(tmp_path / "store")
     new_store.import_base(small_base.path)
     return new_store
@@ -92,7 +92,7 @@ def start_operator(space: Namespace, store: Store, tmp_path: Path) -> Iterator[C
 def arrive(space, store, deliver):
     """Return a function that stores vectors and creates their resources: `arrive(base, "north", "south")`."""
 
-    def upload(base: BaseModel, *hospitals: str, sequence: int = 1) -> None:
+    def upload(base: BaseModelFolder, *hospitals: str, sequence: int = 1) -> None:
         for hospital in hospitals:
             record(space, deliver(store, base, hospital, sequence=sequence))
 

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.reference_images import ReferenceImages
 from datavector.artifacts.safetensors_io import FloatArray, TensorFile
 from datavector.evaluation.patient_counts import EvaluationResults, PatientEvaluation, evaluate_logits
@@ -38,7 +38,7 @@ def reference(count: int = 40, *, shift: float = 0) -> ReferenceImages:
 
 
 def evaluate_locally(
-    base: BaseModel, weights: Path, projection: FloatArray, images: Images, labels: Labels
+    base: BaseModelFolder, weights: Path, projection: FloatArray, images: Images, labels: Labels
 ) -> tuple[EvaluationResults, FeatureStatistics]:
     """Return a hospital's evaluation results and projected feature statistics for merged weights."""
     features = extract_features(base, weights, images)
@@ -48,7 +48,7 @@ def evaluate_locally(
 
 
 def simulate_evaluations(
-    store: Store, base: BaseModel, version: ModelVersion, *hospitals: str, liar: str = "", classes: int = 2
+    store: Store, base: BaseModelFolder, version: ModelVersion, *hospitals: str, liar: str = "", classes: int = 2
 ) -> None:
     """Store the evaluation results and feature statistics of hospitals, each with its own synthetic images.
 

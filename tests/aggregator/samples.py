@@ -21,13 +21,13 @@ from aggregator.resources.policy import (
 )
 from aggregator.resources.vector import DataVector, VectorSpec, VectorStatus
 from aggregator.resources.version import Evaluation, HeadReport, ModelVersion, Phase, StatisticsUpload
-from datavector.artifacts.base_model import BaseModel, Input, Origin
+from datavector.artifacts.base_model import BaseModelFolder, Input, Origin
 from datavector.artifacts.safetensors_io import Layout, TensorSpec
 from datavector.artifacts.training_recipe import full_fine_tuning_recipe
 from datavector.labels import UNNAMED_CLASSES
 
 START = datetime(2030, 1, 1, tzinfo=UTC)
-BASE = BaseModel(
+BASE = BaseModelFolder(
     path=Path("base"),
     name="scans",
     architecture="tiny",

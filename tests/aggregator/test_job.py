@@ -23,7 +23,7 @@ from aggregator.store.files import Store
 from datavector.artifacts.base_model import (
     BASE_GRAPH_FILE,
     REFERENCE_ACTIVATIONS_FILE,
-    BaseModel,
+    BaseModelFolder,
     Input,
     is_batchnorm_statistic,
     save_base,
@@ -53,7 +53,7 @@ Prepare = Callable[..., ModelVersion]
 
 
 @pytest.fixture(scope="session")
-def reference_base(tmp_path_factory: pytest.TempPathFactory) -> BaseModel:
+def reference_base(tmp_path_factory: pytest.TempPathFactory) -> BaseModelFolder:
     """A base model with a reference set, whose images are darker than the hospitals'."""
     return make_base(
         tmp_path_factory.mktemp("taught"), name="taught", reference=reference(shift=-30), recipe=CNN_RECIPE
@@ -73,7 +73,7 @@ def prepare(deliver) -> Prepare:
     """
 
     def write(
-        store: Store, base: BaseModel, *hospitals: str, method: str = "scaled-sum", far: str = ""
+        store: Store, base: BaseModelFolder, *hospitals: str, method: str = "scaled-sum", far: str = ""
     ) -> ModelVersion:
         store.import_base(base.path)
         vectors = tuple(deliver(store, base, name, far=1e9 * (name == far)) for name in hospitals or HOSPITALS)
@@ -90,7 +90,7 @@ def prepare(deliver) -> Prepare:
     return write
 
 
-def read_tensors(store: Store, base: BaseModel, version: ModelVersion) -> dict[str, np.ndarray]:
+def read_tensors(store: Store, base: BaseModelFolder, version: ModelVersion) -> dict[str, np.ndarray]:
     with TensorFile(store.weights(version.name), base.layout) as file:
         return {spec.name: file.read(spec.name) for spec in base.layout.tensors}
 
@@ -147,7 +147,7 @@ def test_backbone_is_scaled_sum_and_batchnorm_statistics_are_pooled(store, prepa
 
 
 def test_multilabel_release_records_label_counts_per_hospital(store, deliver, tmp_path):
-    base = BaseModel.load(release_multilabel(tmp_path, {}).with_name("base"))
+    base = BaseModelFolder.load(release_multilabel(tmp_path, {}).with_name("base"))
     class_counts = {"north": (60, 40, 0, 0), "south": (0, 0, 60, 20)}
     store.import_base(base.path)
     sent = {name: deliver(store, base, name) for name in class_counts}

@@ -9,12 +9,12 @@ from pathlib import Path
 import onnx
 from torch import nn
 
-from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel
+from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModelFolder
 from datavector.base_creation import trace_base_model
 from datavector.utils.fs import atomic_write
 
 
-def write_graph_cached(base: BaseModel, network: nn.Module, *, opset: int = trace_base_model.OPSET) -> None:
+def write_graph_cached(base: BaseModelFolder, network: nn.Module, *, opset: int = trace_base_model.OPSET) -> None:
     """Like `write_graph`. Processes share the folder in TESTS_CACHE_AT, which conftest.py sets."""
     if "TESTS_CACHE_AT" not in os.environ:
         trace_base_model.write_graph(base, network, opset=opset)

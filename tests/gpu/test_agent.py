@@ -23,7 +23,7 @@ from agent.training.preflight import check_base_model
 from agent.transport.disclosure_ledger import EntryKind
 from aggregator.receiver import guest_queries
 from aggregator.store.private_statistics import GuestStore
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.factory import build_model
 from datavector.data import ImageDataset, ManifestOptions
 from datavector.errors import DataVectorError, GpuBusy, Interrupted
@@ -76,7 +76,7 @@ def base(request, tmp_path_factory):
         model = small_base(folder, CLASSES, blocks=blocks)
         write_graph_cached(model, build_model(model))
 
-    return BaseModel.load(build_once(f"gpu-base-{blocks}", tmp_path_factory, make))
+    return BaseModelFolder.load(build_once(f"gpu-base-{blocks}", tmp_path_factory, make))
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from tests.conftest import build_once
 from tests.datavector.training.dinov2 import ARCHITECTURE
 from tests.gpu.conftest import emulated_only
@@ -86,7 +86,7 @@ def test_base_create_warm_starts_the_last_blocks(run, hardware, images, tmp_path
     options = ("--trainable-blocks", "2", "--epochs", "1", "--precision", hardware.precision)
     output = run(hardware.name, "base", "create", *TINY, *options, "--images", images / "north", "--output", "base")
     assert gpu_dtypes(output) == {str(hardware.dtype), "torch.float32"}
-    assert BaseModel.load(tmp_path / "base").reference_summary
+    assert BaseModelFolder.load(tmp_path / "base").reference_summary
 
 
 def demo(images):

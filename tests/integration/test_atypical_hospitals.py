@@ -15,7 +15,7 @@ from google.protobuf.json_format import Parse
 from agent.transport.client import Client
 from agent.transport.connection import CertificateFiles
 from agent.transport.disclosure_ledger import Ledger
-from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel, save_base
+from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModelFolder, save_base
 from datavector.errors import BaseModelError, ProtocolError
 from datavector.wire.names import EvaluationReport
 from datavector.wire.v1.exchange_pb2 import VectorInfo
@@ -91,7 +91,7 @@ def test_invalid_feature_statistics_are_rejected_and_mislabelled_ones_excluded(
     consortium_with_reference_set: Consortium, connect: Callable[..., Client], tmp_path: Path
 ):
     aggregator = consortium_with_reference_set.aggregator(POLICY_OF_THREE)
-    base = BaseModel.load(consortium_with_reference_set.base)
+    base = BaseModelFolder.load(consortium_with_reference_set.base)
     hospitals = {
         name: Hospital(connect(aggregator.address, name), base, tmp_path, seed)
         for seed, name in enumerate(HOSPITALS, start=1)
@@ -190,9 +190,9 @@ def swap_labels(report: EvaluationReport) -> None:
     sums[:] = [*sums[half:], *sums[:half]]
 
 
-def with_renamed_class(source: Path, target: Path) -> BaseModel:
+def with_renamed_class(source: Path, target: Path) -> BaseModelFolder:
     """Copy a base model, and rename its last class."""
-    base = BaseModel.load(source)
+    base = BaseModelFolder.load(source)
     with base.open() as file:
         tensors = {spec.name: file.read(spec.name) for spec in base.layout.tensors}
     newer = save_base(

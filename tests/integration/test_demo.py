@@ -18,7 +18,7 @@ import pytest
 from PIL import Image
 from pydicom.pixels import apply_modality_lut
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.training_recipe import full_fine_tuning_recipe
 from datavector.backbones.factory import DEFAULT
 from datavector.inference.predict import predict
@@ -136,7 +136,7 @@ def test_demo_starts_with_default_recipe_and_ctrl_c_stops_all_processes(tmp_path
         assert "delivered" not in (tmp_path / "out/sites/north.log").read_text()
     finally:
         demo.clear()
-    base = BaseModel.load(tmp_path / "out" / "base")
+    base = BaseModelFolder.load(tmp_path / "out" / "base")
     if base.architecture != DEFAULT:
         pytest.skip("the default network's weights cannot be downloaded")
     assert base.recipe == full_fine_tuning_recipe(any_orientation=False)

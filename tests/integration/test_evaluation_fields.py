@@ -19,7 +19,7 @@ from agent.ledger_report import print_entry
 from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import EntryKind
 from aggregator.store.files import Store
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.evaluation.patient_counts import PatientEvaluation, PatientFlow, evaluate_logits, evaluate_subgroups
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.evaluation.roc import SCORE_BINS
@@ -145,7 +145,7 @@ def with_changed_field(message: Message, path: str) -> Message:
 
 
 @pytest.mark.parametrize("kind", MESSAGES)
-def test_ledger_report_shows_every_sent_field(kind, small_base: BaseModel, tmp_path, capsys):
+def test_ledger_report_shows_every_sent_field(kind, small_base: BaseModelFolder, tmp_path, capsys):
     state = StateFolder(tmp_path)
     state.base(small_base.digest).parent.mkdir(parents=True)
     state.base(small_base.digest).symlink_to(small_base.path)

@@ -25,7 +25,7 @@ from aggregator.resources.policy import MergePolicy
 from aggregator.resources.version import ModelVersion, newest_ready
 from aggregator.settings import ReceiverSettings, Tls
 from aggregator.store.files import Store
-from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel, Input, Recipe, save_base
+from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModelFolder, Input, Recipe, save_base
 from datavector.artifacts.reference_images import ReferenceImages, save_reference
 from datavector.artifacts.safetensors_io import FLOAT
 from datavector.artifacts.training_recipe import full_fine_tuning_recipe
@@ -64,7 +64,7 @@ def make_base(
     reference: ReferenceImages | None = None,
     trained: tuple[str, ...] = (),
     recipe: Recipe = DEFAULT_RECIPE,
-) -> BaseModel:
+) -> BaseModelFolder:
     """Create a tiny base model that can be released.
 
     Args:
@@ -96,7 +96,7 @@ def make_base(
     return base
 
 
-def write_graph(base: BaseModel) -> None:
+def write_graph(base: BaseModelFolder) -> None:
     """Write the ONNX graph, in the form that `datavector base create` exports from a torch model."""
     import onnx  # slow to import, and not needed by the process that only serves
 
@@ -112,7 +112,7 @@ def write_graph(base: BaseModel) -> None:
     (base.path / BASE_GRAPH_FILE).write_bytes(model.SerializeToString())
 
 
-def write_random_vector(path: Path, base: BaseModel, *, seed: int = 1) -> Path:
+def write_random_vector(path: Path, base: BaseModelFolder, *, seed: int = 1) -> Path:
     """Write a vector file for `base`, with small random values."""
     rng = np.random.default_rng(seed)
     with path.open("wb") as file:
@@ -125,7 +125,9 @@ def write_random_vector(path: Path, base: BaseModel, *, seed: int = 1) -> Path:
     return path
 
 
-def announce(path: Path, base: BaseModel, *, sequence: int = 1, class_counts: Sequence[int] = (6, 4)) -> VectorInfo:
+def announce(
+    path: Path, base: BaseModelFolder, *, sequence: int = 1, class_counts: Sequence[int] = (6, 4)
+) -> VectorInfo:
     """Build the announcement with which an agent begins to upload a vector file."""
     return VectorInfo(
         base_digest=base.digest,
@@ -137,7 +139,7 @@ def announce(path: Path, base: BaseModel, *, sequence: int = 1, class_counts: Se
     )
 
 
-def make_store(root: Path, *bases: BaseModel) -> Store:
+def make_store(root: Path, *bases: BaseModelFolder) -> Store:
     """Create a store with these base models, and for each a policy of the same name."""
     store = Store(root)
     for base in bases:
@@ -149,7 +151,7 @@ def make_store(root: Path, *bases: BaseModel) -> Store:
     return store
 
 
-def policy_for_base(base: BaseModel, **spec: Any) -> MergePolicy:
+def policy_for_base(base: BaseModelFolder, **spec: Any) -> MergePolicy:
     """Build a policy named after the base model, which merges from two hospitals on, without a quiet period."""
     spec = {"baseModelRef": base.digest, "trigger": {"quietPeriodSeconds": 0}, **spec}
     return MergePolicy.parse({"metadata": {"name": base.name}, "spec": spec})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.head.linear import one_vs_rest_classes
 from datavector.head.nested_statistics import IMAGES_PER_SQUARED_DIMENSION, allowed_dimensions
 from datavector.labels import Classes
@@ -17,7 +17,7 @@ def degrees_of_freedom(classes: Classes) -> int:
     return len(classes) // 2 if classes.is_multilabel else len(classes) - 1
 
 
-def missing_statistics_reason(base: BaseModel, image_counts: Collection[int]) -> str:
+def missing_statistics_reason(base: BaseModelFolder, image_counts: Collection[int]) -> str:
     """Say why hospitals with these numbers of training images are not asked for statistics; empty if they are."""
     dimensions = degrees_of_freedom(one_vs_rest_classes(base.classes))
     largest = max(image_counts, default=0)

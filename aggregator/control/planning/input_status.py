@@ -11,7 +11,7 @@ from typing import Any
 from aggregator.resources.base_model import BaseModelResource
 from aggregator.resources.common import ConditionUpdates, Resource, not_ready_conditions, ready_conditions
 from aggregator.resources.vector import QUARANTINED, DataVector
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 
 # Reasons of a vector's Ready condition.
 START_REVOKED = "StartRevoked"  # the version that it was retrained from is revoked
@@ -32,7 +32,7 @@ def with_base_model_status(base: BaseModelResource, *, available: bool, now: dat
 
 def with_vector_status(
     vector: DataVector,
-    base: BaseModel | None,
+    base: BaseModelFolder | None,
     file_size: int | None,
     merged_in: tuple[str, ...] | None,
     now: datetime,
@@ -69,7 +69,9 @@ def with_vector_status(
     return vector.with_status(conditions, now, **changes)
 
 
-def _file_problem_conditions(vector: DataVector, base: BaseModel | None, file_size: int | None) -> ConditionUpdates:
+def _file_problem_conditions(
+    vector: DataVector, base: BaseModelFolder | None, file_size: int | None
+) -> ConditionUpdates:
     """Return the conditions for a missing base model, a missing file or a wrong file size; otherwise none."""
     spec = vector.spec
     if base is None:

@@ -45,7 +45,7 @@ from aggregator.resources.version import (
     newest_served,
 )
 from aggregator.store.updates import AdminChoices, AgentStatus, Update
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.training_recipe import CNN_RECIPE
 from datavector.errors import ConfigError
 from datavector.labels import MIN_TRAINING_IMAGES, Classes, has_competing_classes
@@ -92,7 +92,7 @@ class PolicyState:
     """
 
     policy: MergePolicy
-    base: BaseModel | None
+    base: BaseModelFolder | None
     vectors: tuple[DataVector, ...] = ()
     versions: tuple[ModelVersion, ...] = ()
     released: Mapping[str, Cohort] = field(default_factory=dict)
@@ -111,7 +111,7 @@ class PolicyState:
     failures: Mapping[str, JobFailure] = field(default_factory=dict)
     troubles: Mapping[str, tuple[str, str]] = field(default_factory=dict)
     silent_hospitals: tuple[str, ...] = ()
-    other_bases: tuple[BaseModel, ...] = ()
+    other_bases: tuple[BaseModelFolder, ...] = ()
     without_weights: frozenset[str] = frozenset()
     spec_error: str = ""
     is_store_full: bool = False
@@ -122,7 +122,7 @@ class PolicyState:
     def from_resources(
         cls,
         policy: MergePolicy,
-        base: BaseModel | None,
+        base: BaseModelFolder | None,
         vectors: Iterable[DataVector],
         versions: Collection[ModelVersion],
         released: Mapping[str, Cohort],
@@ -152,7 +152,7 @@ class PolicyState:
         )
 
     @property
-    def bases(self) -> dict[str, BaseModel]:
+    def bases(self) -> dict[str, BaseModelFolder]:
         """All base models in the store, by digest."""
         return {base.digest: base for base in (*self.other_bases, self.base) if base}
 

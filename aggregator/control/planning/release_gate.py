@@ -19,7 +19,7 @@ from aggregator.control.planning.final_head import missing_statistics_reason
 from aggregator.control.planning.slot_table import last_generation
 from aggregator.resources.policy import GateCriterion, MergePolicy, ReleaseGate
 from aggregator.resources.version import ModelVersion
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.evaluation.class_pairs import describe_unranked_pairs, find_unranked_pairs
 from datavector.evaluation.contradictions import plausible
 from datavector.evaluation.patient_counts import EvaluationResults
@@ -69,7 +69,7 @@ def missing_thresholds_reason(
     return f"it waits for {awaited}, as it has no thresholds until then, and clients would get no decisions"
 
 
-def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, base: BaseModel) -> str:
+def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, base: BaseModelFolder) -> str:
     """Hold back a version with a provisional head if the served one has a final head, and this one can get one.
 
     The final head is fitted on the feature statistics that hospitals upload. Until then, a version
@@ -88,7 +88,7 @@ def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, 
 
 
 def unfinished_move_reason(
-    version: ModelVersion, served: ModelVersion | None, policy: MergePolicy, bases: Mapping[str, BaseModel]
+    version: ModelVersion, served: ModelVersion | None, policy: MergePolicy, bases: Mapping[str, BaseModelFolder]
 ) -> str:
     """Hold back a version of a new base model until the served version's hospitals have got as far with it.
 
@@ -117,7 +117,7 @@ def gate_failure_reason(
     version: ModelVersion,
     served: ModelVersion | None,
     gate: ReleaseGate,
-    bases: Mapping[str, BaseModel],
+    bases: Mapping[str, BaseModelFolder],
     results_by_version: Mapping[str, ResultsByHospital],
     thresholds: Mapping[str, Mapping[str, float]],
 ) -> str:
@@ -158,7 +158,7 @@ def gate_failure_reason(
 def gate_caveat(
     version: ModelVersion,
     gate: ReleaseGate | None,
-    bases: Mapping[str, BaseModel],
+    bases: Mapping[str, BaseModelFolder],
     results_by_version: Mapping[str, ResultsByHospital],
 ) -> str:
     """Name the pairs of classes that the gate's criteria on the AUROC cannot see. They hold no version back."""

@@ -19,14 +19,14 @@ from aggregator.control.planning.vector_index import VectorIndex, replacement_or
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, current_vectors
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 
 STALE_SHARE = Fraction(1, 5)  # a vector is retrained once its parent model lacks this share of a generation's vectors
 
 VectorsByHospital = Mapping[str, DataVector]
 
 
-def last_generation(policy: MergePolicy, base: BaseModel) -> int:
+def last_generation(policy: MergePolicy, base: BaseModelFolder) -> int:
     """Return the highest generation that a policy allows: its setting `generations.most`, or 0.
 
     It is 0 if every tensor is trainable, as in torchvision's CNNs; `base.trained`, the list of trainable modules, is

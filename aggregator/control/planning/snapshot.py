@@ -19,7 +19,7 @@ from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase, served_by_policy
 from aggregator.store.files import find_bases
 from aggregator.store.restore_hold import RestoreState
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 
 
 @dataclass(frozen=True)
@@ -60,7 +60,7 @@ class Snapshot:
     versions: list[ModelVersion] = field(default_factory=list)
     revoked: list[ModelVersion] = field(default_factory=list)
     unrecorded_withdrawals: list[DataVector] = field(default_factory=list)
-    bases: Mapping[str, BaseModel] = field(default_factory=dict)
+    bases: Mapping[str, BaseModelFolder] = field(default_factory=dict)
     file_sizes: Mapping[str, int | None] = field(default_factory=dict)
     released: Mapping[str, Cohort] = field(default_factory=dict)
     replay_grace_until: datetime = UNIX_EPOCH
@@ -82,7 +82,7 @@ class Snapshot:
         digests = {base.name: base.spec.artifact_digest for base in self.base_models}
         return digests.get(policy.spec.base_model_ref, policy.spec.base_model_ref)
 
-    def base(self, policy: MergePolicy) -> BaseModel | None:
+    def base(self, policy: MergePolicy) -> BaseModelFolder | None:
         """Return a policy's base model, or None if it is missing from the store or its name is ambiguous."""
         matches = find_bases(self.bases.values(), self.resolve_base_ref(policy))
         return matches[0] if len(matches) == 1 else None

@@ -8,12 +8,12 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from aggregator.resources.vector import DataVector
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 
 HOSPITALS_PER_TABLE = 6  # more would not fit a terminal
 
 
-def class_tables(vectors: Collection[DataVector], bases: Iterable[BaseModel]) -> Iterator[Table | Text]:
+def class_tables(vectors: Collection[DataVector], bases: Iterable[BaseModelFolder]) -> Iterator[Table | Text]:
     """Yield, for each base model, a heading and the class counts of each hospital's newest vector with consent."""
     for base in bases:
         counts = {

@@ -10,7 +10,7 @@ from pathlib import Path
 from datavector.apps.demo.options import DemoOptions
 from datavector.apps.demo.sources import DemoImages
 from datavector.apps.demo.steps import print_detail
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.dinov2 import CPU_INPUT_PIXELS, DINOV2_CONFIGS
 from datavector.backbones.efficientnet_lite import EFFICIENTNET_LITE0
 from datavector.backbones.factory import DEFAULT
@@ -25,7 +25,7 @@ QUIET_SECONDS = 2
 PURPOSE = "A demonstration on one machine, not for use with patients."
 
 
-def create_base_model(options: DemoOptions, images: DemoImages) -> BaseModel:
+def create_base_model(options: DemoOptions, images: DemoImages) -> BaseModelFolder:
     """Create the base model from a pretrained network, and from the aggregator's images, if any."""
     folder = options.output
     folder.mkdir(parents=True, exist_ok=True)
@@ -77,7 +77,7 @@ def issue_certificates(folder: Path, hospitals: Iterable[str]) -> None:
     print_detail(f"Created a CA and certificates for the aggregator and the hospitals in {folder}")
 
 
-def merge_policy(options: DemoOptions, base: BaseModel, hospitals: Sequence[str]) -> dict[str, object]:
+def merge_policy(options: DemoOptions, base: BaseModelFolder, hospitals: Sequence[str]) -> dict[str, object]:
     """Return the aggregator's MergePolicy."""
     about = {"purpose": PURPOSE}
     if options.data is None:

@@ -19,7 +19,7 @@ from datavector.apps.simulation.inputs.workspace import load_federation
 from datavector.apps.simulation.options import PolicyOptions, RowKind, load_agent_settings
 from datavector.apps.simulation.report.chart import draw_chart
 from datavector.apps.simulation.report.results import Row, SimulationResult, format_difference
-from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.utils.fs import write_json
 
 # `kind` in report.json
@@ -28,7 +28,7 @@ JSON_KINDS = {RowKind.BASE: "site", RowKind.ALONE: "hospital", RowKind.MERGED: "
 
 def compare_models(
     options: DemoOptions,
-    base: BaseModel,
+    base: BaseModelFolder,
     images: DemoImages,
     vectors: Mapping[str, Path],
     merged_models: Mapping[str, Path],

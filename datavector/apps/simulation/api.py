@@ -33,7 +33,7 @@ from datavector.apps.simulation.report.results import SimulationResult
 from datavector.apps.simulation.report.verdict import with_verdict
 from datavector.apps.simulation.schedule import Schedule
 from datavector.apps.simulation.timeline import ScheduledRun
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.base_creation.create_base import NetworkOptions
 from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.errors import DataVectorError, UsageError
@@ -141,7 +141,7 @@ def simulate(
     _check_base_options(base is not None, labels, max_images, reference_images is not None, network)
     if agent.training.epochs and network.get("min_steps"):
         raise UsageError("--epochs or training.epochs would turn --min-steps off", remedy="give only one of them")
-    base_model = None if base is None else BaseModel.load(user_path(base))
+    base_model = None if base is None else BaseModelFolder.load(user_path(base))
     weights = network.get("weights")
     if weights is not None and str(weights).startswith("~"):
         network["weights"] = str(user_path(weights))

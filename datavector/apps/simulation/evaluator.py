@@ -17,7 +17,7 @@ from datavector.apps.simulation.options import RowKind
 from datavector.apps.simulation.report.bootstrap import Bootstrap, bootstrap
 from datavector.apps.simulation.report.results import HospitalGain, Row, SimulationResult
 from datavector.apps.simulation.report.within_hospitals import MIN_SCORED_PATIENTS, StratifiedSamples
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.backbones.factory import build_model, load_weights
 from datavector.data import DecodedImages
@@ -39,7 +39,7 @@ class Evaluator:
         dtype: of the forward passes.
     """
 
-    base: BaseModel
+    base: BaseModelFolder
     test: DecodedImages
     folder: Path
     device: torch.device

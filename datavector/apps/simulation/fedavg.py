@@ -21,7 +21,7 @@ from datavector.apps.simulation.federation import Federation
 from datavector.apps.simulation.inputs.partition import prefix_data_errors
 from datavector.apps.simulation.options import FedAvgOptions, RowKind
 from datavector.apps.simulation.report.curves import CurvePoint, save_curve
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, write_tensors
 from datavector.errors import UsageError
 from datavector.training.settings import RoundSettings, TrainSettings
@@ -130,7 +130,7 @@ class FedAvg:
         self.weights(round_ - 1).unlink(missing_ok=True)
 
 
-def average_weights(base: BaseModel, results: Sequence[TrainResult], path: Path) -> None:
+def average_weights(base: BaseModelFolder, results: Sequence[TrainResult], path: Path) -> None:
     """Write the mean of the clients' tensors, including BatchNorm statistics, weighted by their numbers of samples."""
     sample_counts = [result.num_samples for result in results]
     with ExitStack() as stack:

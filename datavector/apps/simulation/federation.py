@@ -30,7 +30,7 @@ from datavector.apps.simulation.inputs.partition import prefix_data_errors
 from datavector.apps.simulation.options import RowKind
 from datavector.apps.simulation.report.curves import CurvePoint, save_curve
 from datavector.apps.simulation.virtual_aggregator import BEGINNING, VirtualAggregator
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.local_layers import write_vector_for_upload
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import Mode
@@ -111,7 +111,7 @@ class Federation:
     """
 
     folder: Path
-    base: BaseModel
+    base: BaseModelFolder
     hospitals: Mapping[str, Hospital]
     settings: AgentSettings
     policy: MergePolicy
@@ -131,7 +131,7 @@ class Federation:
         return (self.last_generation + 1) * self.settings.training.with_recipe_defaults(self.base.recipe).epochs
 
     @property
-    def baseline_base(self) -> BaseModel:
+    def baseline_base(self) -> BaseModelFolder:
         """The base model of the baselines. A low-rank initial head would weaken them, and hide nothing."""
         if self.base.recipe.mode is not Mode.LOW_RANK_HEAD:
             return self.base

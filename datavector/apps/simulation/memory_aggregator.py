@@ -29,7 +29,7 @@ from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import Consent, DataVector
 from aggregator.resources.version import Evaluation, ModelVersion, StatisticsUpload
 from aggregator.store.updates import AgentStatus, Update
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import ApiConflict
 
 JOB_DURATION = timedelta(seconds=1)  # it only has to order the versions
@@ -166,10 +166,10 @@ class MemoryAggregator(ABC):
         skipped_scopes: scopes that the planner leaves out.
     """
 
-    def __init__(self, policies: Sequence[MergePolicy], base: BaseModel, now: datetime) -> None:
+    def __init__(self, policies: Sequence[MergePolicy], base: BaseModelFolder, now: datetime) -> None:
         self.policies = policies
         self.base = base
-        self.other_bases: tuple[BaseModel, ...] = ()
+        self.other_bases: tuple[BaseModelFolder, ...] = ()
         self.now = now
         self.registry = MemoryRegistry()
         self.jobs = MemoryJobs()

@@ -13,7 +13,7 @@ from pydantic import ValidationError
 
 from agent.settings import PLACEHOLDER_CONNECTION, PREFIX, AgentSettings
 from aggregator.resources.policy import MergePolicy
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.training_recipe import MAX_LEARNING_RATE
 from datavector.config import load_settings
 from datavector.errors import UsageError
@@ -109,7 +109,7 @@ class PolicyOptions:
     def __post_init__(self) -> None:
         self._parse("unknown").spec.check()
 
-    def for_base(self, base: BaseModel) -> MergePolicy:
+    def for_base(self, base: BaseModelFolder) -> MergePolicy:
         return self._parse(base.digest)
 
     def _parse(self, base_model_ref: str) -> MergePolicy:

@@ -13,7 +13,7 @@ import onnx
 from numpy.typing import NDArray
 from onnx import helper, numpy_helper
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.layer_scale import scaled_layers
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.weights_files import read_local_weights
@@ -58,7 +58,7 @@ class Ensemble:
     """
 
     release: Path
-    base: BaseModel
+    base: BaseModelFolder
     vector: Path | None
     block: int
 
@@ -145,7 +145,7 @@ class Ensemble:
         add_branch(graph, {WEIGHT_PREFIX + name: tensors[name] for name in tensors if name in present}, OWN_PREFIX)
 
 
-def holds_two_networks(release: Path, base: BaseModel) -> bool:
+def holds_two_networks(release: Path, base: BaseModelFolder) -> bool:
     """Whether a release's ONNX file has room for a second network."""
     return (release / MODEL_FILE).stat().st_size + base.trainable_layout.size <= MAX_PROTOBUF_BYTES
 

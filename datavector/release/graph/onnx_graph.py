@@ -18,7 +18,7 @@ import onnx
 from numpy.typing import NDArray
 from onnx import helper, numpy_helper
 
-from datavector.artifacts.base_model import BASE_GRAPH_FILE, BASE_WEIGHTS_FILE, BaseModel
+from datavector.artifacts.base_model import BASE_GRAPH_FILE, BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.artifacts.layer_scale import scaled_layers
 from datavector.artifacts.safetensors_io import FLOAT
 from datavector.errors import ReleaseError, TryAgain
@@ -37,14 +37,14 @@ PIXELS = "pixels"  # the resized input before normalisation: float32 from 0 to 2
 WEIGHT_PREFIX = "network."  # a weight's name in the graph is this prefix plus its name in the base model
 
 
-def fill_graph(base: BaseModel, weights: Path) -> onnx.ModelProto:
+def fill_graph(base: BaseModelFolder, weights: Path) -> onnx.ModelProto:
     """Return the base model's graph with the given weights embedded; see `read_graph` and `embed_weights`."""
     model = read_graph(base)
     embed_weights(model, base, weights)
     return model
 
 
-def embed_weights(model: onnx.ModelProto, base: BaseModel, weights: Path) -> None:
+def embed_weights(model: onnx.ModelProto, base: BaseModelFolder, weights: Path) -> None:
     """Embed weights in a base model's graph, in place, and fold LayerScale into them.
 
     Args:
@@ -80,7 +80,7 @@ def _fold_layer_scale(graph: onnx.GraphProto) -> None:
         node.input[:] = [input_by_scaled_output.get(name, name) for name in node.input]
 
 
-def embed(base: BaseModel, images: NDArray[np.uint8]) -> BackboneInput:
+def embed(base: BaseModelFolder, images: NDArray[np.uint8]) -> BackboneInput:
     """Run the frozen layers once, so that `extract_features` can reuse their output for any weights.
 
     Args:
@@ -97,7 +97,9 @@ def embed(base: BaseModel, images: NDArray[np.uint8]) -> BackboneInput:
     )
 
 
-def extract_features(base: BaseModel, weights: Path, inputs: BackboneInput, block: int = 0) -> NDArray[np.float32]:
+def extract_features(
+    base: BaseModelFolder, weights: Path, inputs: BackboneInput, block: int = 0
+) -> NDArray[np.float32]:
     """Compute the features that the head takes as input, with the trainable weights from a file.
 
     Args:
@@ -114,7 +116,7 @@ def extract_features(base: BaseModel, weights: Path, inputs: BackboneInput, bloc
 
 
 def read_head_and_features(
-    path: Path, base: BaseModel, images: NDArray[np.uint8]
+    path: Path, base: BaseModelFolder, images: NDArray[np.uint8]
 ) -> tuple[list[NDArray[np.float32]], NDArray[np.float32]]:
     """Return the weight and bias of a released model's head, and its inputs for images with channels first."""
     model = onnx.load(path, load_external_data=False)
@@ -123,7 +125,7 @@ def read_head_and_features(
     return head, _run_subgraph(model, PIXELS, expose_features(model, base, 0), images)
 
 
-def expose_features(model: onnx.ModelProto, base: BaseModel, block: int, prefix: str = OOD_SCORE) -> str:
+def expose_features(model: onnx.ModelProto, base: BaseModelFolder, block: int, prefix: str = OOD_SCORE) -> str:
     """Return the name of the head's input tensor. For a block, add its mean patch token, and return that name."""
     if not block:
         return _input_of(model, {f"{WEIGHT_PREFIX}{base.head}.weight"})
@@ -136,7 +138,7 @@ def expose_features(model: onnx.ModelProto, base: BaseModel, block: int, prefix:
     return mean
 
 
-def add_ood_score(model: onnx.ModelProto, base: BaseModel, detector: OodDetector) -> None:
+def add_ood_score(model: onnx.ModelProto, base: BaseModelFolder, detector: OodDetector) -> None:
     """Add the out-of-distribution score to a graph: float32, shape (batch, 1).
 
     For features f, the score is sqrt(relu(scale |f - mean|² - |components (f - mean)|²)). The tensor names are part of
@@ -179,7 +181,7 @@ def add_branch(graph: onnx.GraphProto, weights: Mapping[str, NDArray[np.float32]
                 names[:] = [prefix + name if name in copied else name for name in names]
 
 
-def _trainable_input_name(model: onnx.ModelProto, base: BaseModel) -> str:
+def _trainable_input_name(model: onnx.ModelProto, base: BaseModelFolder) -> str:
     """Return the name of the first trainable layer's input tensor."""
     return _input_of(model, {f"{WEIGHT_PREFIX}{spec.name}" for spec in base.trainable_layout.tensors})
 
@@ -245,7 +247,7 @@ def save_graph(model: onnx.ModelProto, path: Path, metadata: Mapping[str, str], 
     onnx.save(model, path)
 
 
-def read_graph(base: BaseModel) -> onnx.ModelProto:
+def read_graph(base: BaseModelFolder) -> onnx.ModelProto:
     """Read the base model's graph, without its weights.
 
     Raises:
@@ -265,7 +267,7 @@ def read_graph(base: BaseModel) -> onnx.ModelProto:
     return model
 
 
-def _make_graph(base: BaseModel) -> None:
+def _make_graph(base: BaseModelFolder) -> None:
     """Export the graph, which base models in file format 1 lack. A subprocess does it, so torch is not imported."""
     if not all(find_spec(name) for name in ("torch", "onnxscript")):
         raise TryAgain(
@@ -283,5 +285,5 @@ def _make_graph(base: BaseModel) -> None:
         )
 
 
-def _export_command(base: BaseModel) -> str:
+def _export_command(base: BaseModelFolder) -> str:
     return f"datavector base graph {base.path}"

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray
 from datavector.errors import ReleaseError
 
@@ -51,7 +51,7 @@ class OodOptions(NamedTuple):
     has_components: bool = True
 
     @classmethod
-    def for_base(cls, base: BaseModel, reference_images: int) -> OodOptions:
+    def for_base(cls, base: BaseModelFolder, reference_images: int) -> OodOptions:
         if not base.recipe.mode.is_full_fine_tuning:
             return cls()
         block = max((block for block in range(1, EARLY_BLOCK + 1) if _count_features(base, block)), default=0)
@@ -121,7 +121,7 @@ class OodDetector:
         return np.concatenate([[self.scale], self.mean, self.components.ravel()]).astype("<f4").tobytes()
 
     @classmethod
-    def unpack(cls, packed: bytes, base: BaseModel, block: int = 0) -> OodDetector:
+    def unpack(cls, packed: bytes, base: BaseModelFolder, block: int = 0) -> OodDetector:
         """Deserialise the output of `pack`, for the features after a block of this base model.
 
         Raises:
@@ -138,7 +138,7 @@ class OodDetector:
         return cls(values[1 : features + 1], values[features + 1 :].reshape(-1, features), float(values[0]), block)
 
 
-def _count_features(base: BaseModel, block: int) -> int:
+def _count_features(base: BaseModelFolder, block: int) -> int:
     """Return the dimension of the features after a block; 0 if the network has no such features."""
     if not block:
         return base.features

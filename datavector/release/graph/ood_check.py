@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.reference_images import load_reference
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.release.graph.onnx_graph import extract_features
@@ -24,7 +24,9 @@ class CheckedDetector(NamedTuple):
     test: OodTest | None = None
 
 
-def fit_and_check_detector(base: BaseModel, weights: Path, head_inputs: FloatArray | None = None) -> CheckedDetector:
+def fit_and_check_detector(
+    base: BaseModelFolder, weights: Path, head_inputs: FloatArray | None = None
+) -> CheckedDetector:
     """Fit the detector of merged weights. `head_inputs` are those of the reference set, if already computed."""
     reference = load_reference(base)
     if reference is None or not base.head:

@@ -16,7 +16,7 @@ from agent.runtime import Agent
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from aggregator.store.updates import UpdateRecords
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.factory import build_model
 from datavector.errors import Interrupted
 from datavector.labels import multilabel_classes
@@ -42,7 +42,7 @@ def receiver(start_receiver, tmp_path_factory, monkeypatch, task):
     register_tiny_dinov2(monkeypatch)
     monkeypatch.setattr("agent.training.image_watch.DAY", 0)
     monkeypatch.setattr("agent.consent.guard.ConsentGuard._wait_for_second_look", lambda _: None)
-    return start_receiver(BaseModel.load(build_once(f"recovery-{task}", tmp_path_factory, make)), poll_seconds=60)
+    return start_receiver(BaseModelFolder.load(build_once(f"recovery-{task}", tmp_path_factory, make)), poll_seconds=60)
 
 
 class Hospital:

@@ -12,7 +12,7 @@ from agent.consent.roster import Roster
 from agent.settings import Training
 from agent.training import finetune
 from agent.transport.disclosure_ledger import EntryKind
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from tests.files.damage import read_errors
 
 
@@ -134,7 +134,7 @@ def test_new_roster_keeps_the_order_of_renamed_training_images(north, trainings)
     trainings[0][0].rename(trainings[0][0].with_stem("renamed"))
     north.write_manifest()
     guard = ConsentGuard(
-        north.agent.settings, BaseModel.load(next(north.agent.state.root.glob("bases/*/"))), north.agent.stop
+        north.agent.settings, BaseModelFolder.load(next(north.agent.state.root.glob("bases/*/"))), north.agent.stop
     )
     review = guard.check()
     guard.draw_up_roster(review, review.current, review.remaining)
@@ -198,7 +198,9 @@ def test_trained_patient_is_known_by_a_new_pseudonym_after_their_image_has_gone(
     north.patients = {content: f"new-{patient}" for content, patient in north.patients.items()}
     north.write_manifest()
     state = north.agent.state
-    guard = ConsentGuard(north.agent.settings, BaseModel.load(state.base(Roster.read(state).base)), north.agent.stop)
+    guard = ConsentGuard(
+        north.agent.settings, BaseModelFolder.load(state.base(Roster.read(state).base)), north.agent.stop
+    )
     guard.check()
     north.patients[tested.read_bytes()] = north.patients[trained.read_bytes()]
     trained.unlink()

@@ -12,7 +12,7 @@ from agent.consent.guard import EARLIER_UPLOADS
 from agent.participant.preparation import preview_images
 from agent.training import retraining
 from aggregator.resources.version import newest_served
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import ImageDataset, ImageRecord, parallel_decode
 from datavector.utils.fs import write_json
 from datavector.wire.causes import Cause
@@ -24,7 +24,7 @@ def state_files(hospital):
 
 
 def decoded_pixels(hospital, file) -> bytes:
-    base = BaseModel.load(next(hospital.agent.state.root.glob("bases/*/")))
+    base = BaseModelFolder.load(next(hospital.agent.state.root.glob("bases/*/")))
     images = ImageDataset([ImageRecord(file, (file.parent.name,))], base.classes).decode(base.input)
     return images.images.numpy().tobytes()
 
@@ -157,7 +157,7 @@ def test_preflight_erases_nothing_beside_a_running_agent(north, trainings):
     north.write_manifest(trainings[0][0])
     before = state_files(north)
     (policy,) = north.agent.client.describe().policies
-    preview_images(north.agent, BaseModel.load(north.agent.state.base(policy.base_digest)), policy)
+    preview_images(north.agent, BaseModelFolder.load(north.agent.state.base(policy.base_digest)), policy)
     assert state_files(north) == before
 
 

@@ -29,7 +29,7 @@ from agent.state_folder import StateFolder
 from agent.transport.client import Client
 from agent.transport.upload import upload
 from aggregator.settings import Signing
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.commands.inference import verify
 from datavector.errors import InternalError, NotFound, NotReady, ReleaseError, TryAgain, Unreachable, UsageError
 from datavector.inference.predict import Model
@@ -55,7 +55,7 @@ def settings_for(authority: Path, tmp_path: Path) -> Iterator[Callable[[str], Ag
 
 
 @pytest.fixture
-def aggregator(start_receiver: Callable[..., Serving], small_base: BaseModel) -> Serving:
+def aggregator(start_receiver: Callable[..., Serving], small_base: BaseModelFolder) -> Serving:
     """An aggregator that merges after every upload."""
     receiver = start_receiver(small_base)
     receiver.registry.set_policies([policy_for_base(small_base, trigger={"together": 1, "quietPeriodSeconds": 0})])
@@ -65,7 +65,7 @@ def aggregator(start_receiver: Callable[..., Serving], small_base: BaseModel) ->
 
 @pytest.fixture
 def upload_vectors(
-    aggregator: Serving, connect: Callable[..., Client], small_base: BaseModel, tmp_path: Path
+    aggregator: Serving, connect: Callable[..., Client], small_base: BaseModelFolder, tmp_path: Path
 ) -> Callable[..., None]:
     """A function that uploads a random vector for each hospital, `upload_vectors("north", "south")`."""
 

@@ -11,7 +11,7 @@ from agent.runtime import Agent
 from agent.settings import Training
 from agent.state_folder import StateFolder
 from agent.training.finetune import TrainingInputs, load_images, train_vector
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import ImageDataset, ImageRecord
 from datavector.errors import DataError, Interrupted
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
@@ -19,7 +19,7 @@ from tests.agent.conftest import DAMAGED_JSON, make_agent_settings
 from tests.files.damage import damages
 
 
-def make_inputs(base: BaseModel, records: list[ImageRecord]) -> TrainingInputs:
+def make_inputs(base: BaseModelFolder, records: list[ImageRecord]) -> TrainingInputs:
     return TrainingInputs(PolicyInfo(), base, ImageDataset(records, base.classes).identified(base.input))
 
 

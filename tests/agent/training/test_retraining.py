@@ -21,7 +21,7 @@ from agent.training.finetune import TrainingInputs, deliver, train_vector
 from agent.training.preflight import check_consent
 from agent.training.retraining import retrain
 from datavector import load_release
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.factory import build_model, load_weights
 from datavector.data import ImageDataset, ImageRecord
 from datavector.errors import AlreadyWithdrawn, Interrupted
@@ -55,7 +55,7 @@ def base(tmp_path_factory):
         model = small_base(folder, CLASSES)
         write_graph_cached(model, build_model(model))
 
-    return BaseModel.load(build_once("dinov2", tmp_path_factory, make))
+    return BaseModelFolder.load(build_once("dinov2", tmp_path_factory, make))
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from agent.runtime import Agent
 from agent.settings import Training
 from agent.training.finetune import TrainingInputs, train_vector
 from agent.transport.disclosure_ledger import EntryKind
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.local_layers import local_layers_path
 from datavector.artifacts.vector import open_vector
 from datavector.artifacts.weights_files import write_local_weights
@@ -27,20 +27,20 @@ from tests.datavector.training.samples import CLASSES, noisy_colours
 
 
 @pytest.fixture
-def without_reference(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> BaseModel:
+def without_reference(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> BaseModelFolder:
     register_tiny_dinov2(monkeypatch)
     return small_base(tmp_path / "base", CLASSES)
 
 
 @pytest.fixture
-def with_reference(without_reference: BaseModel, tmp_path: Path) -> BaseModel:
+def with_reference(without_reference: BaseModelFolder, tmp_path: Path) -> BaseModelFolder:
     """A base model as an agent has it: with the summary of the reference set, but without its images."""
     summary = {"images": {"dark": 10, "red": 10, "bright": 0}}
     return without_reference.with_weights(tmp_path / "warm", {}, reference_summary=summary)
 
 
 def train_hospital(
-    folder: Path, base: BaseModel, *, bright_seed: int = 0, bright_patients: int = 6
+    folder: Path, base: BaseModelFolder, *, bright_seed: int = 0, bright_patients: int = 6
 ) -> tuple[Agent, VectorInfo]:
     """Train on six images per class, one per patient. The bright images belong to `bright_patients` patients."""
     (folder / "data").mkdir(parents=True, exist_ok=True)
@@ -57,7 +57,7 @@ def train_hospital(
     return agent, train_vector(agent, TrainingInputs(PolicyInfo(), base, ImageDataset(records, base.classes)))
 
 
-def uploads_placeholder(agent: Agent, base: BaseModel) -> bool:
+def uploads_placeholder(agent: Agent, base: BaseModelFolder) -> bool:
     """Whether the vector's head is the placeholder: the base model's head, scaled by 0.25 to a trained head's norm."""
     with base.open() as pretrained, open_vector(agent.state.vector, base) as vector:
         base_head = pretrained.read(f"{base.head}.weight")
@@ -66,7 +66,7 @@ def uploads_placeholder(agent: Agent, base: BaseModel) -> bool:
     return np.allclose(head, 0.25 * np.stack([base_head[0], base_head[1], 0.1 * base_head[0]]), atol=1e-6)
 
 
-def assert_local_model_is_the_trained_one(agent: Agent, base: BaseModel, folder: Path) -> None:
+def assert_local_model_is_the_trained_one(agent: Agent, base: BaseModelFolder, folder: Path) -> None:
     write_local_weights(folder / "local", base, agent.state.vector)
     with (
         base.open_weights(folder / "local") as local,
@@ -96,7 +96,7 @@ def test_head_is_uploaded_without_reference_set(without_reference, tmp_path):
 def test_vector_uploaded_by_older_agent_is_reused_unchanged(with_reference, tmp_path, monkeypatch):
     train_hospital(tmp_path, with_reference, bright_seed=1)  # leaves the head of another training behind
     with monkeypatch.context() as older_agent:
-        older_agent.setattr(BaseModel, "keeps_heads_local", False)
+        older_agent.setattr(BaseModelFolder, "keeps_heads_local", False)
         agent, first = train_hospital(tmp_path, with_reference)
     with agent.state.ledger.sending(EntryKind.VECTOR, to="aggregator", base=first.base_digest, sha256=first.sha256):
         pass
@@ -106,7 +106,7 @@ def test_vector_uploaded_by_older_agent_is_reused_unchanged(with_reference, tmp_
 
 def test_unsent_vector_of_older_agent_gets_placeholder_head(with_reference, tmp_path, monkeypatch):
     with monkeypatch.context() as older_agent:
-        older_agent.setattr(BaseModel, "keeps_heads_local", False)
+        older_agent.setattr(BaseModelFolder, "keeps_heads_local", False)
         train_hospital(tmp_path, with_reference)
     agent, _ = train_hospital(tmp_path, with_reference)
     assert uploads_placeholder(agent, with_reference)

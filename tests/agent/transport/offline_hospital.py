@@ -13,7 +13,7 @@ from agent.transport.connection import CertificateFiles
 from agent.transport.disclosure_ledger import Ledger
 from agent.transport.offline_client import OfflineClient
 from agent.transport.upload import upload
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import (
     NotReady,
 )
@@ -52,7 +52,7 @@ class OfflineHospital:
         self.relay()
         self.sync()
 
-    def queue_upload(self, path: Path, base: BaseModel, **changes: int) -> None:
+    def queue_upload(self, path: Path, base: BaseModelFolder, **changes: int) -> None:
         with self.open_client() as client:
             assert upload(client, path, announce(path, base, **changes)).vector == ""
 

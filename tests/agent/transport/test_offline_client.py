@@ -18,7 +18,7 @@ from agent.transport.offline_client import OfflineClient
 from agent.transport.offline_spool import CALLS
 from agent.transport.upload import upload
 from aggregator.control.publishing import finalise_release
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import (
     AlreadyWithdrawn,
     ArtifactError,
@@ -48,12 +48,12 @@ def south(tmp_path: Path, authority: Path, receiver: Serving, connect: Callable[
 
 
 @pytest.fixture
-def vector_file(tmp_path: Path, small_base: BaseModel) -> Path:
+def vector_file(tmp_path: Path, small_base: BaseModelFolder) -> Path:
     return write_random_vector(tmp_path / "tau", small_base)
 
 
 def test_relaying_certificate_alone_fetches_base_model(
-    south: OfflineHospital, receiver: Serving, small_base: BaseModel, tmp_path
+    south: OfflineHospital, receiver: Serving, small_base: BaseModelFolder, tmp_path
 ):
     south.relay(south.certificates / "south.crt")
     with south.open_client() as client:
@@ -78,7 +78,7 @@ def test_call_raises_not_ready_until_bundle_is_relayed(south: OfflineHospital, c
 
 
 def test_ledger_marks_vector_written_then_sent_once_reply_arrives(
-    south: OfflineHospital, receiver: Serving, small_base: BaseModel, vector_file: Path
+    south: OfflineHospital, receiver: Serving, small_base: BaseModelFolder, vector_file: Path
 ):
     south.sync()
     south.round_trip()
@@ -237,7 +237,7 @@ def test_offline_withdrawal_takes_effect_when_relayed(south, receiver, small_bas
 
 @pytest.fixture
 def withdraw_and_resend(
-    south: OfflineHospital, receiver: Serving, small_base: BaseModel, vector_file: Path
+    south: OfflineHospital, receiver: Serving, small_base: BaseModelFolder, vector_file: Path
 ) -> Callable[[], None]:
     """Deliver a vector, and return a function that withdraws it, rejoins and queues another one."""
     south.sync()

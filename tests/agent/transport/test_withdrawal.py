@@ -9,7 +9,7 @@ import pytest
 
 from agent.transport.client import Client
 from agent.transport.upload import upload
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import OtherVersion, UsageError
 from datavector.wire.v1.exchange_pb2 import WithdrawReply, WithdrawRequest
 from tests.agent.transport.old_aggregator import OldAggregator
@@ -71,7 +71,12 @@ def test_preview_and_replay_use_flags_of_withdraw_on_older_aggregator(start_old_
     ],
 )
 def test_preview_and_empty_replay_withdraw_nothing_on_current_aggregator(
-    receiver: Serving, connect: Connect, small_base: BaseModel, tmp_path: Path, method: str, request_: WithdrawRequest
+    receiver: Serving,
+    connect: Connect,
+    small_base: BaseModelFolder,
+    tmp_path: Path,
+    method: str,
+    request_: WithdrawRequest,
 ):
     client = connect(receiver.address)
     path = write_random_vector(tmp_path / "tau", small_base)

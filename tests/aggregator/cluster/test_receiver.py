@@ -14,7 +14,7 @@ from aggregator.resources.common import Metadata
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import ESSENTIAL_RELEASE_FILES, Store
 from aggregator.store.inbox import VIEW_FILE
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import AlreadyWithdrawn, Denied, NotReady
 from devcluster.client import KubectlFailed
 from tests.cluster.aggregation import Namespace, condition, manifest
@@ -40,7 +40,7 @@ def start_receiver(store: Store, authority: Path, tmp_path: Path, request: pytes
 
 
 @pytest.fixture
-def policy(space: Namespace, small_base: BaseModel) -> str:
+def policy(space: Namespace, small_base: BaseModelFolder) -> str:
     """A policy `small` that names the BaseModel object `pretrained`."""
     spec = BaseModelSpec(architecture="handmade", classes=("a", "b"), input_size=8, artifact_digest=small_base.digest)
     base = BaseModelResource(metadata=Metadata(name="pretrained"), spec=spec)
@@ -49,7 +49,7 @@ def policy(space: Namespace, small_base: BaseModel) -> str:
 
 
 @pytest.fixture
-def send(small_base: BaseModel, tmp_path: Path) -> Callable[..., Delivery]:
+def send(small_base: BaseModelFolder, tmp_path: Path) -> Callable[..., Delivery]:
     def deliver(client: Client, *, seed: int = 1, sequence: int = 1) -> Delivery:
         path = write_random_vector(tmp_path / f"tau-{seed}", small_base, seed=seed)
         return upload(client, path, announce(path, small_base, sequence=sequence))
@@ -72,7 +72,7 @@ def can_get_release(client: Client) -> bool:
         return False
 
 
-def create_ready_version(space: Namespace, store: Store, base: BaseModel, vector: str) -> str:
+def create_ready_version(space: Namespace, store: Store, base: BaseModelFolder, vector: str) -> str:
     """Makes a Ready version with a vector, as if the operator had; returns its name."""
     digest = space.get(f"datavectors/{vector}")["spec"]["artifact"]["digest"]
     entry = {"dataVector": vector, "hospital": "north", "digest": digest, "sampleCount": 10}

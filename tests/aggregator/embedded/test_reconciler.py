@@ -30,7 +30,7 @@ from aggregator.resources.version import Phase
 from aggregator.store.disk_reserve import RESERVE_FILE
 from aggregator.store.files import ESSENTIAL_RELEASE_FILES, Store
 from aggregator.store.inbox import View
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import ApiConflict, ApiRejected, DiskFull, ObjectMissing
 from datavector.release.verify import verify_release
 from datavector.status.overview import OVERVIEW_FILE
@@ -43,7 +43,7 @@ from tests.peers.serving import InProcessJobRunner
 
 
 @pytest.fixture
-def store(tmp_path: Path, small_base: BaseModel, large_base: BaseModel) -> Store:
+def store(tmp_path: Path, small_base: BaseModelFolder, large_base: BaseModelFolder) -> Store:
     new_store = Store(tmp_path / "store")
     for base in (small_base, large_base):
         new_store.import_base(base.path)
@@ -60,7 +60,7 @@ def registry(store: Store) -> Iterator[SqliteRegistry]:
 def arrive(store, registry, deliver):
     """Add hospitals' vectors, as the receiver does: `arrive(base, "north", "south")`."""
 
-    def add(base: BaseModel, *hospitals: str, sequence: int = 1) -> None:
+    def add(base: BaseModelFolder, *hospitals: str, sequence: int = 1) -> None:
         for hospital in hospitals:
             registry.add(deliver(store, base, hospital, sequence=sequence))
 

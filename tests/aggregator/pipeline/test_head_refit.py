@@ -13,7 +13,7 @@ from aggregator.pipeline import reference_set
 from aggregator.pipeline.head_refit import HeadRefit, MergedModel, evaluate_start_model, fit_head
 from aggregator.pipeline.reference_set import ReferenceSet, ReferenceSplit
 from aggregator.pipeline.untrained_classes import suppress
-from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import full_fine_tuning_recipe
 from datavector.artifacts.vector import write_vector
@@ -28,7 +28,7 @@ from tests.peers.serving import make_base
 
 
 @pytest.fixture
-def base(tmp_path: Path) -> BaseModel:
+def base(tmp_path: Path) -> BaseModelFolder:
     """A base model with a reference set, for which each hospital fits a local head."""
     return replace(
         make_base(tmp_path / "base", reference=reference()),
@@ -37,12 +37,12 @@ def base(tmp_path: Path) -> BaseModel:
     )
 
 
-def refit(base: BaseModel, sizes: list[int], statistics: dict[str, FeatureStatistics] | None = None) -> HeadRefit:
+def refit(base: BaseModelFolder, sizes: list[int], statistics: dict[str, FeatureStatistics] | None = None) -> HeadRefit:
     return fit_head(base, base.path / BASE_WEIGHTS_FILE, [], sizes, statistics or {})
 
 
 def hospital_statistics(
-    base: BaseModel, projection: FloatArray, seed: int, dimensions: int, *, swap: bool = False
+    base: BaseModelFolder, projection: FloatArray, seed: int, dimensions: int, *, swap: bool = False
 ) -> FeatureStatistics:
     images, labels = synthetic_images(50, seed)
     features = extract_features(base, base.path / BASE_WEIGHTS_FILE, images) @ projection.T

@@ -9,7 +9,7 @@ import numpy as np
 
 from agent.transport.client import Client
 from agent.transport.upload import upload
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FLOAT
 from datavector.evaluation.patient_counts import PatientEvaluation, evaluate_logits
 from datavector.wire.evaluation_reports import to_statistics_message, write_evaluation
@@ -23,7 +23,7 @@ IMAGES = 50  # per class and hospital
 @dataclass
 class Hospital:
     client: Client
-    base: BaseModel
+    base: BaseModelFolder
     folder: Path
     seed: int
 

@@ -21,7 +21,7 @@ from aggregator.embedded.registry import approve
 from aggregator.receiver.evaluations import Evaluations
 from aggregator.resources.version import ModelVersion
 from aggregator.store.inbox import View
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FLOAT
 from datavector.errors import DiskFull, InternalError, NotFound, NotReady, ProtocolError
 from datavector.release import PROBES_FILE
@@ -36,7 +36,7 @@ from tests.peers.serving import Serving, policy_for_base
 
 
 @pytest.fixture
-def receiver(start_receiver: Callable[..., Serving], small_base: BaseModel) -> Serving:
+def receiver(start_receiver: Callable[..., Serving], small_base: BaseModelFolder) -> Serving:
     return start_receiver(small_base)
 
 

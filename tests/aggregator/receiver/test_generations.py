@@ -18,7 +18,7 @@ from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
 from aggregator.store.private_statistics import GuestStore
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.vector import open_vector
 from datavector.errors import NotReady, ProtocolError, Replaced, UsageError
 from datavector.head.private_statistics import ClippingFrame
@@ -29,7 +29,7 @@ HOSPITALS = ("north", "south", "west")
 
 
 @pytest.fixture(scope="module")
-def base(tmp_path_factory: pytest.TempPathFactory) -> BaseModel:
+def base(tmp_path_factory: pytest.TempPathFactory) -> BaseModelFolder:
     """A base model that trains only its last two layers, and a tensor that affects no prediction."""
     recipe = replace(DEFAULT_RECIPE, method="mean")  # whose result the tests can compute
     return make_base(tmp_path_factory.mktemp("base"), trained=("head", "mix", "rest"), recipe=recipe)
@@ -38,7 +38,7 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> BaseModel:
 class Federation:
     """An aggregator and three hospitals."""
 
-    def __init__(self, receiver: Serving, connect: Callable[..., Client], base: BaseModel, folder: Path) -> None:
+    def __init__(self, receiver: Serving, connect: Callable[..., Client], base: BaseModelFolder, folder: Path) -> None:
         self.receiver = receiver
         self.base = base
         self.folder = folder

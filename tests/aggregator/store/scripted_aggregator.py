@@ -31,7 +31,7 @@ from aggregator.store.backup_target import FolderTarget
 from aggregator.store.deny_list import ParsedDenyList, sync_deny_list
 from aggregator.store.files import Store
 from aggregator.store.restore_hold import RestoreHold
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.release import MODEL_FILE
 from datavector.release.checksums import compare_checksums
 from datavector.utils.fs import sha256_file, write_json
@@ -85,7 +85,7 @@ class Expected:
 class Aggregator:
     """An aggregator with one policy and a backup target, and everything that can happen to it."""
 
-    def __init__(self, folder: Path, base: BaseModel, backend: Backend, **spec: object) -> None:
+    def __init__(self, folder: Path, base: BaseModelFolder, backend: Backend, **spec: object) -> None:
         self.backend = backend
         self.base = base
         self.root = folder / "store"

@@ -13,7 +13,7 @@ import pytest
 from datavector.artifacts.base_model import (
     BASE_DESCRIPTION_FILE,
     DISTRIBUTED_FILES,
-    BaseModel,
+    BaseModelFolder,
     Input,
     Origin,
     Recipe,
@@ -28,7 +28,7 @@ from datavector.utils.fs import canonical_json, sha256_file
 INPUT = Input(32, (0.5, 0.4, 0.3), (0.2, 0.2, 0.2))
 
 
-def save_tiny_base(path: Path, **changes: object) -> BaseModel:
+def save_tiny_base(path: Path, **changes: object) -> BaseModelFolder:
     tensors = {
         "bn.running_mean": np.zeros(3, np.float32),
         "bn.running_var": np.ones(3, np.float32),
@@ -43,7 +43,7 @@ def save_tiny_base(path: Path, **changes: object) -> BaseModel:
 
 
 @pytest.fixture
-def base(tmp_path: Path) -> BaseModel:
+def base(tmp_path: Path) -> BaseModelFolder:
     return save_tiny_base(tmp_path / "base")
 
 
@@ -58,7 +58,7 @@ def rewrite_description(path: Path, **changes: object) -> None:
 
 
 def test_base_model_save_load_round_trip(base):
-    loaded = BaseModel.load(base.path, digest=base.digest)
+    loaded = BaseModelFolder.load(base.path, digest=base.digest)
     assert loaded == base
     assert (loaded.name, loaded.classes, loaded.input, loaded.head_seed) == ("tiny", ("cat", "dog"), INPUT, 7)
     assert loaded.batchnorm_layers == ("bn",)
@@ -68,7 +68,7 @@ def test_base_model_save_load_round_trip(base):
 
 def test_legacy_base_without_training_fields_loads_with_default_recipe(base):
     rewrite_description(base.path, origin=None, trained=None, recipe=None)
-    legacy = BaseModel.load(base.path)
+    legacy = BaseModelFolder.load(base.path)
     assert (legacy.origin, legacy.trained, legacy.recipe) == (
         Origin(),
         (),
@@ -89,12 +89,12 @@ def test_partially_trainable_base_is_saved_in_format_4_and_keeps_its_recipe(tmp_
 def test_load_rejects_invalid_recipe(base, recipe):
     rewrite_description(base.path, recipe=recipe)
     with pytest.raises(BaseModelError, match="does not describe"):
-        BaseModel.load(base.path)
+        BaseModelFolder.load(base.path)
 
 
 def test_base_digest_is_independent_of_its_path(base, tmp_path):
     assert save_tiny_base(tmp_path / "again").digest == base.digest
-    assert BaseModel.load(shutil.copytree(base.path, tmp_path / "copy")).digest == base.digest
+    assert BaseModelFolder.load(shutil.copytree(base.path, tmp_path / "copy")).digest == base.digest
 
 
 @pytest.mark.parametrize(
@@ -126,25 +126,25 @@ def test_load_rejects_corrupted_truncated_or_missing_base_file(base, name):
     for position in range(0, len(content), max(len(content) // 40, 1)):
         path.write_bytes(content[:position] + bytes([content[position] ^ 1]) + content[position + 1 :])
         with pytest.raises(BaseModelError):
-            BaseModel.load(base.path)
+            BaseModelFolder.load(base.path)
     path.write_bytes(content[:-2])
     with pytest.raises(BaseModelError):
-        BaseModel.load(base.path)
+        BaseModelFolder.load(base.path)
     path.unlink()
     with pytest.raises(BaseModelError):
-        BaseModel.load(base.path)
+        BaseModelFolder.load(base.path)
 
 
 def test_load_rejects_base_with_unexpected_digest(base):
     with pytest.raises(BaseModelError, match=f"is {base.digest}, but sha256:0 was requested"):
-        BaseModel.load(base.path, digest="sha256:0")
+        BaseModelFolder.load(base.path, digest="sha256:0")
 
 
 @pytest.mark.parametrize("text", ["[]", "null", "3", "{}", "{", '"x"', "\ud800".encode("utf-8", "surrogatepass")])
 def test_load_rejects_malformed_base_json(base, text):
     (base.path / BASE_DESCRIPTION_FILE).write_bytes(text if isinstance(text, bytes) else text.encode())
     with pytest.raises(BaseModelError):
-        BaseModel.load(base.path)
+        BaseModelFolder.load(base.path)
 
 
 @pytest.mark.parametrize(
@@ -167,14 +167,14 @@ def test_load_rejects_malformed_base_json(base, text):
 def test_load_rejects_base_json_with_valid_digest_but_invalid_fields(base, change):
     rewrite_description(base.path, **change)
     with pytest.raises(BaseModelError):
-        BaseModel.load(base.path)
+        BaseModelFolder.load(base.path)
 
 
 def test_format_1_base_loads_with_its_digest_and_legacy_preprocessing(base):
     preprocessing = {"size": 32, "mean": [0.5, 0.4, 0.3], "std": [0.2] * 3}
     rewrite_description(base.path, format="datavector-base/1", input=preprocessing, taught=None)
     digest = json.loads((base.path / BASE_DESCRIPTION_FILE).read_text())["digest"]
-    loaded = BaseModel.load(base.path, digest=digest)
+    loaded = BaseModelFolder.load(base.path, digest=digest)
     assert loaded.input == replace(INPUT, values="colour", fit="stretch", mirror="both")
     assert (loaded.classes, loaded.reference_summary) == (base.classes, {})
 
@@ -193,7 +193,7 @@ def test_format_1_base_loads_with_its_digest_and_legacy_preprocessing(base):
 def test_unsupported_base_format_error_explains_version_mismatch(base, changes, expected_message):
     rewrite_description(base.path, **changes)
     with pytest.raises(BaseModelError, match=expected_message):
-        BaseModel.load(base.path)
+        BaseModelFolder.load(base.path)
 
 
 @pytest.mark.parametrize(
@@ -254,7 +254,7 @@ def test_unknown_recipe_field_error_advises_upgrade(tmp_path, unknown):
     base = save_tiny_base(tmp_path / "base", recipe=recipe)
     rewrite_description(base.path, recipe=recipe.dump() | unknown)
     with pytest.raises(BaseModelError) as caught:
-        BaseModel.load(base.path)
+        BaseModelFolder.load(base.path)
     assert caught.value.remedy.startswith("upgrade")
 
 

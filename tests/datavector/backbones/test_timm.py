@@ -9,7 +9,7 @@ import timm
 import torch
 from safetensors.torch import save_file
 
-from datavector.artifacts.base_model import BaseModel, _description_digest
+from datavector.artifacts.base_model import BaseModelFolder, _description_digest
 from datavector.backbones import timm_network
 from datavector.backbones.factory import build_model
 from datavector.base_creation.create_base import create_base
@@ -221,7 +221,7 @@ def test_timm_version_with_shell_quotes_is_rejected(vit, tmp_path):
     description["timm"]["version"] = "1' another-package '"
     (tmp_path / "base.json").write_text(json.dumps({**description, "digest": _description_digest(description)}))
     with pytest.raises(BaseModelError, match="not a version"):
-        BaseModel.load_description(tmp_path)
+        BaseModelFolder.load_description(tmp_path)
 
 
 @pytest.mark.parametrize("change", [{"act_layer": "relu"}, {"depth": 3}], ids=["same shapes", "other shapes"])
@@ -241,7 +241,7 @@ def test_unknown_timm_architecture_error_names_version_to_install(vit):
 def test_missing_timm_error_names_the_pip_extra(vit, monkeypatch):
     monkeypatch.setitem(sys.modules, "timm", None)
     with pytest.raises(BaseModelError, match=r"pip install '\.\[timm\]'"):
-        build_model(BaseModel.load(vit.path))
+        build_model(BaseModelFolder.load(vit.path))
 
 
 @pytest.mark.parametrize(("name", "size"), [("vit_small_patch14_reg4_dinov2", 224), ("vit_tiny_patch16_384", 384)])

@@ -8,7 +8,7 @@ from safetensors.torch import save_file
 from torch import nn
 from torchvision import models
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.factory import (
     batchnorm_modules,
     build_model,
@@ -294,7 +294,7 @@ def test_min_steps_changes_only_that_field_of_the_recipe(tmp_path, monkeypatch):
     options = {"architecture": ARCHITECTURE, "classes": ["a", "b"], "weights": "random", "size": 42}
     default = create_base(tmp_path / "default", **options)
     create_base(tmp_path / "long", min_steps=1234, **options)
-    assert BaseModel.load(tmp_path / "long").recipe == replace(default.recipe, min_steps=1234)
+    assert BaseModelFolder.load(tmp_path / "long").recipe == replace(default.recipe, min_steps=1234)
 
 
 @pytest.mark.parametrize(

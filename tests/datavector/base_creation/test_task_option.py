@@ -3,7 +3,7 @@
 import pytest
 from typer.testing import CliRunner
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.commands.main import command_line
 
 MULTILABEL_SPELLINGS = ["multilabel", "several"]
@@ -20,7 +20,7 @@ def test_labels_option_selects_single_label_or_multilabel_classes(tmp_path, monk
     result = CliRunner().invoke(command_line(), arguments)
     assert result.exit_code == 0
     assert "warning: each vector includes its hospital's head" in result.stderr
-    assert BaseModel.load(tmp_path / "base").classes.is_multilabel == (spelling != "one")
+    assert BaseModelFolder.load(tmp_path / "base").classes.is_multilabel == (spelling != "one")
 
 
 @pytest.mark.parametrize("spelling", MULTILABEL_SPELLINGS)

@@ -11,7 +11,7 @@ import pytest
 import torch
 from PIL import Image
 
-from datavector.artifacts.base_model import DISTRIBUTED_FILES, REFERENCE_FILE, BaseModel
+from datavector.artifacts.base_model import DISTRIBUTED_FILES, REFERENCE_FILE, BaseModelFolder
 from datavector.artifacts.reference_images import MAX_REFERENCE_SAMPLES, ReferenceImages, load_reference, save_reference
 from datavector.backbones.factory import build_model
 from datavector.base_creation import create_and_warm_start
@@ -35,7 +35,7 @@ def images(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def warm_base(base: BaseModel, images: Path, tmp_path_factory: pytest.TempPathFactory) -> BaseModel:
+def warm_base(base: BaseModelFolder, images: Path, tmp_path_factory: pytest.TempPathFactory) -> BaseModelFolder:
     folder = tmp_path_factory.mktemp("taught")
     settings = TrainSettings(epochs=3, batch_size=8, device="cpu")
     return warm_start_base(
@@ -91,7 +91,7 @@ def test_warm_start_holds_out_the_test_split(create_warm_base, images, tmp_path)
 
 def test_missing_or_corrupted_reference_file_raises_only_for_warm_started_base(warm_base, base, tmp_path):
     assert load_reference(base) is None
-    without_reference = BaseModel.load(
+    without_reference = BaseModelFolder.load(
         shutil.copytree(warm_base.path, tmp_path / "bare", ignore=shutil.ignore_patterns(REFERENCE_FILE))
     )
     with pytest.raises(BaseModelError, match="import the base model again"):
@@ -131,7 +131,7 @@ def create_warm_base(images, tmp_path, monkeypatch):
     """`datavector base create --images`, without the slow ONNX export."""
     monkeypatch.setattr(create_and_warm_start, "write_graph", lambda *_, **__: None)
 
-    def make(output: str = "base", **changes: object) -> BaseModel:
+    def make(output: str = "base", **changes: object) -> BaseModelFolder:
         inputs = {"images": images, "classes": None, "weights": None, "name": None, "size": SIZE, "seed": 0}
         options = {"architecture": "mobilenet_v3_small", "epochs": 3, "opset": 20}
         return create_and_warm_start.create_and_warm_start(tmp_path / output, **{**inputs, **options, **changes})  # type: ignore[arg-type]

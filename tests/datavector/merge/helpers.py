@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 from hypothesis import strategies as st
 
-from datavector.artifacts.base_model import BaseModel, Input, save_base
+from datavector.artifacts.base_model import BaseModelFolder, Input, save_base
 from datavector.artifacts.safetensors_io import TensorFile, write_tensors
 from datavector.merge import MergeInput, merge_vector_files
 from datavector.utils.fs import sha256_file
@@ -30,7 +30,7 @@ def float32_values(*values: float) -> st.SearchStrategy[float]:
     return st.sampled_from([float(np.float32(value)) for value in values])
 
 
-def small_base(folder: Path) -> BaseModel:
+def small_base(folder: Path) -> BaseModelFolder:
     rng = np.random.default_rng(1)
     return save_base(
         folder,
@@ -44,7 +44,7 @@ def small_base(folder: Path) -> BaseModel:
     )
 
 
-def small_input(folder: Path, base: BaseModel, seed: int, scale: float = 0.01) -> MergeInput:
+def small_input(folder: Path, base: BaseModelFolder, seed: int, scale: float = 0.01) -> MergeInput:
     """Write a random vector: a component that all hospitals share, plus one that depends on `seed`."""
     rng = np.random.default_rng([7, seed])
     shared = np.random.default_rng(6)
@@ -61,7 +61,7 @@ def read_tensors(path: Path, layout):
         return {spec.name: file.read(spec.name) for spec in layout.tensors}
 
 
-def read_deltas(vector: MergeInput, base: BaseModel):
+def read_deltas(vector: MergeInput, base: BaseModelFolder):
     """Read the tensors that merge methods see, in float64: all non-empty ones except BatchNorm statistics."""
     tensors = read_tensors(vector.path, base.vector_layout)
     return {name: values.astype(float) for name, values in tensors.items() if values.size and "running" not in name}
@@ -71,7 +71,7 @@ def flatten(deltas):
     return np.concatenate([values.reshape(-1) for values in deltas.values()])
 
 
-def merged_bytes(base: BaseModel, inputs, output: Path, method: str, **parameters) -> bytes:
+def merged_bytes(base: BaseModelFolder, inputs, output: Path, method: str, **parameters) -> bytes:
     merge_vector_files(base, inputs, method, parameters, output)
     return output.read_bytes()
 

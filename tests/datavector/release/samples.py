@@ -16,7 +16,7 @@ from efficientnet_lite_pytorch import EfficientNet
 from torch import nn
 from torchvision.models import SwinTransformer, VisionTransformer
 
-from datavector.artifacts.base_model import BaseModel, Input, InputOptions, PixelType, save_base
+from datavector.artifacts.base_model import BaseModelFolder, Input, InputOptions, PixelType, save_base
 from datavector.artifacts.safetensors_io import write_tensors
 from datavector.backbones.factory import export_tensors
 from datavector.labels import Classes, multilabel_classes
@@ -80,7 +80,7 @@ def tiny() -> nn.Module:
     return calibrate_batchnorm(Tiny(), INPUT.size)
 
 
-def tiny_base(path: Path, **input_options: Unpack[InputOptions]) -> BaseModel:
+def tiny_base(path: Path, **input_options: Unpack[InputOptions]) -> BaseModelFolder:
     return base_of(path, tiny(), **input_options)
 
 
@@ -92,7 +92,7 @@ def base_of(
     name: str = "tiny",
     classes: tuple[str, ...] = CLASSES,
     **input_options: Unpack[InputOptions],
-) -> BaseModel:
+) -> BaseModelFolder:
     return save_base(
         path,
         name=name,
@@ -134,7 +134,7 @@ def release_of(
     return write_release(folder / "release", base=base, weights=weights, lineage=lineage(**changes))
 
 
-def save_weights(path: Path, base: BaseModel, network: nn.Module) -> Path:
+def save_weights(path: Path, base: BaseModelFolder, network: nn.Module) -> Path:
     """Write the network's weights in the format of a merge result."""
     write_tensors(path, base.layout, export_tensors(network).values())
     return path

@@ -10,7 +10,7 @@ import pytest
 from PIL import Image
 from pydicom.uid import SecondaryCaptureImageStorage, UltrasoundImageStorage
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.factory import preprocess
 from datavector.data import ImageDataset, ImageRecord
 from datavector.evaluation.patient_counts import softmax
@@ -102,7 +102,7 @@ def test_case_prediction_matches_pytorch_network(tmp_path: Path) -> None:
         values = random.integers(0, 3000, (24, 16)).repeat(4, axis=0).repeat(4, axis=1)
         Image.fromarray(values.astype(np.uint16)).save(folder / f"{number}.png")
     (prediction,) = predict(release, [folder])
-    base = BaseModel.load(tmp_path / "base")
+    base = BaseModelFolder.load(tmp_path / "base")
     extra_images = tuple((folder / f"{number}.png", 0) for number in (1, 2, 3))
     decoded = ImageDataset(
         [ImageRecord(folder / "0.png", CLASSES[:1], extra_images=extra_images)], base.classes

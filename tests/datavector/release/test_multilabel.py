@@ -12,7 +12,7 @@ import pytest
 from PIL import Image
 
 from aggregator.control.planning.release_gate import _ClassScores
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.base_creation.trace_base_model import ServedNetwork, torch_logits
 from datavector.errors import UsageError
 from datavector.evaluation.patient_counts import EvaluationResults, PatientEvaluation, evaluate_logits, softmax
@@ -64,7 +64,7 @@ def test_multilabel_onnx_model_outputs_one_probability_per_finding(release: Path
     assert report.ok, report.checks
     images = generate_probes(INPUT)[0]
     logits, probabilities = open_model(release / MODEL_FILE).run(["logits", "probabilities"], {"images": images})
-    base = BaseModel.load(release.with_name("base"))
+    base = BaseModelFolder.load(release.with_name("base"))
     (pair_logits,) = torch_logits(ServedNetwork(train(tiny()), base.input), [images])
     np.testing.assert_allclose(logits, pair_logits[:, 1::2] - pair_logits[:, ::2], atol=1e-4)
     np.testing.assert_allclose(probabilities, softmax(pair_logits, 2)[:, 1::2], atol=1e-5)
@@ -73,7 +73,7 @@ def test_multilabel_onnx_model_outputs_one_probability_per_finding(release: Path
 
 
 def test_extract_features_works_for_multilabel_model(release: Path) -> None:
-    base = BaseModel.load(release.with_name("base"))
+    base = BaseModelFolder.load(release.with_name("base"))
     images = np.random.default_rng(0).integers(0, 256, (3, INPUT.size, INPUT.size, 3), np.uint8)
     assert extract_features(base, release.with_name("weights"), images).shape == (3, base.features)
 

@@ -18,7 +18,7 @@ import torch
 from PIL import ExifTags, Image
 from torch import nn
 
-from datavector.artifacts.base_model import BASE_GRAPH_FILE, BASE_WEIGHTS_FILE, BaseModel
+from datavector.artifacts.base_model import BASE_GRAPH_FILE, BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.base_creation.create_base import create_base
 from datavector.base_creation.trace_base_model import ServedNetwork, torch_logits, write_graph
 from datavector.errors import ReleaseError
@@ -181,7 +181,7 @@ def test_release_is_byte_identical_across_processes(tiny_release: Path, tmp_path
 
 
 def test_write_release_leaves_existing_complete_release_untouched(
-    release_copy: Path, base: BaseModel, weights: Path
+    release_copy: Path, base: BaseModelFolder, weights: Path
 ) -> None:
     before = {path: path.stat().st_mtime_ns for path in release_copy.rglob("*")}
     later = lineage(created="2027-01-01T00:00:00+00:00")
@@ -190,7 +190,7 @@ def test_write_release_leaves_existing_complete_release_untouched(
 
 
 def test_write_release_replaces_partial_folder_of_killed_run(
-    tmp_path: Path, tiny_release: Path, base: BaseModel, weights: Path
+    tmp_path: Path, tiny_release: Path, base: BaseModelFolder, weights: Path
 ) -> None:
     partial = tmp_path / ".release.partial"
     (partial / "1").mkdir(parents=True)
@@ -202,7 +202,7 @@ def test_write_release_replaces_partial_folder_of_killed_run(
 
 @pytest.mark.parametrize("damage", ["altered", "no sums", "other version"])
 def test_write_release_refuses_to_overwrite_damaged_or_different_release(
-    release_copy: Path, base: BaseModel, weights: Path, damage: str
+    release_copy: Path, base: BaseModelFolder, weights: Path, damage: str
 ) -> None:
     requested = lineage()
     match damage:
@@ -221,7 +221,9 @@ def test_write_release_refuses_to_overwrite_damaged_or_different_release(
 # --- Adding the hospitals' evaluation results
 
 
-def test_update_evaluation_rewrites_reports_but_not_model(release_copy: Path, base: BaseModel, weights: Path) -> None:
+def test_update_evaluation_rewrites_reports_but_not_model(
+    release_copy: Path, base: BaseModelFolder, weights: Path
+) -> None:
     before = contents(release_copy)
     confusion = np.diag([5, 6, 7, 8])
     result = PatientEvaluation(EvaluationResults(confusion, np.tile([2.6, 2.6, 2.0], (10, 1))))
@@ -264,7 +266,7 @@ def broken_network(kind: str) -> nn.Module:
     ],
 )
 def test_network_with_degenerate_logits_is_not_released(
-    kind: str, message: str, base: BaseModel, tmp_path: Path
+    kind: str, message: str, base: BaseModelFolder, tmp_path: Path
 ) -> None:
     weights = save_weights(tmp_path / "weights", base, broken_network(kind))
     with pytest.raises(ReleaseError, match=message):
@@ -275,18 +277,18 @@ def test_network_with_degenerate_logits_is_not_released(
 # --- The base model's graph
 
 
-def test_base_model_graph_matches_pytorch_logits(base: BaseModel) -> None:
+def test_base_model_graph_matches_pytorch_logits(base: BaseModelFolder) -> None:
     probes = generate_probes(INPUT)
     actual = onnx_logits(open_model(base.path / BASE_GRAPH_FILE), probes)
     expected = torch_logits(ServedNetwork(tiny(), INPUT), probes)
     np.testing.assert_allclose(np.concatenate(actual), np.concatenate(expected), atol=1e-5)
 
 
-def test_extract_features_matches_pytorch_features(base: BaseModel, weights: Path) -> None:
+def test_extract_features_matches_pytorch_features(base: BaseModelFolder, weights: Path) -> None:
     assert_features_match_pytorch(base, weights, train(tiny()), images=70)
 
 
-def assert_features_match_pytorch(base: BaseModel, weights: Path, network: nn.Module, images: int) -> None:
+def assert_features_match_pytorch(base: BaseModelFolder, weights: Path, network: nn.Module, images: int) -> None:
     size = base.input.size
     pixels = np.random.default_rng(0).integers(0, 256, (images, size, size, 3), dtype=np.uint8)
     expected = run_inference(network, base, torch.from_numpy(pixels).permute(0, 3, 1, 2)).features.numpy()

@@ -1,12 +1,12 @@
 import pytest
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import DecodedImages
 from tests.datavector.training.samples import colour_base, noisy_colours
 
 
 @pytest.fixture(scope="session")
-def base(tmp_path_factory: pytest.TempPathFactory) -> BaseModel:
+def base(tmp_path_factory: pytest.TempPathFactory) -> BaseModelFolder:
     return colour_base(tmp_path_factory.mktemp("base"))
 
 

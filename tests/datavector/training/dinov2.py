@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.dinov2 import DINOV2_CONFIGS, Dinov2Config
 from datavector.base_creation.create_base import create_base
 
@@ -20,7 +20,7 @@ def register_tiny_dinov2(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(DINOV2_CONFIGS, ARCHITECTURE, TINY_SHAPE)
 
 
-def small_base(path: Path, classes: tuple[str, ...], size: int = 42, *, blocks: int | None = None) -> BaseModel:
+def small_base(path: Path, classes: tuple[str, ...], size: int = 42, *, blocks: int | None = None) -> BaseModelFolder:
     """Create a base model with the default recipe, or one that trains only its last `blocks` blocks."""
     return create_base(
         path, name="small", architecture=ARCHITECTURE, classes=classes, weights="random", size=size, blocks=blocks

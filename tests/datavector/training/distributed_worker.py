@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 from torch import distributed
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.training.lr_schedule import BatchSchedule
 from datavector.training.settings import TrainSettings
 from datavector.training.trainer import DistributedContext, TrainingRun, fit
@@ -32,7 +32,7 @@ def all_reduce_examples(context: DistributedContext) -> tuple[list[torch.Tensor]
 
 
 def main() -> None:
-    base = BaseModel.load(Path(sys.argv[1]))
+    base = BaseModelFolder.load(Path(sys.argv[1]))
     folder = Path(sys.argv[2])
     rank = int(sys.argv[3])
     world_size = SETTINGS.processes

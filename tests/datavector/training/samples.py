@@ -6,7 +6,7 @@ from pathlib import Path
 
 import torch
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.base_creation.create_base import create_base
 from datavector.data import DecodedImages, ImageRecord
 from datavector.labels import Classes
@@ -16,7 +16,7 @@ CLASSES = Classes(("dark", "red", "bright"))
 COLOURS = ((40, 40, 40), (200, 40, 40), (200, 200, 200))
 
 
-def colour_base(folder: Path) -> BaseModel:
+def colour_base(folder: Path) -> BaseModelFolder:
     """Create a MobileNetV3 base model: it has BatchNorm and dropout, and is fast at 32 pixels."""
     return create_base(folder, name="colours", architecture="mobilenet_v3_small", classes=CLASSES, size=SIZE, seed=0)
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.factory import build_model, load_weights
 from datavector.base_creation.create_base import create_base
 from datavector.data import DecodedImages
@@ -25,7 +25,7 @@ SETTINGS = TrainSettings(epochs=8, batch_size=24, learning_rate=1e-3, device="cp
 
 
 @pytest.fixture(scope="module")
-def base(tmp_path_factory: pytest.TempPathFactory) -> BaseModel:
+def base(tmp_path_factory: pytest.TempPathFactory) -> BaseModelFolder:
     classes = Classes(CLASSES[1:], max_images=4)  # red and bright among dark images
     return create_base(
         tmp_path_factory.mktemp("base"), architecture="mobilenet_v3_small", classes=classes, size=SIZE, seed=0
@@ -48,7 +48,7 @@ def make_cases(count: int, seed: int) -> DecodedImages:
     return DecodedImages(pool.images[chosen], torch.tensor(labels), records, (), tuple(sizes))
 
 
-def test_case_level_training_learns_from_one_informative_image_per_case(base: BaseModel, tmp_path: Path) -> None:
+def test_case_level_training_learns_from_one_informative_image_per_case(base: BaseModelFolder, tmp_path: Path) -> None:
     result = train(base, make_cases(48, 0), make_cases(12, 1), SETTINGS, tmp_path)
     network = build_model(base)
     test_set = make_cases(48, 2)
@@ -61,7 +61,7 @@ def test_case_level_training_learns_from_one_informative_image_per_case(base: Ba
     assert result.validation.sum() == 12
 
 
-def test_case_level_training_resumes_to_identical_weights(base: BaseModel, tmp_path: Path) -> None:
+def test_case_level_training_resumes_to_identical_weights(base: BaseModelFolder, tmp_path: Path) -> None:
     settings = SETTINGS.model_copy(update={"epochs": 2})
     train_set = make_cases(24, 0)
     stop = threading.Event()

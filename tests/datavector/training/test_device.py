@@ -15,7 +15,7 @@ import torch
 
 from agent.settings import AgentSettings
 from agent.training import preflight
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import DataVectorError, UsageError
 from datavector.training import device
 from datavector.training.cpu_allocator import reuse_freed_memory
@@ -114,7 +114,9 @@ def test_busy_gpu_passes_preflight_with_a_note(monkeypatch: pytest.MonkeyPatch, 
     assert check_device().endswith(f"; work will wait, as {message}")
 
 
-def test_mps_is_selected_and_trains_in_one_process_in_float32(monkeypatch: pytest.MonkeyPatch, base: BaseModel) -> None:
+def test_mps_is_selected_and_trains_in_one_process_in_float32(
+    monkeypatch: pytest.MonkeyPatch, base: BaseModelFolder
+) -> None:
     mps = torch.device("mps")
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda **_: mps)
@@ -152,7 +154,7 @@ def test_outdated_driver_is_reported_on_cpu_fallback(
 
 @pytest.mark.parametrize(("compute_capability", "precision"), [(7, torch.float16), (8, torch.bfloat16)])
 def test_gpu_without_native_bfloat16_trains_in_float16(
-    monkeypatch: pytest.MonkeyPatch, base: BaseModel, compute_capability: int, precision: torch.dtype
+    monkeypatch: pytest.MonkeyPatch, base: BaseModelFolder, compute_capability: int, precision: torch.dtype
 ) -> None:
     """Fake a T4 (7) or an A100 (8). Both can allocate bfloat16 tensors."""
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)

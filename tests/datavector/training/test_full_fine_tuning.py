@@ -9,7 +9,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.artifacts.training_recipe import LAST_BLOCKS_RECIPE
 from datavector.artifacts.vector import open_vector, write_vector
 from datavector.artifacts.weights_files import write_local_weights
@@ -32,7 +32,7 @@ IMAGES = noisy_colours(26, 1, 42)
 
 
 @pytest.fixture
-def base(tmp_path, monkeypatch) -> BaseModel:
+def base(tmp_path, monkeypatch) -> BaseModelFolder:
     register_tiny_dinov2(monkeypatch)
     weights = tmp_path / "published.safetensors"
     save_file(transformers_state_dict(), weights)

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.training_recipe import LAST_BLOCKS_CASE_LEVEL_RECIPE, Mode, full_fine_tuning_recipe
 from datavector.artifacts.vector import write_vector
 from datavector.backbones.factory import build_model, load_weights
@@ -53,7 +53,7 @@ def test_every_kind_of_label_gets_the_same_recipe_in_format_9(make_base, classes
     base = make_base(classes)
     description = json.loads((base.path / "base.json").read_bytes())
     assert (description["format"], description["needs"]) == ("datavector-base/9", "0.15.0")
-    loaded = BaseModel.load(base.path)
+    loaded = BaseModelFolder.load(base.path)
     assert loaded.recipe == RECIPE
     assert vars(loaded.classes) == vars(Classes(classes))
 

@@ -14,7 +14,7 @@ from agent.data.splits import split_for_training
 from agent.settings import AgentSettings
 from agent.training.finetune import disclosable_counts
 from datavector.apps.simulation.inputs.partition import prefix_data_errors
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import DecodedImages, ImageDataset, ImageRecord, check_decoded_images, report_decode_failures
 from datavector.data.mapped_tensor import stack_on_disk
 from datavector.utils.console import print_line, progress
@@ -35,13 +35,13 @@ class Hospital:
 
     @classmethod
     def from_images(
-        cls, train: DecodedImages, val: DecodedImages, base: BaseModel, settings: AgentSettings
+        cls, train: DecodedImages, val: DecodedImages, base: BaseModelFolder, settings: AgentSettings
     ) -> Hospital:
         return cls(train, val, *disclosable_counts(train, base, settings.privacy.min_class_size))
 
     @classmethod
     def load(
-        cls, name: str, records: Sequence[ImageRecord], base: BaseModel, settings: AgentSettings, cache: Path
+        cls, name: str, records: Sequence[ImageRecord], base: BaseModelFolder, settings: AgentSettings, cache: Path
     ) -> Hospital:
         """Split and decode a hospital's images, and print what the agent's checks remark on them.
 
@@ -68,7 +68,7 @@ class Hospital:
             print_line(f"{name}: {remark}")
         return cls.from_images(train, val, base, settings)
 
-    def can_train(self, base: BaseModel, min_patients: int) -> bool:
+    def can_train(self, base: BaseModelFolder, min_patients: int) -> bool:
         return ImageDataset(self.train.records, base.classes).can_train(min_patients)
 
     @property
@@ -76,7 +76,7 @@ class Hospital:
         return np.array(self.class_counts) > 0
 
 
-def decode(owner: str, images: ImageDataset, base: BaseModel, cache: Path, max_corrupt: float) -> DecodedImages:
+def decode(owner: str, images: ImageDataset, base: BaseModelFolder, cache: Path, max_corrupt: float) -> DecodedImages:
     """Decode images, and print which are left out. The caller decides whether those are too many."""
     with progress(f"{owner}: decoding images") as show:
         decoded = images.decode(base.input, cache=cache, max_corrupt=1, progress=show)

@@ -16,7 +16,7 @@ from datavector.apps.simulation.federation import Federation
 from datavector.apps.simulation.inputs.hospital import Hospital, decode
 from datavector.apps.simulation.inputs.partition import Partition, prefix_data_errors
 from datavector.apps.simulation.options import PolicyOptions
-from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModel
+from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModelFolder
 from datavector.base_creation.create_and_warm_start import create_and_warm_start
 from datavector.base_creation.create_base import NetworkOptions
 from datavector.checkpoints.locate import split_key
@@ -113,10 +113,10 @@ def write_manifests(folder: Path, partition: Partition) -> None:
 
 def create_base_model(
     folder: Path, partition: Partition, network: NetworkOptions, training: TrainSettings
-) -> BaseModel:
+) -> BaseModelFolder:
     """Create the base model as `datavector base create` does, unless the folder has it."""
     if (folder / "base" / BASE_GRAPH_FILE).is_file():
-        return BaseModel.load(folder / "base")
+        return BaseModelFolder.load(folder / "base")
     print_line("creating the base model")
     classes = folder / "classes.txt"
     classes.write_text("".join(f"{name}\n" for name in partition.classes.output_names), encoding="utf-8")
@@ -138,7 +138,7 @@ def create_base_model(
 
 
 def load_federation(
-    folder: Path, partition: Partition, base: BaseModel, settings: AgentSettings, policy: PolicyOptions
+    folder: Path, partition: Partition, base: BaseModelFolder, settings: AgentSettings, policy: PolicyOptions
 ) -> Federation:
     """Build the Federation, decoding and checking the hospitals' and the test images."""
     device = choose_device(settings.training.device)

@@ -9,7 +9,7 @@ import numpy as np
 
 from datavector.apps.simulation.federation import Federation
 from datavector.apps.simulation.inputs.deal import patient_id
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.reference_images import load_reference
 from datavector.data.checks.pixels import compute_signatures, concatenate_signatures
 from datavector.data.checks.similarity import MIN_DUPLICATE_CORRELATION, MIN_SIMILAR_CORRELATION
@@ -25,7 +25,7 @@ def notes_on_test_set(federation: Federation) -> list[str]:
     return [*_notes_on_classes(federation), *_notes_on_hospitals(federation), *_notes_on_copies(federation)]
 
 
-def forecast_decisions(base: BaseModel) -> str:
+def forecast_decisions(base: BaseModelFolder) -> str:
     """Say before any training if the simulation's release will make no decisions; "" if it will make some."""
     if warning := forecast_missing_decisions(base, "--reference-images"):
         return f"warning: {warning}"

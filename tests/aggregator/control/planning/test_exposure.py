@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from aggregator.control.reconciler import Reconciler
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from tests.peers.serving import InProcessJobRunner, Serving, policy_for_base
 
 
@@ -23,7 +23,12 @@ from tests.peers.serving import InProcessJobRunner, Serving, policy_for_base
     ],
 )
 def test_merge_method_that_exposes_hospitals_logs_one_warning(
-    start_receiver: Callable[..., Serving], small_base: BaseModel, caplog, method: str, trigger: Any, is_exposing: bool
+    start_receiver: Callable[..., Serving],
+    small_base: BaseModelFolder,
+    caplog,
+    method: str,
+    trigger: Any,
+    is_exposing: bool,
 ):
     serving = start_receiver(small_base)
     serving.registry.set_policies([policy_for_base(small_base, method={"name": method}, trigger=trigger)])

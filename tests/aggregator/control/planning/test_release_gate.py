@@ -14,7 +14,7 @@ from aggregator.control.planning.withdrawn_results import approval_reason, plan_
 from aggregator.control.status.policy_status import explain_wait
 from aggregator.resources.policy import GateCriterion, MergePolicy
 from aggregator.resources.version import SERVED, HeadReport, ModelVersion, Phase, VersionStatus, newest_served
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.training_recipe import CNN_RECIPE, full_fine_tuning_recipe
 from datavector.evaluation.patient_counts import EvaluationResults, evaluate_logits
 from datavector.labels import Classes
@@ -206,7 +206,9 @@ def test_reverting_policy_keeps_serving_the_version_with_thresholds():
     assert newest_served(settle(state)[0].versions) is second
 
 
-def state_with_heads(base: BaseModel, served_head: str = "hospitals", head: str = "site", **newer: Any) -> PolicyState:
+def state_with_heads(
+    base: BaseModelFolder, served_head: str = "hospitals", head: str = "site", **newer: Any
+) -> PolicyState:
     """A served version, and a newer one of more hospitals whose Job has just reported."""
     merge_policy = policy()
     old = version(merge_policy, NORTH, SOUTH, phase=Phase.READY, at=100, head=HeadReport(kind=served_head))

@@ -24,7 +24,7 @@ from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import Phase
 from aggregator.store.deny_list import parse_deny_list
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import DiskFull, StoreMissing
 from datavector.release.card_fields import CardFields
 from tests.aggregator.control.states import EAST, NORTH, SOUTH, without_file
@@ -219,7 +219,7 @@ def test_version_phase_maps_to_kstatus(phase: Phase, expected_kstatus: str):
 
 QUARANTINED = mark_quarantined(NORTH, "its norm is 100 times the median", at(0))
 ACCEPTED = QUARANTINED.model_copy(update={"spec": QUARANTINED.spec.model_copy(update={"accepted": True})})
-VECTORS: dict[str, tuple[DataVector, BaseModel | None, int | None, str, str]] = {
+VECTORS: dict[str, tuple[DataVector, BaseModelFolder | None, int | None, str, str]] = {
     "merged, or to be merged": (NORTH, BASE, 1000, "Stored", "Current"),
     "without its file": (without_file(NORTH), BASE, None, "FileMissing", "InProgress"),
     "without its base model": (without_file(NORTH), None, None, "BaseModelMissing", "InProgress"),
@@ -233,7 +233,7 @@ VECTORS: dict[str, tuple[DataVector, BaseModel | None, int | None, str, str]] = 
 
 @pytest.mark.parametrize(("data_vector", "base", "size", "reason", "expected_kstatus"), VECTORS.values(), ids=VECTORS)
 def test_vector_ready_condition_gives_reason_and_kstatus(
-    data_vector: DataVector, base: BaseModel | None, size: int | None, reason: str, expected_kstatus: str
+    data_vector: DataVector, base: BaseModelFolder | None, size: int | None, reason: str, expected_kstatus: str
 ):
     updated = with_vector_status(data_vector, base, size, None, at(5))
     assert condition_of(updated, "Ready")[:2] == ("True" if expected_kstatus == "Current" else "False", reason)

@@ -16,7 +16,7 @@ from urllib.request import Request, urlopen
 import pytest
 from PIL import Image
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.labels import Classes
 from datavector.release.graph.parity_probes import generate_probes
 from datavector.release.write import write_release
@@ -68,7 +68,7 @@ def make_release(tiny_release: Path, tmp_path_factory: pytest.TempPathFactory) -
     """Return a function that writes the release of a version. Tests must not modify it."""
     folder = tmp_path_factory.mktemp("releases")
     weights = tiny_release.with_name("weights")
-    base = BaseModel.load(tiny_release.with_name("base"))
+    base = BaseModelFolder.load(tiny_release.with_name("base"))
     return lambda name: write_release(folder / name, base=base, weights=weights, lineage=lineage(name))
 
 

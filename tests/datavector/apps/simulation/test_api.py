@@ -13,7 +13,7 @@ from PIL import Image
 import datavector
 from aggregator.store.files import Store
 from datavector.apps.simulation.federation import Federation
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.local_layers import write_vector_for_upload
 from datavector.artifacts.vector import write_vector
 from datavector.errors import DataError, GpuBusy, ReleaseError, UsageError
@@ -54,7 +54,7 @@ def test_simulate_reports_default_rows_and_release_reproduces_merged_accuracy(si
     kinds = ["base", "alone", "alone", "sum", "first", "merged", "merged", "zero", "random", "fed3r", "pooled"]
     assert [row.kind for row in result.rows] == kinds
     assert [row.uploads and row.uploads.times for row in result.rows] == [0, 0, 0, 1, 1, 1, 2, None, None, None, None]
-    base = BaseModel.load(tmp_path / "out/work/base")
+    base = BaseModelFolder.load(tmp_path / "out/work/base")
     parameters = sum(np.prod(spec.shape) for spec in base.trainable_layout.tensors)
     assert result.merged.uploads.megabytes == pytest.approx(2 * 4 * parameters / 1e6, rel=0.1)
 
@@ -94,7 +94,7 @@ def test_last_block_is_merged_only_if_all_agents_upload_it_as_older_versions_do(
     monkeypatch.setattr("datavector.apps.simulation.federation.write_vector_for_upload", upload)
     simulate(aggregator_images=images / "aggregator", rows=["merged"], generations=0)
     (folder,) = (path.parent for path in (tmp_path / "out").glob("*/stores"))
-    base = BaseModel.load(folder / "base")
+    base = BaseModelFolder.load(folder / "base")
     store = Store(folder / "stores/default")
     with base.open() as pretrained, base.open_weights(store.weights(min(store.versions()))) as merged:
         names = [f"encoder.layers.encoder_layer_{block}.mlp.3.weight" for block in (1, 2)]

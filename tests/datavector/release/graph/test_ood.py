@@ -9,7 +9,7 @@ import onnx
 import pytest
 import torch
 
-from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModel
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.artifacts.reference_images import ReferenceImages, save_reference
 from datavector.backbones.factory import build_model
 from datavector.inference.predict import Model
@@ -48,7 +48,7 @@ def test_ood_detector_is_not_fitted_on_too_few_or_identical_images():
 
 
 @pytest.fixture(scope="module")
-def ood_detector(base: BaseModel, weights: Path) -> OodDetector:
+def ood_detector(base: BaseModelFolder, weights: Path) -> OodDetector:
     pixels = np.random.default_rng(0).integers(100, 156, (40, INPUT.size, INPUT.size, 3), dtype=np.uint8)
     detector = OodDetector.fit(extract_features(base, weights, pixels), OodOptions())
     assert detector
@@ -57,14 +57,14 @@ def ood_detector(base: BaseModel, weights: Path) -> OodDetector:
 
 @pytest.fixture(scope="module")
 def release(
-    ood_detector: OodDetector, base: BaseModel, weights: Path, tmp_path_factory: pytest.TempPathFactory
+    ood_detector: OodDetector, base: BaseModelFolder, weights: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Path:
     folder = tmp_path_factory.mktemp("familiar") / "release"
     return write_release(folder, base=base, weights=weights, lineage=lineage(), ood_detector=ood_detector)
 
 
 def test_release_ood_score_matches_detector_distance(
-    release: Path, ood_detector: OodDetector, base: BaseModel, weights: Path
+    release: Path, ood_detector: OodDetector, base: BaseModelFolder, weights: Path
 ) -> None:
     assert verify_release(release).ok
     assert [output.name for output in open_model(release / MODEL_FILE).get_outputs()] == ["logits", "probabilities"]

@@ -8,7 +8,7 @@ import numpy as np
 import onnx
 import pytest
 
-from datavector.artifacts.base_model import BaseModel
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.release import MODEL_FILE, PROBES_FILE
 from datavector.release.graph.onnx_graph import fill_graph, save_graph
 from datavector.release.graph.onnx_session import onnx_logits, open_model
@@ -18,7 +18,7 @@ PHOTOGRAPHS = ((1200, 1700), (1900, 1400), (3000, 4000))  # height, width
 
 
 @pytest.fixture
-def with_resize(base: BaseModel, weights: Path, tmp_path: Path) -> Path:
+def with_resize(base: BaseModelFolder, weights: Path, tmp_path: Path) -> Path:
     """The model of `tiny_release` as torch's exporter writes it."""
     save_graph(fill_graph(base, weights), tmp_path / "model.onnx", {})
     return tmp_path / "model.onnx"
