@@ -1,7 +1,7 @@
 """The training recipe of a base model: how hospitals fine-tune it, and how the aggregator merges their vectors.
 
 The recipe is stored in `base.json` and covered by the base model's digest, so all hospitals get the same defaults. All
-field names are keys of `base.json`. Do not rename them. A field that an older format lacks has its default there.
+field names are keys of `base.json`. Do not rename them.
 """
 
 from __future__ import annotations
@@ -22,6 +22,22 @@ DEFAULT_BATCH_SIZE = 16
 MAX_CASE_SLOTS = 4  # a case counts as at most this many images towards the batch size
 INITIAL_HEAD_DIMENSIONS = 16  # of `Mode.LOW_RANK_HEAD`
 BASIC_FIELDS = ("epochs", "learning_rate", "method")  # the only fields of formats 6 and older
+# What `base.json` means by a field that it omits. Released base models depend on these values: never change them.
+IMPLIED_FIELDS: Mapping[str, Any] = {
+    "epochs": 8,
+    "learning_rate": 3e-4,
+    "method": "scaled-sum",
+    "min_steps": 0,
+    "max_learning_rate": 1e-3,
+    "layer_decay": 1.0,
+    "head_rate_factor": 1.0,
+    "max_gradient_norm": 0.0,
+    "patch_dropout": 0.0,
+    "head_scale": 0.0,
+    "head_ridge": 0.3,  # with two trained blocks, values from 0.1 to 3 score within 2 percentage points
+    "trains_on_validation": False,
+}
+IMPLIED_AUGMENTATION = {"degrees": 10, "shift": 0.05, "zoom": 1.0, "zoom_spread": 0.05, "light": 0.1, "smooth": False}
 
 
 def count_steps(samples: int, batch_size: int, epochs: int, min_steps: int) -> int:
@@ -155,7 +171,7 @@ class Recipe:
 
     @classmethod
     def parse(cls, content: Mapping[str, Any]) -> Recipe:
-        """Create a recipe from the `recipe` of `base.json`.
+        """Create a recipe from the `recipe` of `base.json`. Omitted fields are those of `IMPLIED_FIELDS`.
 
         Raises:
             UnknownRecipe: it has a field or a mode that this version does not know.
@@ -167,7 +183,8 @@ class Recipe:
             unknown.add(f"the mode {content['mode']}")
         if unknown:
             raise UnknownRecipe(", ".join(sorted(unknown)))
-        return cls(**{**content, "augmentation": Augmentation(**augmentation), "mode": Mode(content["mode"])})
+        ranges = Augmentation(**{**IMPLIED_AUGMENTATION, **augmentation})
+        return cls(**{**IMPLIED_FIELDS, **content, "augmentation": ranges, "mode": Mode(content["mode"])})
 
     def dump(self) -> dict[str, Any]:
         """Return the fields for `base.json`, without those that the oldest suitable format implies."""
@@ -211,7 +228,7 @@ class Recipe:
     @property
     def is_basic(self) -> bool:
         """True if formats 6 and older can store it. This decides the file format, and nothing about training."""
-        basic = Recipe(self.epochs, self.learning_rate, self.method, mode=self.mode)
+        basic = Recipe.parse({name: getattr(self, name) for name in (*BASIC_FIELDS, "mode")})
         return self == basic and not self.mode.is_full_fine_tuning
 
 
