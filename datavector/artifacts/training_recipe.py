@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from typing import Any
 
@@ -96,12 +96,12 @@ class Augmentation:
         smooth: use bilinear interpolation and reflection padding, instead of nearest neighbour and black padding.
     """
 
-    degrees: float = 10
-    shift: float = 0.05
-    zoom: float = 1.0
-    zoom_spread: float = 0.05
-    light: float = 0.1
-    smooth: bool = False
+    degrees: float = 12
+    shift: float = 0.04
+    zoom: float = 1.1
+    zoom_spread: float = 0.15
+    light: float = 0.15
+    smooth: bool = True
 
     def __post_init__(self) -> None:
         is_geometry_valid = (
@@ -113,7 +113,7 @@ class Augmentation:
 
 @dataclass(frozen=True)
 class Recipe:
-    """The defaults for training and merging a base model.
+    """How a base model is trained and merged. The defaults are today's recipe; docs/benchmarks.md has the evidence.
 
     A hospital's settings may override `epochs` and `learning_rate`. A merge policy may override `method`.
 
@@ -136,20 +136,20 @@ class Recipe:
             to what the report needs.
     """
 
-    epochs: int = 8
-    learning_rate: float = 3e-4
-    method: str = "scaled-sum"
-    min_steps: int = 0
-    max_learning_rate: float = MAX_LEARNING_RATE
-    layer_decay: float = 1.0
-    head_rate_factor: float = 1.0
-    max_gradient_norm: float = 0.0
-    patch_dropout: float = 0.0
-    head_scale: float = 0.0
-    head_ridge: float = 0.3  # with two trained blocks, values from 0.1 to 3 score within 2 percentage points
+    epochs: int = 12  # more are more accurate, but a release then reveals more about who was a patient
+    learning_rate: float = 5e-5
+    method: str = "rescaled-mean"
+    min_steps: int = 200
+    max_learning_rate: float = 1e-4
+    layer_decay: float = 0.9
+    head_rate_factor: float = 6.0
+    max_gradient_norm: float = 1.0
+    patch_dropout: float = 0.5
+    head_scale: float = 0.25
+    head_ridge: float = 0.01
     augmentation: Augmentation = Augmentation()
-    mode: Mode = field(kw_only=True)
-    trains_on_validation: bool = False
+    mode: Mode = Mode.LOW_RANK_HEAD
+    trains_on_validation: bool = True
 
     def __post_init__(self) -> None:
         is_valid_by_field = {
@@ -232,9 +232,9 @@ class Recipe:
         return self == basic and not self.mode.is_full_fine_tuning
 
 
-CNN_RECIPE = Recipe(mode=Mode.CNN)  # for torchvision's networks
+CNN_RECIPE = Recipe.parse({"mode": Mode.CNN})  # for torchvision's networks: exactly `IMPLIED_FIELDS`
 # Recipes for training only the last blocks of a vision transformer.
-LAST_BLOCKS_RECIPE = Recipe(learning_rate=2e-4, method="mean", mode=Mode.LAST_BLOCKS)
+LAST_BLOCKS_RECIPE = replace(CNN_RECIPE, learning_rate=2e-4, method="mean", mode=Mode.LAST_BLOCKS)
 # For cases (sets of images with one label). Pooling lets only a few images of a case drive its loss, which makes
 # training unstable at the higher learning rate.
 LAST_BLOCKS_CASE_LEVEL_RECIPE = replace(LAST_BLOCKS_RECIPE, learning_rate=5e-5)
@@ -251,24 +251,8 @@ def full_fine_tuning_recipe(*, any_orientation: bool) -> Recipe:
     Args:
         any_orientation: the images have no canonical orientation, as in dermoscopy, and may be rotated by any angle.
     """
-    return Recipe(
-        epochs=12,  # more are more accurate, but a release then reveals more about who was a patient
-        learning_rate=5e-5,
-        method="rescaled-mean",
-        min_steps=200,
-        max_learning_rate=1e-4,
-        layer_decay=0.9,
-        head_rate_factor=6.0,
-        max_gradient_norm=1.0,
-        patch_dropout=0.5,
-        head_scale=0.25,
-        head_ridge=0.01,
-        augmentation=Augmentation(
-            degrees=180 if any_orientation else 12, shift=0.04, zoom=1.1, zoom_spread=0.15, light=0.15, smooth=True
-        ),
-        mode=Mode.FULL_RANK_HEAD,
-        trains_on_validation=True,
-    )
+    augmentation = Augmentation(degrees=180) if any_orientation else Augmentation()
+    return Recipe(augmentation=augmentation, mode=Mode.FULL_RANK_HEAD)
 
 
 def timm_recipe(*, is_batchnorm_cnn: bool, is_plain_vit: bool, any_orientation: bool) -> Recipe:

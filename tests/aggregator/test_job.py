@@ -272,7 +272,7 @@ def test_single_class_statistics_leave_head_unchanged(store, prepare, small_base
 def test_model_without_linear_head_is_not_refitted(tmp_path):
     base = save_base(
         tmp_path, name="headless", architecture="handmade", classes=("a", "b"), input=Input(8, (0.5,) * 3, (0.5,) * 3),
-        head_seed=0, pretrained="", tensors={"last.weight": np.ones((2, 5), dtype=np.float32)},
+        head_seed=0, pretrained="", tensors={"last.weight": np.ones((2, 5), dtype=np.float32)}, recipe=CNN_RECIPE,
     )  # fmt: skip
     refit = fit_head(base, tmp_path / "weights", [], [], {})
     assert (refit.head, refit.report.kind, refit.held_out_results) == ({}, "merged", None)

@@ -16,6 +16,7 @@ from agent.transport.client import Client
 from agent.transport.connection import CertificateFiles
 from agent.transport.disclosure_ledger import Ledger
 from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModelFolder, save_base
+from datavector.artifacts.training_recipe import CNN_RECIPE
 from datavector.errors import BaseModelError, ProtocolError
 from datavector.wire.names import EvaluationReport
 from datavector.wire.v1.exchange_pb2 import VectorInfo
@@ -197,7 +198,7 @@ def with_renamed_class(source: Path, target: Path) -> BaseModelFolder:
         tensors = {spec.name: file.read(spec.name) for spec in base.layout.tensors}
     newer = save_base(
         target, name="newer", architecture=base.architecture, classes=(*base.classes[:-1], "wart"), input=base.input,
-        head_seed=base.head_seed, pretrained=base.pretrained, tensors=tensors,
+        head_seed=base.head_seed, pretrained=base.pretrained, tensors=tensors, recipe=CNN_RECIPE,
     )  # fmt: skip
     shutil.copy(source / BASE_GRAPH_FILE, target)
     return newer

@@ -16,11 +16,10 @@ from datavector.artifacts.base_model import (
     BaseModelFolder,
     Input,
     Origin,
-    Recipe,
     is_batchnorm_statistic,
     save_base,
 )
-from datavector.artifacts.training_recipe import LAST_BLOCKS_RECIPE, Mode, full_fine_tuning_recipe
+from datavector.artifacts.training_recipe import CNN_RECIPE, LAST_BLOCKS_RECIPE, full_fine_tuning_recipe
 from datavector.errors import BaseModelError, UsageError
 from datavector.release.graph.ood import OodOptions
 from datavector.utils.fs import canonical_json, sha256_file
@@ -37,7 +36,7 @@ def save_tiny_base(path: Path, **changes: object) -> BaseModelFolder:
     }
     arguments = {
         "name": "tiny", "architecture": "handmade", "classes": ("cat", "dog"), "input": INPUT, "head_seed": 7,
-        "pretrained": "", "tensors": tensors,
+        "pretrained": "", "tensors": tensors, "recipe": CNN_RECIPE,
     }  # fmt: skip
     return save_base(path, **{**arguments, **changes})
 
@@ -69,16 +68,13 @@ def test_base_model_save_load_round_trip(base):
 def test_legacy_base_without_training_fields_loads_with_default_recipe(base):
     rewrite_description(base.path, origin=None, trained=None, recipe=None)
     legacy = BaseModelFolder.load(base.path)
-    assert (legacy.origin, legacy.trained, legacy.recipe) == (
-        Origin(),
-        (),
-        Recipe(8, 3e-4, "scaled-sum", mode=Mode.CNN),
-    )
+    assert (legacy.origin, legacy.trained, legacy.recipe) == (Origin(), (), CNN_RECIPE)
     assert legacy.vector_layout.tensors == legacy.layout.tensors
 
 
 def test_partially_trainable_base_is_saved_in_format_4_and_keeps_its_recipe(tmp_path):
-    base = save_tiny_base(tmp_path / "part", trained=("head",), recipe=Recipe(4, 1e-4, "mean", mode=Mode.LAST_BLOCKS))
+    recipe = replace(LAST_BLOCKS_RECIPE, epochs=4, learning_rate=1e-4)
+    base = save_tiny_base(tmp_path / "part", trained=("head",), recipe=recipe)
     assert json.loads((base.path / BASE_DESCRIPTION_FILE).read_text())["format"] == "datavector-base/4"
     assert (list(base.trainable_layout.by_name), base.recipe.epochs) == (["head.weight"], 4)
     changed = base.with_weights(tmp_path / "changed", {"head.weight": np.ones((2, 3), np.float32)})

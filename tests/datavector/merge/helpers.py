@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from datavector.artifacts.base_model import BaseModelFolder, Input, save_base
 from datavector.artifacts.safetensors_io import TensorFile, write_tensors
+from datavector.artifacts.training_recipe import CNN_RECIPE
 from datavector.merge import MergeInput, merge_vector_files
 from datavector.utils.fs import sha256_file
 
@@ -40,6 +41,7 @@ def small_base(folder: Path) -> BaseModelFolder:
         input=Input(8, (0.5, 0.5, 0.5), (0.5, 0.5, 0.5)),
         head_seed=0,
         pretrained="",
+        recipe=CNN_RECIPE,
         tensors={name: np.abs(rng.standard_normal(shape)).astype(np.float32) for name, shape in SHAPES.items()},
     )
 

@@ -18,6 +18,7 @@ from torchvision.models import SwinTransformer, VisionTransformer
 
 from datavector.artifacts.base_model import BaseModelFolder, Input, InputOptions, PixelType, save_base
 from datavector.artifacts.safetensors_io import write_tensors
+from datavector.artifacts.training_recipe import CNN_RECIPE
 from datavector.backbones.factory import export_tensors
 from datavector.labels import Classes, multilabel_classes
 from datavector.release import MODEL_FILE
@@ -102,6 +103,7 @@ def base_of(
         head_seed=2,
         pretrained="",
         tensors=export_tensors(network),
+        recipe=CNN_RECIPE,
     )
 
 

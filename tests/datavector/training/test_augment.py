@@ -7,12 +7,12 @@ import pytest
 import torch
 from torchvision.transforms.v2 import functional
 
-from datavector.artifacts.training_recipe import Augmentation, full_fine_tuning_recipe
+from datavector.artifacts.training_recipe import CNN_RECIPE, full_fine_tuning_recipe
 from datavector.training.augment import NUM_AUGMENTATION_PARAMS, augment_batch, sample_augmentation_params
 from tests.datavector.training.samples import noisy_colours
 
 IMAGES = noisy_colours(6, 1).images
-BASIC = Augmentation()
+BASIC = CNN_RECIPE.augmentation
 FULL = full_fine_tuning_recipe(any_orientation=False).augmentation
 
 
