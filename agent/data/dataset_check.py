@@ -223,7 +223,7 @@ def _count_forward_batches(base: BaseModelFolder, images: ImageDataset, epochs: 
     """
     if base.caches_activations:
         return count_batches(len(images.image_refs), device)
-    if not base.recipe.mode.has_ridge_head:
+    if not base.recipe.rules.has_ridge_head:
         return 0
     records = images.subset("train").records
     labels = encode_labels([record.labels for record in records], images.classes)

@@ -122,7 +122,7 @@ class VersionBuilder:
         paths = [self.vectors[entry.data_vector].path for entry in entries]
         max_case_images = self.base.classes.max_images
         steps = np.array([self.base.recipe.expected_steps(entry.sample_count, max_case_images) for entry in entries])
-        if not self.base.recipe.mode.is_full_fine_tuning:
+        if not self.base.recipe.rules.is_full_fine_tuning:
             return find_outliers(gram, batchnorm_delta_norms(self.base, paths), steps)
         head_norms = np.array([head.norm for head in hospital_heads(self.base, paths)])
         return find_fully_tuned_outliers(gram, head_norms, steps)

@@ -45,19 +45,8 @@ from datavector.labels import count_images
 
 # Ridge penalty that shrinks the provisional head towards the merged head.
 PROVISIONAL_RIDGE_PENALTY = 20.0
-# Ridge penalty of a case-level model's final head in the older modes, where it gains 4 points of balanced accuracy.
-# After training from a ridge head, it would cost 3 points of AUROC.
-CASE_LEVEL_RIDGE_PENALTY = 3.0
 # Lowest ridge penalty if some dimensions are imputed. With 0.01, knee and skin lose 0.7 and 0.8 points of accuracy.
 IMPUTED_RIDGE_PENALTY = 0.1
-# In the older modes, a case-level provisional head is fitted repeatedly, because each pass pools a case's images by the
-# previous head. Without a merged head as its prior, a second pass can invert it; see `LinearHead.fit`.
-CASE_LEVEL_PASSES = 2
-# A refit chooses the bias so that all logits are 0 at the mean feature vector, and then adds this fraction of the
-# prior head's logits there. (The prior is the head that the fit is shrunk towards.) The reason is that the reference
-# set may come from other cameras than the hospitals' images, and so have another mean. Nothing is added if all blocks
-# were fine-tuned: the merge then moves the mean, which makes the merged head's biases wrong.
-BIAS_RETENTION = 0.5
 NO_GUESTS = GuestStatistics()
 
 
@@ -203,13 +192,12 @@ class MergedModel:
     Attributes:
         head: The head as merged, or zeros if hospitals keep theirs.
         reference: The reference set, embedded by the merged backbone; None if the aggregator has none.
-        bias_retention: Fraction of the prior head's logits at the mean feature vector that a refitted head keeps.
         recipe: The base model's training recipe.
+        rule: How feature statistics are screened. It belongs to the backbone, and is none of the recipe's `rules`.
     """
 
     head: LinearHead
     reference: ReferenceSet | None
-    bias_retention: float
     recipe: Recipe
     rule: StatisticsRule = StatisticsRule.HARM
 
@@ -219,13 +207,7 @@ class MergedModel:
             head = LinearHead.read(file, base)
         if base.keeps_heads_local:  # Older agents upload theirs all the same, and these must not reach a release.
             head = LinearHead.zeros(base)
-        return cls(
-            head, ReferenceSet.load(base, weights), BIAS_RETENTION if base.caches_activations else 0.0, base.recipe
-        )
-
-    @property
-    def _has_older_case_rules(self) -> bool:
-        return self.head.classes.is_case_level and self.recipe.mode.is_legacy
+        return cls(head, ReferenceSet.load(base, weights), base.recipe)
 
     def fit_provisional_head(self) -> tuple[LinearHead, HeadReport]:
         """Fit a head on the reference set. Fall back to the merged head if the set is missing or has only one class.
@@ -238,11 +220,12 @@ class MergedModel:
         if self.reference is None:
             return head, report
         train = self.reference.train
-        for _ in range(CASE_LEVEL_PASSES if self._has_older_case_rules else 1):
+        rules = self.recipe.rules
+        for _ in range(rules.case_level_passes if classes.is_case_level else 1):
             statistics = train.feature_statistics(head)
             if is_solvable(statistics, one_vs_rest_classes(classes).softmax_size):
                 head = self.head.refit(
-                    statistics, penalty=PROVISIONAL_RIDGE_PENALTY, prior_bias_fraction=self.bias_retention
+                    statistics, penalty=PROVISIONAL_RIDGE_PENALTY, prior_bias_fraction=rules.bias_retention
                 )
                 report = HeadReport(kind="site", images=len(train.labels))
         if classes.is_case_level:
@@ -317,7 +300,7 @@ class MergedModel:
         }
         weight = provisional_head.project(projection.T).weight
         excluded = find_contradicting_hospitals(
-            weight, features, labels, completed, classes, sampling_error=not self.recipe.mode.is_legacy
+            weight, features, labels, completed, classes, sampling_error=self.recipe.rules.tolerates_sampling_error
         )
         for name in excluded:
             if statistics[name].dimensions < min(degrees_of_freedom(classes), len(projection)):
@@ -383,7 +366,9 @@ class MergedModel:
             note = note or "the hospitals' feature statistics cover only one class"
             return FinalHead(provisional_head, provisional_report.model_copy(update={"note": note}), excluded)
 
-        penalty = CASE_LEVEL_RIDGE_PENALTY if self._has_older_case_rules else self.recipe.head_ridge
+        penalty = self.recipe.head_ridge
+        if self.head.classes.is_case_level:
+            penalty = self.recipe.rules.case_level_ridge or penalty
         if any(statistics[name].dimensions < len(projection) for name in accepted):
             penalty = max(penalty, IMPUTED_RIDGE_PENALTY)
         head = self.solve_final_head(projected_head, weighted, penalty).project(projection)
@@ -402,10 +387,11 @@ class MergedModel:
         self, prior: LinearHead, participants: Sequence[FeatureStatistics], penalty: float
     ) -> LinearHead:
         """Solve the head in the projection. Multi-label and case-level heads are binary, and gain nothing from LDA."""
-        if self.recipe.mode.is_legacy or one_vs_rest_classes(prior.classes).is_multilabel:
-            return prior.refit(pool_statistics(participants), penalty=penalty, prior_bias_fraction=self.bias_retention)
-        balanced = pool_balanced(participants)
-        return average_with_discriminant(prior.refit(balanced, penalty=penalty), balanced)
+        rules = self.recipe.rules
+        if rules.averages_with_discriminant and not one_vs_rest_classes(prior.classes).is_multilabel:
+            balanced = pool_balanced(participants)
+            return average_with_discriminant(prior.refit(balanced, penalty=penalty), balanced)
+        return prior.refit(pool_statistics(participants), penalty=penalty, prior_bias_fraction=rules.bias_retention)
 
 
 def evaluate_merged(base: BaseModelFolder, weights: Path) -> EvaluationResults:

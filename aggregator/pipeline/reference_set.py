@@ -115,14 +115,14 @@ class ReferenceSet(NamedTuple):
         With full fine-tuning these are only the held-out ones. The base model has memorised the others, so on them it
         would seem far better than any honest merged model.
         """
-        return self.held_out if recipe.mode.is_full_fine_tuning else self.full
+        return self.held_out if recipe.rules.is_full_fine_tuning else self.full
 
 
 def embed_for_screening(base: BaseModelFolder, weights: Path) -> ReferenceSplit:
     """Embed only the samples of `ReferenceSet.for_screening`. There must be a reference set."""
     reference = load_reference(base)
     assert reference  # noqa: S101
-    if base.recipe.mode.is_full_fine_tuning:
+    if base.recipe.rules.is_full_fine_tuning:
         reference = reference.subset(np.flatnonzero(reference.held_out))
     return ReferenceSplit.embed(base, weights, reference)
 

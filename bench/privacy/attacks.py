@@ -51,7 +51,7 @@ from datavector.apps.simulation.federation import Federation
 from datavector.apps.simulation.inputs.deal import patient_id
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray, write_tensors
-from datavector.artifacts.training_recipe import INITIAL_HEAD_DIMENSIONS, Mode
+from datavector.artifacts.training_recipe import INITIAL_HEAD_DIMENSIONS
 from datavector.artifacts.vector import open_vector
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.data import DecodedImages
@@ -169,7 +169,7 @@ def _head_attacks(target: Target, vectors: Mapping[Path, float]) -> list[HeadAtt
     span = output_span(base, vectors)
     counts = np.array(target.federation.hospitals[target.name].class_counts, dtype=np.float64)
     prior = _read_head(base, base.path / BASE_WEIGHTS_FILE).weight.astype(np.float64)
-    dimensions = INITIAL_HEAD_DIMENSIONS if base.recipe.mode is Mode.LOW_RANK_HEAD else 0
+    dimensions = INITIAL_HEAD_DIMENSIONS if base.recipe.rules.has_low_rank_head else 0
     return [HeadAttack(span, counts, prior, RIDGE_PENALTY, dimensions), HeadAttack(span, counts, prior, STRONG_PENALTY)]
 
 
@@ -370,7 +370,7 @@ def _write_combination(target: Target, start: Path, coefficients: Mapping[Path, 
 def print_attacks(target: Target, recipe: str, attacks: Iterable[str]) -> None:
     base = target.federation.base
     classes = base.classes
-    is_fully_tuned_dinov2 = base.architecture in DINOV2_CONFIGS and base.recipe.mode.is_full_fine_tuning
+    is_fully_tuned_dinov2 = base.architecture in DINOV2_CONFIGS and base.recipe.rules.is_full_fine_tuning
     rows = {}
     for attack in attacks:
         if attack in DINOV2_ATTACKS and not is_fully_tuned_dinov2:

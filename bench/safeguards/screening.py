@@ -103,7 +103,7 @@ class Draw:
         reference = ReferenceSet(full, full.subset(~is_held_out), full.subset(is_held_out))
         zeros = np.zeros((len(data.classes), data.values.shape[1]), dtype=np.float32)
         recipe = full_fine_tuning_recipe(any_orientation=False)
-        self.model = MergedModel(LinearHead(zeros, zeros[:, 0], data.classes), reference, 0.0, recipe)
+        self.model = MergedModel(LinearHead(zeros, zeros[:, 0], data.classes), reference, recipe)
         self.provisional, self.report = self.model.fit_provisional_head()
 
         members = sorted(random.permutation(names)[: random.integers(2, len(names) + 1)].tolist())

@@ -92,7 +92,7 @@ def describe_head_disclosure(base: BaseModelFolder) -> str:
         warning = "each hospital's head stays at the hospital, but its last layers can reveal who was a patient"
     else:
         warning = "each vector includes its hospital's head, which can reveal who was a patient"
-        if base.recipe.mode.has_ridge_head:
+        if base.recipe.rules.has_ridge_head:
             warning += ", at a small hospital almost with certainty, unless the base model has a reference set"
             if counts := base.reference_summary.get("images"):
                 warning += f" that also has {format_list([name for name in base.classes if not counts.get(name)])}"

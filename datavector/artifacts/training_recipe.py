@@ -21,6 +21,10 @@ MAX_DATA_PASSES = 50  # Caps the effect of `min_steps`: more passes over a tiny 
 DEFAULT_BATCH_SIZE = 16
 MAX_CASE_SLOTS = 4  # a case counts as at most this many images towards the batch size
 INITIAL_HEAD_DIMENSIONS = 16  # of `Mode.LOW_RANK_HEAD`
+# A refit chooses a head's bias so that all logits are 0 at the mean feature vector, and then adds this fraction of the
+# prior head's logits there. (The prior is the head that the fit is shrunk towards.) The reason is that the reference
+# set may come from other cameras than the hospitals' images, and so have another mean.
+BIAS_RETENTION = 0.5
 BASIC_FIELDS = ("epochs", "learning_rate", "method")  # the only fields of formats 6 and older
 # What `base.json` means by a field that it omits. Released base models depend on these values: never change them.
 IMPLIED_FIELDS: Mapping[str, Any] = {
@@ -56,32 +60,79 @@ class UnknownRecipe(ValueError):
 
 
 class Mode(StrEnum):
-    """What hospitals train. Whatever depends on the kind of training branches on this, and on no hyperparameter."""
+    """What hospitals train. Whatever depends on that branches on the mode's `Rules`, and on no hyperparameter."""
 
-    CNN = "cnn"
-    """Every tensor of a torchvision network, including its BatchNorm statistics."""
-    LAST_BLOCKS = "last-blocks"
-    """DINOv2's last blocks and the head, on cached activations of the frozen blocks."""
+    LOW_RANK_HEAD = "low-rank-head"
+    """Full fine-tuning, from a head that each hospital fits on its own images, in a few dimensions."""
+    FULL_RANK_HEAD = "local-head"
+    """The same in all dimensions. The stored name has nothing to do with the agent's feature "local head"."""
     TUNED_HEAD = "tuned-head"
     """Full fine-tuning, of the base model's head too. Only multi-label and case-level models of format 8 have it."""
-    FULL_RANK_HEAD = "local-head"
-    """Full fine-tuning, from a head that each hospital fits on its own images."""
-    LOW_RANK_HEAD = "low-rank-head"
-    """The same, with that head fitted in a few dimensions, so that the vector reveals less about these images."""
+    LAST_BLOCKS = "last-blocks"
+    """DINOv2's last blocks and the head, on cached activations of the frozen blocks."""
+    CNN = "cnn"
+    """Every tensor of a torchvision network, including its BatchNorm statistics."""
 
-    @property
-    def is_full_fine_tuning(self) -> bool:
-        return self not in (Mode.CNN, Mode.LAST_BLOCKS)
 
-    @property
-    def is_legacy(self) -> bool:
-        """True for the modes that keep older rules, so that their base models train as before. No new mode is one."""
-        return self in (Mode.CNN, Mode.LAST_BLOCKS, Mode.TUNED_HEAD)
+@dataclass(frozen=True)
+class Rules:
+    """What follows from a mode. The defaults are today's rules. They are never stored, so no digest covers them.
 
-    @property
-    def has_ridge_head(self) -> bool:
-        """True if training starts from a scaled ridge head, which is no part of the merged update."""
-        return self in (Mode.FULL_RANK_HEAD, Mode.LOW_RANK_HEAD)
+    Attributes:
+        is_full_fine_tuning: all blocks of DINOv2 or of a timm backbone are trained.
+        has_ridge_head: training starts from a scaled ridge head, which is no part of the merged update.
+        has_low_rank_head: that head is fitted in `INITIAL_HEAD_DIMENSIONS`, so that a vector reveals less about images.
+        fine_tunes_at_warm_start: `base create` fine-tunes on the reference set unasked, instead of only fitting a head.
+        warm_start_head_passes: fits of that head. Only case-level heads change after the first.
+        batches_by_case_size: small cases take fewer slots of a batch than large ones.
+        recomputes_large_batches: a batch of cases with many images is trained with activation checkpointing.
+        case_level_passes: fits of a case-level provisional head, each of which pools a case's images by the previous
+            head. Without a merged head as its prior, a second pass can invert it; see `LinearHead.fit`.
+        case_level_ridge: replaces `Recipe.head_ridge` for a case-level model. Without a ridge head, 3 gains 4 points of
+            balanced accuracy. After training from one, it would cost 3 points of AUROC.
+        bias_retention: see `BIAS_RETENTION`. It is 0 if all blocks are fine-tuned: the merge then moves the mean
+            feature vector, which makes the merged head's biases wrong.
+        tolerates_sampling_error: the screening of feature statistics allows for a hospital's sampling error.
+        averages_with_discriminant: a single-label final head is the average of a ridge classifier and LDA.
+        waits_for_final_head: a version with a provisional head does not replace a final one of the same base model.
+    """
+
+    is_full_fine_tuning: bool = True
+    has_ridge_head: bool = True
+    has_low_rank_head: bool = True
+    fine_tunes_at_warm_start: bool = False
+    warm_start_head_passes: int = 1
+    batches_by_case_size: bool = True
+    recomputes_large_batches: bool = True
+    case_level_passes: int = 1
+    case_level_ridge: float | None = None
+    bias_retention: float = 0.0
+    tolerates_sampling_error: bool = True
+    averages_with_discriminant: bool = True
+    waits_for_final_head: bool = True
+
+
+# The older modes keep these rules, so that their base models give the same weights as ever.
+_WITHOUT_RIDGE_HEAD = Rules(
+    has_ridge_head=False,
+    has_low_rank_head=False,
+    fine_tunes_at_warm_start=True,
+    warm_start_head_passes=4,
+    batches_by_case_size=False,
+    recomputes_large_batches=False,
+    case_level_passes=2,
+    case_level_ridge=3.0,
+    tolerates_sampling_error=False,
+    averages_with_discriminant=False,
+    waits_for_final_head=False,
+)
+RULES = {
+    Mode.LOW_RANK_HEAD: Rules(),
+    Mode.FULL_RANK_HEAD: Rules(has_low_rank_head=False),
+    Mode.TUNED_HEAD: _WITHOUT_RIDGE_HEAD,
+    Mode.LAST_BLOCKS: replace(_WITHOUT_RIDGE_HEAD, is_full_fine_tuning=False, bias_retention=BIAS_RETENTION),
+    Mode.CNN: replace(_WITHOUT_RIDGE_HEAD, is_full_fine_tuning=False),
+}
 
 
 @dataclass(frozen=True)
@@ -169,6 +220,10 @@ class Recipe:
             if not is_valid:
                 raise UsageError(f"the recipe's {name} is {getattr(self, name)!r}", remedy="give a value in its range")
 
+    @property
+    def rules(self) -> Rules:
+        return RULES[self.mode]
+
     @classmethod
     def parse(cls, content: Mapping[str, Any]) -> Recipe:
         """Create a recipe from the `recipe` of `base.json`. Omitted fields are those of `IMPLIED_FIELDS`.
@@ -191,7 +246,7 @@ class Recipe:
         content = asdict(self)
         if self.is_basic:
             return {name: content[name] for name in BASIC_FIELDS}
-        if self.mode.is_full_fine_tuning and not self.trains_on_validation:  # formats 7 and 8
+        if self.rules.is_full_fine_tuning and not self.trains_on_validation:  # formats 7 and 8
             del content["mode"], content["trains_on_validation"]
         return content
 
@@ -204,9 +259,9 @@ class Recipe:
             f"{ranges.zoom - ranges.zoom_spread:g} to {ranges.zoom + ranges.zoom_spread:g}, brightness and contrast up "
             f"to {ranges.light:.0%}, flips: {mirror}"
         )
-        if self.mode.has_ridge_head:
+        if self.rules.has_ridge_head:
             layers += ", which starts as a ridge classifier"
-        if self.mode is Mode.LOW_RANK_HEAD:
+        if self.rules.has_low_rank_head:
             layers += f" on {INITIAL_HEAD_DIMENSIONS} principal components"
         clauses = (
             f"fine-tuning of {layers}",
@@ -229,7 +284,7 @@ class Recipe:
     def is_basic(self) -> bool:
         """True if formats 6 and older can store it. This decides the file format, and nothing about training."""
         basic = Recipe.parse({name: getattr(self, name) for name in (*BASIC_FIELDS, "mode")})
-        return self == basic and not self.mode.is_full_fine_tuning
+        return self == basic and not self.rules.is_full_fine_tuning
 
 
 CNN_RECIPE = Recipe.parse({"mode": Mode.CNN})  # for torchvision's networks: exactly `IMPLIED_FIELDS`

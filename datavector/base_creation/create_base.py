@@ -124,7 +124,7 @@ def create_base(
         trained=prepared.trainable,
         recipe=prepared.recipe if min_steps is None else replace(prepared.recipe, min_steps=min_steps),
         timm=prepared.timm,
-        fast_bfloat16=architecture in DINOV2_CONFIGS and prepared.recipe.mode.is_full_fine_tuning,
+        fast_bfloat16=architecture in DINOV2_CONFIGS and prepared.recipe.rules.is_full_fine_tuning,
         tensors=export_tensors(prepared.network),
     )
 
@@ -185,7 +185,7 @@ def _prepare_builtin(request: _Request, blocks: int | None) -> _PreparedNetwork:
     input_ = replace(_default_input(architecture, request.size), **request.input_options)
     trainable_modules, recipe = _choose_recipe(architecture, request.classes, input_, blocks)
     network = instantiate(
-        architecture, len(request.classes), input_.size, request.seed, layer_scale=recipe.mode.is_full_fine_tuning
+        architecture, len(request.classes), input_.size, request.seed, layer_scale=recipe.rules.is_full_fine_tuning
     )
     head_tensors = _find_head_tensors(architecture, input_.size)
     pretrained = find_weights(architecture, request.weights, request.licence)

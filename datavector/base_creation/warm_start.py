@@ -35,7 +35,6 @@ from datavector.utils.console import ProgressCallback
 # 0.775, and with 32 epochs 0.792.
 WARM_START_EPOCHS = 16
 RANDOM_HEAD_LEARNING_RATE = 1e-3  # Higher than at hospitals, because the head starts from random weights.
-LAST_BLOCKS_HEAD_PASSES = 4  # Only case-level heads change after the first.
 HELD_OUT_FRACTION = 0.2
 
 
@@ -149,7 +148,7 @@ def warm_start_settings(
     Args:
         epochs: None selects the default: `WARM_START_EPOCHS`, or no fine-tuning if hospitals fully fine-tune `base`.
     """
-    if epochs is None and not base.recipe.mode.is_legacy:
+    if epochs is None and not base.recipe.rules.fine_tunes_at_warm_start:
         return None
     learning_rate = base.recipe.learning_rate if base.trained else RANDOM_HEAD_LEARNING_RATE
     return TrainSettings(
@@ -162,7 +161,7 @@ def _with_ridge_head(
 ) -> BaseModelFolder:
     """Write a copy of `base` whose head is a ridge classifier on its pretrained features."""
     features = run_inference(build_model(base), base, train_set.images, device=device).features.numpy()
-    passes = LAST_BLOCKS_HEAD_PASSES if base.recipe.mode.is_legacy else 1
+    passes = base.recipe.rules.warm_start_head_passes
     labels = train_set.labels.numpy()
     head = LinearHead.zeros(base).fit(features, labels, train_set.case_sizes, penalty=RIDGE_PENALTY, passes=passes)
     return base.with_weights(output, head.tensors(base))

@@ -76,7 +76,7 @@ def merge_vector_files(
     """Write theta + participation * merge(vectors), where theta are the weights that the hospitals started from.
 
     The file holds only the trainable tensors. If each hospital fits a new classifier head from scratch
-    (`Mode.has_ridge_head`), the head's change is too large to be scaled or summed. The merged head is then the plain
+    (`Rules.has_ridge_head`), the head's change is too large to be scaled or summed. The merged head is then the plain
     mean of the hospitals' heads, whatever the method and the participation.
 
     Args:
@@ -203,6 +203,6 @@ def _plan_tasks(vectors: VectorSet, *, whole_tensors: bool) -> list[_Task]:
 
 def _refitted_head_tensors(base: BaseModelFolder) -> tuple[TensorSpec, ...]:
     """Return the head's tensors if each hospital fits a new head from scratch, otherwise an empty tuple."""
-    if not base.recipe.mode.has_ridge_head:
+    if not base.recipe.rules.has_ridge_head:
         return ()
     return tuple(base.layout.by_name[name] for name in base.head_tensors)

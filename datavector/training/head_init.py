@@ -17,7 +17,7 @@ from torch import nn
 
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.artifacts.training_recipe import INITIAL_HEAD_DIMENSIONS, Mode
+from datavector.artifacts.training_recipe import INITIAL_HEAD_DIMENSIONS
 from datavector.errors import Interrupted
 from datavector.head.case_pooling import CaseSizes
 from datavector.head.linear import LinearHead
@@ -99,7 +99,7 @@ def solve_initial_head(base: BaseModelFolder, features: FloatArray, probe: Probe
         shared_head = LinearHead.read(file, base)
     is_head_random = base.start is None and not base.reference_summary
     prior = LinearHead.zeros(base) if is_head_random else shared_head
-    if base.recipe.mode is Mode.LOW_RANK_HEAD:
+    if base.recipe.rules.has_low_rank_head:
         head = _fit_on_principal_components(prior, features, probe)
     else:
         head = prior.fit(features, probe.labels, probe.case_sizes, penalty=RIDGE_PENALTY)

@@ -27,7 +27,7 @@ def training_dtype(device: torch.device, base: BaseModelFolder, precision: Preci
         return DTYPES[precision]
     if device.type == "cuda":  # GPUs before Ampere only emulate bfloat16, which is slow.
         return torch.bfloat16 if torch.cuda.is_bf16_supported(including_emulation=False) else torch.float16
-    is_full_dinov2 = base.architecture in DINOV2_CONFIGS and base.recipe.mode.is_full_fine_tuning
+    is_full_dinov2 = base.architecture in DINOV2_CONFIGS and base.recipe.rules.is_full_fine_tuning
     if device.type == "cpu" and is_full_dinov2 and torch.cpu.get_capabilities().get("avx512_bf16"):
         return torch.bfloat16
     return torch.float32

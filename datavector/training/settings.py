@@ -62,7 +62,7 @@ class TrainSettings(Section):
         if not case_sizes:
             return self
         slots = MAX_CASE_SLOTS
-        if not recipe.mode.is_legacy:  # In those modes, small cases take as many slots as large ones.
+        if recipe.rules.batches_by_case_size:
             slots = min(slots, round(sum(case_sizes) / len(case_sizes)))
         return self.model_copy(update={"batch_size": max(2, self.batch_size // slots)})
 

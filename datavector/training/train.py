@@ -19,7 +19,6 @@ from torch import nn
 
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.artifacts.training_recipe import Mode
 from datavector.backbones.factory import build_model, load_weights
 from datavector.data import DecodedImages
 from datavector.errors import DataError, WrongLayout
@@ -198,7 +197,7 @@ def _precompute(
     if run.base.caches_activations and run.images.dtype == torch.uint8:
         num_batches = count_batches(len(run.images) + len(run.val_images), device)
         run = with_cached_activations(run, fingerprint, device, on_step=on_batch, stop=stop)
-    elif fit_head and run.base.recipe.mode.has_ridge_head:
+    elif fit_head and run.base.recipe.rules.has_ridge_head:
         probe = Probe.draw(run.labels.numpy(), run.case_sizes)
         num_batches = count_batches(len(probe.image_indices), device)
         dtype = feature_dtype(device, run.base, run.settings.precision)
@@ -218,7 +217,7 @@ def _finalize(
     model = build_model(run.base).to(device)
     load_weights(model, run.base, run.folder / BEST_WEIGHTS_FILE)
     recompute_batchnorm_statistics(model, run.base, run.images, device=device)
-    refits_head = run.base.recipe.mode is Mode.LOW_RANK_HEAD and run.base.keeps_heads_local and run.base.start is None
+    refits_head = run.base.recipe.rules.has_low_rank_head and run.base.keeps_heads_local and run.base.start is None
     if refits_head:
         _refit_own_head(model, run, device, stop)
     (run.folder / RESULT_FILE).unlink(missing_ok=True)  # An earlier run's result must never describe the new weights.

@@ -509,7 +509,7 @@ def forward_logits(
 
     if not case_sizes:
         return forward(images)
-    if not base.recipe.mode.is_legacy and len(images) > MAX_IMAGES_IN_GRAPH:
+    if base.recipe.rules.recomputes_large_batches and len(images) > MAX_IMAGES_IN_GRAPH:
         # Activation checkpointing: the backward pass recomputes one chunk at a time, whatever the size of a case.
         chunks = torch.split(images, MAX_IMAGES_IN_GRAPH)
         logits = torch.cat([recompute_in_backward(forward, chunk, use_reentrant=False) for chunk in chunks])

@@ -73,11 +73,11 @@ def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, 
     """Hold back a version with a provisional head if the served one has a final head, and this one can get one.
 
     The final head is fitted on the feature statistics that hospitals upload. Until then, a version
-    has a provisional head, which can miss rare classes far more often. Within one base model, legacy modes are exempt.
+    has a provisional head, which can miss rare classes far more often. Within one base model, the recipe decides.
     """
     if served is None or version.has_final_head or not served.has_final_head:
         return ""
-    if served.spec.base_model_ref == base.digest and base.recipe.mode.is_legacy:
+    if served.spec.base_model_ref == base.digest and not base.recipe.rules.waits_for_final_head:
         return ""
     if missing_statistics_reason(base, version.disclosed_sizes.values()):
         return ""

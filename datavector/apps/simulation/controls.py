@@ -9,10 +9,10 @@ import numpy as np
 
 from agent.evaluation.evaluator import compute_disclosable_statistics
 from agent.training.finetune import without_suppressed_labels
-from aggregator.pipeline.head_refit import BIAS_RETENTION
 from datavector.apps.simulation.federation import Federation, NoModel
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FloatArray, write_tensors
+from datavector.artifacts.training_recipe import BIAS_RETENTION
 from datavector.artifacts.vector import open_vector, write_vector
 from datavector.head.linear import LinearHead, one_vs_rest_classes
 from datavector.head.ridge import is_solvable
@@ -102,7 +102,7 @@ def _untrained_weights(federation: Federation, name: str) -> dict[str, FloatArra
         head = LinearHead.read(file, base)
     images = federation.hospitals[name].train
     outputs = federation.evaluator.outputs(base.path / BASE_WEIGHTS_FILE, images)
-    if base.recipe.mode.has_ridge_head:  # hospitals fit their own heads before training; not the aggregator's refit
+    if base.recipe.rules.has_ridge_head:  # hospitals fit their own heads before training; not the aggregator's refit
         trained_on = without_suppressed_labels(images, base, federation.settings.privacy.min_class_size)
         labels = mask_rare_classes(trained_on.labels.numpy(), len(base.classes))
         probe = Probe.draw(labels, images.case_sizes)

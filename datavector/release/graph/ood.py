@@ -52,7 +52,7 @@ class OodOptions(NamedTuple):
 
     @classmethod
     def for_base(cls, base: BaseModelFolder, reference_images: int) -> OodOptions:
-        if not base.recipe.mode.is_full_fine_tuning:
+        if not base.recipe.rules.is_full_fine_tuning:
             return cls()
         block = max((block for block in range(1, EARLY_BLOCK + 1) if _count_features(base, block)), default=0)
         if not block:

@@ -68,7 +68,7 @@ def test_class_missing_from_reference_set_has_varying_logit_and_is_never_predict
     features = (np.random.default_rng(0).normal(size=(40, 6)) + labels[:, None]).astype(np.float32)
     split = ReferenceSplit(features, labels, np.empty(0, dtype=np.int64), classes)
     zeros = np.zeros((3, 6), dtype=np.float32)
-    merged = MergedModel(LinearHead(zeros, zeros[:, 0], classes), ReferenceSet(split, split, split), 0.0, base.recipe)
+    merged = MergedModel(LinearHead(zeros, zeros[:, 0], classes), ReferenceSet(split, split, split), base.recipe)
     logits = suppress(merged.fit_provisional_head()[0], ["missing"]).logits(features)
     assert logits.std(axis=0).min() > 0.01
     assert set(logits.argmax(axis=1)) == {0, 2}
@@ -137,5 +137,5 @@ def test_provisional_head_detects_a_lesion_in_one_of_a_cases_healthy_slices():
     reference, test = cases(24), cases(100)
     zeros = LinearHead(np.zeros((4, 200), dtype=np.float32), np.zeros(4, dtype=np.float32), classes)
     recipe = full_fine_tuning_recipe(any_orientation=False)
-    head, _ = MergedModel(zeros, ReferenceSet(reference, reference, test), 0.0, recipe).fit_provisional_head()
+    head, _ = MergedModel(zeros, ReferenceSet(reference, reference, test), recipe).fit_provisional_head()
     assert test.balanced_accuracy(head) == 1

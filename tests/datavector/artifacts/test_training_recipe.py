@@ -7,6 +7,8 @@ import pytest
 from datavector.artifacts.training_recipe import (
     CNN_RECIPE,
     LAST_BLOCKS_RECIPE,
+    RULES,
+    Mode,
     Recipe,
     full_fine_tuning_recipe,
     timm_recipe,
@@ -25,6 +27,10 @@ def test_recipe_json_round_trip(recipe):
 def test_default_training_lengths(images, dinov2_steps, timm_steps):
     timm = timm_recipe(is_batchnorm_cnn=False, is_plain_vit=True, any_orientation=True)
     assert (FULL.expected_steps(images), timm.expected_steps(images)) == (dinov2_steps, timm_steps)
+
+
+def test_every_mode_has_rules():
+    assert RULES.keys() == {*Mode}
 
 
 def test_last_blocks_recipe_dumps_only_legacy_fields():
