@@ -1,5 +1,13 @@
 """The training recipe of a base model: how hospitals fine-tune it, and how the aggregator merges their vectors.
 
+A new user gets `Recipe()`, whose mode is `LOW_RANK_HEAD`, from `datavector base create --images`: DINOv2, a reference
+set, and one of at most 16 classes for each image. The end of this file chooses the recipe of every new base model:
+
+    otherwise with DINOv2, as without a reference set    the same, with the mode FULL_RANK_HEAD
+    a timm backbone                                      `timm_recipe`, with the mode FULL_RANK_HEAD
+    --trainable-blocks                                   `LAST_BLOCKS_RECIPE`
+    EfficientNet-Lite0 or a torchvision network          `CNN_RECIPE`
+
 The recipe is stored in `base.json` and covered by the base model's digest, so all hospitals get the same defaults. All
 field names are keys of `base.json`. Do not rename them.
 """
@@ -13,6 +21,7 @@ from enum import StrEnum
 from typing import Any
 
 from datavector.errors import UsageError
+from datavector.labels import Classes
 
 MAX_LEARNING_RATE = 1e-3  # above it, hospitals drift too far apart for their vectors to be merged
 # The upper bound of `min_steps`. The aggregator writes the recipe, and must not be able to occupy a GPU indefinitely.
@@ -287,6 +296,10 @@ class Recipe:
         return self == basic and not self.rules.is_full_fine_tuning
 
 
+# --- The recipe of a new base model ------------------------------------------------------------------------------
+# `create_base` calls `builtin_recipe` or `timm_recipe`. If there is a reference set, `warm_start_base` then calls
+# `with_reference_set`, which has the last word on the mode.
+
 CNN_RECIPE = Recipe.parse({"mode": Mode.CNN})  # for torchvision's networks: exactly `IMPLIED_FIELDS`
 # Recipes for training only the last blocks of a vision transformer.
 LAST_BLOCKS_RECIPE = replace(CNN_RECIPE, learning_rate=2e-4, method="mean", mode=Mode.LAST_BLOCKS)
@@ -300,8 +313,30 @@ CNN_LEARNING_RATE = 3e-4
 CNN_HEAD_RIDGE = 0.1
 
 
+def builtin_recipe(classes: Classes, *, is_dinov2: bool, trains_last_blocks: bool, any_orientation: bool) -> Recipe:
+    """Return the recipe for DINOv2, EfficientNet-Lite0 or a torchvision network."""
+    if not is_dinov2:
+        return CNN_RECIPE
+    if trains_last_blocks:
+        return LAST_BLOCKS_CASE_LEVEL_RECIPE if classes.is_case_level else LAST_BLOCKS_RECIPE
+    return full_fine_tuning_recipe(any_orientation=any_orientation)
+
+
+def with_reference_set(recipe: Recipe, classes: Classes, *, keeps_heads_local: bool, is_timm: bool) -> Recipe:
+    """Return the recipe with the mode `LOW_RANK_HEAD`, if the base model suits it.
+
+    Args:
+        keeps_heads_local: the reference set can stand in for hospitals' heads; see `BaseModelFolder`.
+    """
+    is_measured = not (is_timm or classes.is_multilabel or classes.is_case_level)  # the mode is measured on no others
+    can_separate_classes = len(classes) <= INITIAL_HEAD_DIMENSIONS
+    if keeps_heads_local and is_measured and can_separate_classes:
+        return replace(recipe, mode=Mode.LOW_RANK_HEAD)
+    return recipe
+
+
 def full_fine_tuning_recipe(*, any_orientation: bool) -> Recipe:
-    """Return the recipe that trains all blocks of a vision transformer. docs/benchmarks.md has the evidence.
+    """Return today's recipe as it is without a reference set; `with_reference_set` may change its mode.
 
     Args:
         any_orientation: the images have no canonical orientation, as in dermoscopy, and may be rotated by any angle.

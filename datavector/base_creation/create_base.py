@@ -18,15 +18,7 @@ from torchvision import models
 
 from datavector.artifacts.base_model import BaseModelFolder, Input, InputOptions, Origin, save_base
 from datavector.artifacts.timm_spec import TIMM_HEAD, ModelArguments, TimmSpec, is_timm
-from datavector.artifacts.training_recipe import (
-    CNN_RECIPE,
-    LAST_BLOCKS_CASE_LEVEL_RECIPE,
-    LAST_BLOCKS_RECIPE,
-    MIN_STEPS_LIMIT,
-    Recipe,
-    full_fine_tuning_recipe,
-    timm_recipe,
-)
+from datavector.artifacts.training_recipe import MIN_STEPS_LIMIT, Recipe, builtin_recipe, timm_recipe
 from datavector.backbones import dinov2
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.backbones.efficientnet_lite import EFFICIENTNET_LITE0
@@ -38,9 +30,7 @@ from datavector.backbones.factory import (
     instantiate,
     require_supported,
 )
-from datavector.backbones.timm_network import (
-    is_plain_vit,
-)
+from datavector.backbones.timm_network import is_plain_vit
 from datavector.base_creation.load_pretrained import load_pretrained
 from datavector.base_creation.pretrained import find_weights
 from datavector.base_creation.timm_pretrained import describe_head, load_timm
@@ -183,7 +173,13 @@ def _prepare_timm(request: _Request, model_args: ModelArguments) -> _PreparedNet
 def _prepare_builtin(request: _Request, blocks: int | None) -> _PreparedNetwork:
     architecture = request.architecture
     input_ = replace(_default_input(architecture, request.size), **request.input_options)
-    trainable_modules, recipe = _choose_recipe(architecture, request.classes, input_, blocks)
+    trainable_modules = _trainable_modules(architecture, blocks)
+    recipe = builtin_recipe(
+        request.classes,
+        is_dinov2=architecture in DINOV2_CONFIGS,
+        trains_last_blocks=blocks is not None,
+        any_orientation=input_.mirror == "both",
+    )
     network = instantiate(
         architecture, len(request.classes), input_.size, request.seed, layer_scale=recipe.rules.is_full_fine_tuning
     )
@@ -200,21 +196,18 @@ def _prepare_builtin(request: _Request, blocks: int | None) -> _PreparedNetwork:
     return _PreparedNetwork(network, input_, pretrained.origin, pretrained_sha256, trainable_modules, recipe)
 
 
-def _choose_recipe(
-    architecture: str, classes: Classes, input_: Input, blocks: int | None
-) -> tuple[tuple[str, ...], Recipe]:
-    """Return the trainable modules of a new base model (empty for all), and its training recipe."""
+def _trainable_modules(architecture: str, blocks: int | None) -> tuple[str, ...]:
+    """Return the trainable modules of a new base model; empty for all."""
     config = DINOV2_CONFIGS.get(architecture)
     if config is None:
-        return (), CNN_RECIPE
+        return ()
     if blocks is None:
-        return dinov2.full_fine_tuning_modules(config), full_fine_tuning_recipe(any_orientation=input_.mirror == "both")
+        return dinov2.full_fine_tuning_modules(config)
     if not 1 <= blocks <= config.blocks:
         raise UsageError(
             f"cannot train {blocks} blocks of {architecture}", remedy=f"give a number from 1 to {config.blocks}"
         )
-    recipe = LAST_BLOCKS_CASE_LEVEL_RECIPE if classes.is_case_level else LAST_BLOCKS_RECIPE
-    return dinov2.last_block_modules(config, blocks), recipe
+    return dinov2.last_block_modules(config, blocks)
 
 
 def _default_input(architecture: str, size: int | None) -> Input:

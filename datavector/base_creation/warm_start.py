@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from datavector.artifacts.base_model import BaseModelFolder, Input
 from datavector.artifacts.reference_images import MIN_REFERENCE_IMAGES, ReferenceImages, save_reference
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.artifacts.training_recipe import INITIAL_HEAD_DIMENSIONS, Mode
+from datavector.artifacts.training_recipe import with_reference_set
 from datavector.backbones.factory import build_model, load_weights
 from datavector.backbones.timm_network import TimmClassifier, compute_probe_features
 from datavector.data import DecodedImages, ImageDataset, ManifestOptions
@@ -126,18 +126,13 @@ def warm_start_base(
             "balanced_accuracy": balanced_accuracy(confusion),
         },
     }
-    if _suits_low_rank_head(replace(base, reference_summary=summary)):
-        base = replace(base, recipe=replace(base.recipe, mode=Mode.LOW_RANK_HEAD))
-    warm_started = base.with_weights(output, tuned_tensors, reference_summary=summary)
+    base = replace(base, reference_summary=summary)
+    recipe = with_reference_set(
+        base.recipe, base.classes, keeps_heads_local=base.keeps_heads_local, is_timm=base.timm is not None
+    )
+    warm_started = replace(base, recipe=recipe).with_weights(output, tuned_tensors, reference_summary=summary)
     save_reference(output, _to_reference_set(split))
     return warm_started
-
-
-def _suits_low_rank_head(base: BaseModelFolder) -> bool:
-    """Whether the model is of the kind on which that mode is measured, and its dimensions can separate the classes."""
-    classes = base.classes
-    is_simple_task = not (classes.is_multilabel or classes.is_case_level) and len(classes) <= INITIAL_HEAD_DIMENSIONS
-    return base.keeps_heads_local and base.timm is None and is_simple_task
 
 
 def warm_start_settings(
