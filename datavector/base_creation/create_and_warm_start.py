@@ -12,7 +12,8 @@ from typing import Unpack
 
 import torch
 
-from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, WRITTEN_FORMATS, BaseModelFolder
+from datavector.artifacts.base_formats import WRITTEN_FORMATS
+from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, BaseModelFolder
 from datavector.backbones.factory import build_model
 from datavector.base_creation.create_base import NetworkOptions, create_base
 from datavector.base_creation.trace_base_model import OPSET, write_graph
