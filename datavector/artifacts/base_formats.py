@@ -22,46 +22,37 @@ FORMAT_MULTILABEL = "datavector-base/5"
 FORMAT_PARTLY_FROZEN = "datavector-base/4"
 FORMAT_BASIC = "datavector-base/3"
 FORMAT_LEGACY = "datavector-base/1"  # read, but no longer written
-WRITTEN_FORMATS = (
-    FORMAT_BASIC,
-    FORMAT_PARTLY_FROZEN,
-    FORMAT_MULTILABEL,
-    FORMAT_CASE_LEVEL,
-    FORMAT_FULL_RECIPE,
-    FORMAT_TIMM,
-    FORMAT_WITH_MODE,
-    FORMAT_LOW_RANK_HEAD,
-)
-READABLE_FORMATS = (FORMAT_LEGACY, *WRITTEN_FORMATS)
 
-# The first version of DataVector that reads each format.
-MIN_VERSION_LOW_RANK_HEAD = "0.16.0"
-MIN_VERSION_WITH_MODE = "0.15.0"
-MIN_VERSION_TIMM = "0.14.0"
-MIN_VERSION_FULL_RECIPE = "0.14.0"
-MIN_VERSION_CASE_LEVEL = "0.8.0"
-MIN_VERSION_MULTILABEL = "0.3.0"
-MIN_VERSION_PARTLY_FROZEN = "0.2.0"
+# The first version of DataVector that reads each format after the basic one, oldest first.
+MIN_VERSIONS = {
+    FORMAT_PARTLY_FROZEN: "0.2.0",
+    FORMAT_MULTILABEL: "0.3.0",
+    FORMAT_CASE_LEVEL: "0.8.0",
+    FORMAT_FULL_RECIPE: "0.14.0",
+    FORMAT_TIMM: "0.14.0",
+    FORMAT_WITH_MODE: "0.15.0",
+    FORMAT_LOW_RANK_HEAD: "0.16.0",
+}
+WRITTEN_FORMATS = (FORMAT_BASIC, *MIN_VERSIONS)
+READABLE_FORMATS = (FORMAT_LEGACY, *WRITTEN_FORMATS)
 
 
 def format_fields(
     classes: Classes, trainable_modules: tuple[str, ...], recipe: Recipe, timm: TimmSpec | None
 ) -> dict[str, str]:
     """Return the oldest format that can describe a base model, and the first version of DataVector that reads it."""
-    if recipe.mode is Mode.LOW_RANK_HEAD:
-        return {"format": FORMAT_LOW_RANK_HEAD, "needs": MIN_VERSION_LOW_RANK_HEAD}
-    if "mode" in recipe.dump():
-        return {"format": FORMAT_WITH_MODE, "needs": MIN_VERSION_WITH_MODE}
-    if timm is not None:
-        return {"format": FORMAT_TIMM, "needs": MIN_VERSION_TIMM}
-    if not recipe.is_basic:
-        return {"format": FORMAT_FULL_RECIPE, "needs": MIN_VERSION_FULL_RECIPE}
-    if classes.is_case_level:
-        return {"format": FORMAT_CASE_LEVEL, "needs": MIN_VERSION_CASE_LEVEL}
-    if classes.is_multilabel:
-        return {"format": FORMAT_MULTILABEL, "needs": MIN_VERSION_MULTILABEL}
-    if trainable_modules:
-        return {"format": FORMAT_PARTLY_FROZEN, "needs": MIN_VERSION_PARTLY_FROZEN}
+    is_needed_by_format = {
+        FORMAT_LOW_RANK_HEAD: recipe.mode is Mode.LOW_RANK_HEAD,
+        FORMAT_WITH_MODE: "mode" in recipe.dump(),
+        FORMAT_TIMM: timm is not None,
+        FORMAT_FULL_RECIPE: not recipe.is_basic,
+        FORMAT_CASE_LEVEL: classes.is_case_level,
+        FORMAT_MULTILABEL: classes.is_multilabel,
+        FORMAT_PARTLY_FROZEN: bool(trainable_modules),
+    }
+    for file_format, is_needed in is_needed_by_format.items():  # newest first
+        if is_needed:
+            return {"format": file_format, "needs": MIN_VERSIONS[file_format]}
     return {"format": FORMAT_BASIC}
 
 
