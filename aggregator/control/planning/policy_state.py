@@ -26,6 +26,7 @@ from aggregator.control.planning.anonymity_cohorts import (
     revealed_hospitals,
     reveals_nothing_new,
 )
+from aggregator.control.planning.chains import is_kept_chain, resting_chain
 from aggregator.control.planning.final_head import MIN_HOSPITALS_FOR_HEAD
 from aggregator.control.planning.release_gate import ResultsByHospital
 from aggregator.control.planning.revocation import mark_withdrawn, revoke_affected
@@ -250,7 +251,8 @@ class PolicyState:
 
     @cached_property
     def training_plan(self) -> TrainingPlan:
-        return TrainingPlan(self.policy, self.table, self.built, self._resting_chain, self.admission, self.next_start)
+        chain = resting_chain(self._newest_allowed, self.table, self.update)
+        return TrainingPlan(self.policy, self.table, self.built, chain, self.admission, self.next_start)
 
     @cached_property
     def _rows(self) -> list[TableRow]:
@@ -312,29 +314,17 @@ class PolicyState:
         return newest if is_allowed else None
 
     @cached_property
-    def _resting_chain(self) -> ModelVersion | None:
-        """The chain that an older DataVector has built, until a hospital uploads or withdraws."""
-        chain = self._newest_allowed
-        if chain is None or not chain.is_chain or (self.update and self.update.number > 1):
-            return None
-        vectors = filter(self.table.has_valid_start, self.table.vectors.oldest_first)
-        latest = {vector.spec.hospital: vector.name for vector in vectors if vector.is_usable}
-        is_complete = latest.keys() <= set(chain.hospitals) and self.table.released_names.issuperset(latest.values())
-        return chain if is_complete else None
-
-    @cached_property
     def _kept_version(self) -> ModelVersion | None:
         """The newest version, if it stays although the table may differ from it.
 
         It stays while the cohort rule would drop one of its hospitals, or while the table has only its first
-        generations, as after a late joiner's withdrawal. A chain stays until the table has something new, so that an
-        upgrade alone releases nothing.
+        generations, as after a late joiner's withdrawal.
         """
         newest = self._newest_allowed
-        if newest is None or self._resting_chain or self._would_lose_hospital(newest):
+        if newest is None or is_kept_chain(newest, self.table, self.update) or self._would_lose_hospital(newest):
             return newest
         is_ahead = 0 < len(self._rows) == len(self.built) <= newest.spec.generation
-        return newest if (newest.is_chain or is_ahead) and not self._has_news(newest) else None
+        return newest if is_ahead and not self.table.has_news(newest) else None
 
     def _would_lose_hospital(self, version: ModelVersion) -> bool:
         """Whether the table leaves out one of a version's hospitals, other than with a withdrawn hospital's cohort."""
@@ -342,14 +332,6 @@ class PolicyState:
         left_later = {name for name, vector in first.withheld.items() if vector.name not in version.vector_names}
         left_out = first.hospitals - first.merged.keys() - left_later
         return any(entry.hospital in left_out for entry in version.summed_inputs)
-
-    def _has_news(self, version: ModelVersion) -> bool:
-        """Whether the table has a first vector that a version lacks, or a later one that was never released."""
-        return any(
-            vector.name not in version.vector_names and (not row.number or vector.name not in self.table.released_names)
-            for row in self._rows
-            for vector in row.merged.values()
-        )
 
     @cached_property
     def _desired_generation(self) -> TableRow | None:

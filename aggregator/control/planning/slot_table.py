@@ -97,6 +97,14 @@ class SlotTable:
         """Filter the vectors that belong in one row."""
         return [vector for vector in vectors if vector.spec.generation == number and self.has_valid_start(vector)]
 
+    def has_news(self, version: ModelVersion) -> bool:
+        """Whether the table has a first vector that a version lacks, or a later one that was never released."""
+        return any(
+            vector.name not in version.vector_names and (not row.number or vector.name not in self.released_names)
+            for row in self.generations
+            for vector in row.merged.values()
+        )
+
     def _generation(self, earlier: Sequence[TableRow]) -> TableRow:
         number = len(earlier)
         newest = _by_hospital(self.in_generation(self.vectors.eligible, number))

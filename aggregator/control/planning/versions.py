@@ -14,6 +14,7 @@ from typing import Any
 
 from aggregator.control.job_runner import MAX_ATTEMPTS, JobFailure
 from aggregator.control.planning.actions import Action, CreateVersion, RecordEvaluations, RunJob, SaveStatus, WakeAt
+from aggregator.control.planning.chains import is_left_behind
 from aggregator.control.planning.debounce import discard_future, merge_due_at
 from aggregator.control.planning.input_status import mark_quarantined
 from aggregator.control.planning.policy_state import PolicyState
@@ -332,14 +333,14 @@ def _apply_gate(state: PolicyState, now: datetime) -> list[Action]:
 def _retire_left_behind(state: PolicyState, now: datetime) -> list[Action]:
     """Supersede chains and versions of former base models once clients have moved on, so that none is a fallback."""
     served = newest_served(state.ready)
-    if served is None or served.is_chain or served.name not in state.table.versions:
+    if served is None or is_left_behind(served, state.table):
         return []
     needed = {version.name for version in (*state.built, *state.held_at_gate)}
     starts = {version.spec.start for version in (served, *state.pending)}
     return [
         supersede(version, f"clients have moved on to {served.name}", now)
         for version in state.ready
-        if (version.is_chain or version.name not in state.table.versions) and version.name not in needed | starts
+        if is_left_behind(version, state.table) and version.name not in needed | starts
     ]
 
 
