@@ -1,5 +1,7 @@
 """Debounces uploads: decides when a policy's next version is built.
 
+This is the last condition of `versions._start_merge_when_due`.
+
 After a restore or a long outage the aggregator may have missed withdrawals, so hospitals get a grace period to send
 them again.
 """

@@ -1,5 +1,8 @@
 """Plans the aggregator's next actions, as a pure function of a snapshot and the time.
 
+Called by `Reconciler.reconcile`, which hands the actions to the `executor` and plans again. A merge starts in the last
+step of `plan_round`, under the conditions that `versions._start_merge_when_due` lists.
+
 Actions are grouped by *scope*, the unit of failure: a policy's name, or a label such as "the files of VERSION". An
 error stops only the remaining actions of its own scope, with two exceptions. If the store is unusable, only
 revocations are planned. If a policy has failed, no job is stopped and no file is erased.
@@ -82,7 +85,7 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
     policyless_versions = (version for version in snapshot.versions if version.spec.policy_ref not in policy_names)
     plan[ORPHANS_SCOPE] = abandon_versions(policyless_versions, now)
 
-    # 6. In the same pass, build, serve and retire each policy's versions.
+    # 6. In the same pass, start each policy's next merge if it is due, and serve and retire its versions.
     plan |= {name: _plan_safely(plan_versions, state, now) for name, state in states.items()}
     return {scope: actions for scope, actions in plan.items() if scope not in failed_scopes}
 

@@ -1,5 +1,8 @@
 """Plans the next actions for one policy, as a pure function of its state and the time.
 
+Called by `planner.plan_round`. `_start_merge_when_due` lists all that decides whether a merge starts. Next, the
+`executor` applies the actions, and `RunJob` has the job runner start `aggregator.job`.
+
 Version names are deterministic, so planning again after a crash yields the same resources. The caller executes the
 actions and plans again, until only `WakeAt` actions are left.
 
@@ -51,8 +54,8 @@ def plan_versions(state: PolicyState, now: datetime) -> list[Action]:
     if problems := _record_job_problems(state, now) or _supersede_without_weights(state, now):
         return problems
 
-    # 3. Create the desired version once it is due. That changes the versions, so the later steps wait for a new pass.
-    creation = _plan_desired_version(state, now)
+    # 3. Start a merge if one is due. That changes the versions, so the later steps wait for a new pass.
+    creation = _start_merge_when_due(state, now)
     if not all(isinstance(action, WakeAt) for action in creation):
         return creation
 
@@ -159,29 +162,35 @@ def apply_job_failure(version: ModelVersion, failure: JobFailure) -> ModelVersio
 # --- The desired version ----------------------------------------------------------------------------------------
 
 
-def _plan_desired_version(state: PolicyState, now: datetime) -> list[Action]:
-    """Create or rebuild the desired version once it is due, and supersede the other Pending versions.
-
-    A build that reports no problem may finish first, within seconds. Frequent uploads therefore cannot prevent a
-    model from ever becoming Ready.
-    """
+def _start_merge_when_due(state: PolicyState, now: datetime) -> list[Action]:
+    """Decide whether a merge starts: create or rebuild the desired version, and supersede the other Pending ones."""
+    # 1. The policy is valid and not suspended, and enough hospitals have a vector that may be merged.
     spec = state.policy.spec
     is_paused = state.spec_error or spec.suspend
     if is_paused or len(state.hospitals) < spec.trigger.min_hospitals:
         return []
+
+    # 2. No version has these inputs yet. A Failed one counts too: the same inputs would fail again.
     desired = state.desired_version
     existing = state.existing_version
-    # A Failed version counts as existing too: the same inputs would fail again.
     if existing is not None and existing.status.phase is not Phase.SUPERSEDED:
         return [*_supersede_other_pending(existing, state, now), *_promote_to_newest(existing, state, now)]
+
+    # 3. No other merge is under way. One that reports no problem finishes first, within seconds, so that frequent
+    # uploads cannot prevent a model from ever becoming Ready.
     has_healthy_build = any(version.name in state.reports or not version.has_trouble for version in state.pending)
+    # Nor does the update expect further input, which would replace this version at once.
     step = current_step(state, now)
     would_be_interim = step is not None and step.delays_merge
     if has_healthy_build or would_be_interim:
         return []
+
+    # 4. No upload has arrived for quietPeriodSeconds, or maxWaitSeconds have passed.
     due_at = merge_due_at(state, now)
     if due_at is not None and now < due_at:
         return [WakeAt(due_at)]
+
+    # The version becomes Pending. In the next pass, `_advance_pending` starts its job.
     creation: Action = CreateVersion(desired) if existing is None else SaveStatus(_reset_to_pending(existing, now))
     return [*_supersede_other_pending(desired, state, now), creation]
 
