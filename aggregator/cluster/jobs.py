@@ -1,5 +1,7 @@
 """The job runner for Kubernetes: one Job builds each model version, and watches keep its state current.
 
+Called by the `executor` for the planner's `RunJob` and `StopJob`. Next, the Job's pod runs `aggregator.job`.
+
 `aggregator.control.job_runner.JobRunner` documents the methods without a docstring.
 """
 

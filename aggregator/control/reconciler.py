@@ -1,5 +1,7 @@
 """The reconciliation loop: snapshot, plan and execute until only waiting is left, then publish the result.
 
+Run by `cluster.controller` or `embedded.main`. Next, `planning.planner.plan_round` decides what is to be done.
+
 A *round* is one run of this loop, not a round of federated training.
 """
 

@@ -4,6 +4,8 @@
    the vectors. If hospitals keep their heads (`BaseModelFolder.keeps_heads_local`), it is shrunk towards zero.
 2. The *final* head is fitted on the feature statistics that hospitals upload when they evaluate the model, shrunk
    towards the provisional head. Hospitals compute these statistics in a low-dimensional *projection* of the features.
+
+Called by `VersionBuilder.refit_head`, after the merge. Next, the job screens the new vectors and writes the release.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """Resumable uploads of vectors: offsets, quotas, takeover by a newer stream, commit and withdrawal.
 
+Called by `receiver.service` for what an agent sends. A complete vector is recorded in the store's inbox. Next,
+`Reconciler.reconcile` registers it as a DataVector, and plans a merge.
+
 A vector's *blob* is its final file in the store. An *announcement* is the metadata that precedes its bytes.
 
 The order on commit is: fsync the file, rename it to its blob, fsync the folder, record the vector, reply. After a

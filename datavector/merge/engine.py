@@ -1,5 +1,8 @@
 """Streaming merge of vector files.
 
+Called by the merge job's `VersionBuilder.merge`, and by `datavector merge`. The arithmetic is in
+`datavector.merge.methods`. Next, the job refits the head (`aggregator.pipeline.head_refit`).
+
 Vectors are read in *blocks* (the same slice of each), so memory depends on neither model size nor vector count, except
 for methods that need whole tensors.
 
