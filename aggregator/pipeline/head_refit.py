@@ -118,17 +118,23 @@ def fit_head(
         return HeadRefit({}, np.empty((0, 0), dtype=np.float32), report, None, None)
     merged = replace(MergedModel.load(base, weights), rule=rule)
     reference = merged.reference
-    classes = one_vs_rest_classes(base.classes)
+
+    # 1. Fit the provisional head.
     head, report = merged.fit_provisional_head()
     if reason := missing_statistics_reason(base, image_counts):
         report = report.model_copy(update={"note": reason})
+
+    # 2. Choose the projection and the guests' clipping, once for a backbone: uploaded statistics depend on both.
     if projection is None:
         heads = [] if base.keeps_heads_local else hospital_heads(base, vectors)
         projection = merged.choose_projection(head, heads, image_counts)
     frame = guests.frame
-    if reference and frame is None and len(projection):
+    needs_frame = frame is None and len(projection) > 0  # without dimensions, guests have nothing to send
+    if reference and needs_frame:
         frame = ClippingFrame.fit(*reference.train.labelled_features(head, projection))
-    results = reference.held_out.evaluate(head) if reference else None
+
+    # 3. Fit the final head on the statistics that pass screening, and take it unless it is clearly worse.
+    results = merged.evaluate_held_out(head)
     excluded: Mapping[str, str] = {}
     if statistics:
         statistics = {name: without_padding(sums) for name, sums in statistics.items()}
@@ -136,9 +142,9 @@ def fit_head(
         final_head, final_report, excluded = merged.fit_final_head(
             head, report, projection, statistics, guests, excluded
         )
-        if reference and classes.is_case_level:
+        if reference and one_vs_rest_classes(base.classes).is_case_level:  # pooling a case's images shifts its logits
             final_head = reference.train.calibrate_bias(final_head)
-        final_results = reference.held_out.evaluate(final_head) if reference else None
+        final_results = merged.evaluate_held_out(final_head)
         drop = _significant_drop(results, final_results, base.classes.softmax_size)
         if drop:
             cost = f"they cost {drop:.0%} of balanced accuracy on the reference set"
@@ -148,11 +154,13 @@ def fit_head(
             head = final_head
             report = final_report
             results = final_results
+
+    # 4. Never predict a class of which the head has seen no example.
     used_statistics = [statistics[name] for name in report.hospitals]
     untrained = find_untrained(base.classes, _has_examples(base, rare_classes, used_statistics))
     head = suppress(head, untrained)
-    if untrained and reference:
-        results = reference.held_out.evaluate(head)
+    if untrained:
+        results = merged.evaluate_held_out(head)
     screening_results = reference.for_screening(base.recipe).evaluate(head) if reference else None
     features = reference.full.features if reference else None
     return HeadRefit(
@@ -210,6 +218,10 @@ class MergedModel:
         if base.keeps_heads_local:  # Older agents upload theirs all the same, and these must not reach a release.
             head = LinearHead.zeros(base)
         return cls(head, ReferenceSet.load(base, weights), base.recipe)
+
+    def evaluate_held_out(self, head: LinearHead) -> EvaluationResults | None:
+        """Evaluate a head on the held-out part of the reference set, if there is one."""
+        return self.reference.held_out.evaluate(head) if self.reference else None
 
     def fit_provisional_head(self) -> tuple[LinearHead, HeadReport]:
         """Fit a head on the reference set. Fall back to the merged head if the set is missing or has only one class.

@@ -50,16 +50,21 @@ class RetrainingCoordinator:
         sequences = {vector.spec.hospital: vector.spec.sequence for vector in state.admission.vectors.oldest_first}
         request = state.training_plan.requests(now).get(hospital)
         cohort = state.training_plan.open_cohort(now)
-        is_free = cohort is not None and (request is None or request.generation > cohort.request.generation)
-        if cohort and is_free and _is_recruited(hospital, cohort, polls, sequences, now):
-            request = cohort.request
+        if cohort:
+            # A top-up goes before a training of a later generation, whose parent model it will change.
+            is_free = request is None or request.generation > cohort.request.generation
+            if is_free and _is_recruited(hospital, cohort, polls, sequences, now):
+                request = cohort.request
 
         sequence = sequences.get(hospital, 0)
+        # A hospital that was asked, and polls again without a new vector, is not counted on until it delivers one.
         previous = polls.get(hospital)
-        is_reliable = (
-            previous is None or previous.sequence != sequence or (previous.is_reliable and previous.generation is None)
-        )
+        is_reliable = True
+        if previous and previous.sequence == sequence:
+            is_reliable = previous.is_reliable and previous.generation is None
         polls[hospital] = _Poll(now, sequence, request.generation if request else None, is_reliable)
+
+        # A training from the base model repeats the hospital's first vector, by which `mark_top_up` recognises it.
         if request and not request.start_version:
             first_vectors = state.table.in_generation(state.table.vectors.oldest_first, 0)
             self._repeated[hospital] = [vector for vector in first_vectors if vector.spec.hospital == hospital][-1]

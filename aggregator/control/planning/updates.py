@@ -78,33 +78,35 @@ def _expiry(update: Update, state: PolicyState) -> datetime:
 
 
 def _begin(state: PolicyState, now: datetime) -> Update:
+    """Return the policy's next update, in its first stage."""
     assert state.base  # noqa: S101  there are vectors
-    previous = state.update
     admission = state.admission
     start = state.next_start
+    # Only an update whose model can wait asks for new images: clients have a final one, and nothing is wrong with it.
     is_urgent = start.interrupts or start.reason is UpdateReason.INPUT_LOST
+    can_wait = admission.has_final_model and not is_urgent
     # A joiner alone is no reason to ask all members for new images, unless their next chance is an interval away.
     has_member_sent_data = bool(admission.with_new_data - admission.joiners)
     asks_members = has_member_sent_data or state.policy.spec.trigger.min_interval_seconds
-    can_wait = admission.has_final_model and not is_urgent
-    interval_start = None
-    if previous and start.reason in REPAIRS:  # it asks for no new images, which would wait for a second interval
-        interval_start = previous.interval_start or previous.started_at
-    return Update(
-        number=previous.number + 1 if previous else 1,
+    update = Update(
+        number=1,
         base=state.base.digest,
         reason=start.reason,
-        follows=(previous.follows or previous.number) if previous and is_urgent else None,
-        interval_start=interval_start,
         choices=state.admin_choices,
         stage=Stage.COLLECTING if asks_members and can_wait else Stage.MERGING,
         started_at=now,
         replaces_final_model=admission.has_final_model,
-        first_backbone=previous.first_backbone if previous else "",
-        inputs=previous.inputs if previous else frozenset(),
-        members=previous.members if previous else frozenset(),
         revoked=state.revoked_names,
     )
+    previous = state.update
+    if previous is None:
+        return update
+    carried_over = {name: getattr(previous, name) for name in ("first_backbone", "inputs", "members")}
+    if is_urgent:  # it begins without notice
+        carried_over["follows"] = previous.follows or previous.number
+    if start.reason in REPAIRS:  # it asks for no new images, which would wait for a second interval
+        carried_over["interval_start"] = previous.interval_start or previous.started_at
+    return update.model_copy(update={**carried_over, "number": previous.number + 1})
 
 
 def _close(update: Update, state: PolicyState, now: datetime) -> Update | None:

@@ -25,7 +25,7 @@ from aggregator.control.status.update_status import (
     describe_trainings,
     describe_update,
 )
-from aggregator.resources.common import ConditionUpdates, not_ready_conditions, ready_conditions
+from aggregator.resources.common import ConditionStatus, ConditionUpdates, not_ready_conditions, ready_conditions
 from aggregator.resources.policy import NO_PURPOSE_MESSAGE, MergePolicy
 from aggregator.resources.version import (
     APPROVED,
@@ -319,24 +319,26 @@ def with_policy_status(
     latest = newest_ready(state.versions)
     served = newest_served(state.versions)
     waiting_for = explain_wait(state, now).message
-    if restore.on_hold:
+    if restore.on_hold:  # the backup may lack a withdrawal
         served = None
         waiting_for = hold_message(restore)
     deny_list_condition = deny_list.get(GUARDED)
-    if deny_list_condition and deny_list_condition[0] == "False":
+    is_deny_list_invalid = deny_list_condition is not None and deny_list_condition[0] == "False"
+    if is_deny_list_invalid:
         waiting_for = f"{INVALID_DENY_LIST_MESSAGE}; {waiting_for}"
 
-    if restore.on_hold:
-        unavailable_reason = HOSPITALS_NOT_HEARD if restore.denied else RESTORED
+    availability: tuple[ConditionStatus, str, str]
+    if served:
+        availability = ("True", "VersionReady", served.name)
+    elif restore.on_hold:  # A denied hospital cannot repeat a withdrawal, so the hold then does not end by itself.
+        availability = ("False", HOSPITALS_NOT_HEARD if restore.denied else RESTORED, waiting_for)
     elif state.base is None:
-        unavailable_reason = "BaseModelMissing"
-    else:
-        unavailable_reason = AT_GATE if latest else NO_READY_VERSION
+        availability = ("False", "BaseModelMissing", waiting_for)
+    else:  # A Ready version that is not served is held at the gate.
+        availability = ("False", AT_GATE if latest else NO_READY_VERSION, waiting_for)
     conditions: ConditionUpdates = {
         **_policy_readiness(state),
-        "ModelAvailable": ("True", "VersionReady", served.name)
-        if served
-        else ("False", unavailable_reason, waiting_for),
+        "ModelAvailable": availability,
         "StoreHasRoom": ("False", "DiskFull", STORE_FULL_MESSAGE) if state.is_store_full else ("True", "HasRoom", ""),
         **_cohort_condition(state),
         DESCRIBED: ("True", "PurposeStated", "")
