@@ -1,7 +1,8 @@
 """The training recipe of a base model: how hospitals fine-tune it, and how the aggregator merges their vectors.
 
-A new user gets `Recipe()`, whose mode is `LOW_RANK_HEAD`, from `datavector base create --images`: DINOv2, a reference
-set, and one of at most 16 classes for each image. The end of this file chooses the recipe of every new base model:
+A new user gets `DEFAULT_RECIPE`, whose mode is `LOW_RANK_HEAD`. It is the recipe for DINOv2 with a reference set
+(`datavector base create --images`), and one of at most 16 classes per image. The last section of this file makes that
+choice, and the others:
 
     otherwise with DINOv2, as without a reference set    the same, with the mode FULL_RANK_HEAD
     a timm backbone                                      `timm_recipe`, with the mode FULL_RANK_HEAD
@@ -300,6 +301,7 @@ class Recipe:
 # `create_base` calls `builtin_recipe` or `timm_recipe`. If there is a reference set, `warm_start_base` then calls
 # `with_reference_set`, which has the last word on the mode.
 
+DEFAULT_RECIPE = Recipe()
 CNN_RECIPE = Recipe.parse({"mode": Mode.CNN})  # for torchvision's networks: exactly `IMPLIED_FIELDS`
 # Recipes for training only the last blocks of a vision transformer.
 LAST_BLOCKS_RECIPE = replace(CNN_RECIPE, learning_rate=2e-4, method="mean", mode=Mode.LAST_BLOCKS)
@@ -342,7 +344,7 @@ def full_fine_tuning_recipe(*, any_orientation: bool) -> Recipe:
         any_orientation: the images have no canonical orientation, as in dermoscopy, and may be rotated by any angle.
     """
     augmentation = Augmentation(degrees=180) if any_orientation else Augmentation()
-    return Recipe(augmentation=augmentation, mode=Mode.FULL_RANK_HEAD)
+    return replace(DEFAULT_RECIPE, augmentation=augmentation, mode=Mode.FULL_RANK_HEAD)
 
 
 def timm_recipe(*, is_batchnorm_cnn: bool, is_plain_vit: bool, any_orientation: bool) -> Recipe:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from datavector.artifacts.local_layers import read_local_layers, write_vector_for_upload
-from datavector.artifacts.training_recipe import INITIAL_HEAD_DIMENSIONS, Mode, Recipe
+from datavector.artifacts.training_recipe import DEFAULT_RECIPE, INITIAL_HEAD_DIMENSIONS, Mode
 from datavector.base_creation.warm_start import LabelledSplit, warm_start_base
 from datavector.training.head_init import Probe, solve_initial_head
 from datavector.training.settings import TrainSettings
@@ -33,7 +33,7 @@ def test_default_base_model_with_reference_set_has_format_10(create):
     base = create()
     description = json.loads((base.path / "base.json").read_text())
     assert (description["format"], description["needs"]) == ("datavector-base/10", "0.16.0")
-    assert base.recipe.mode is Recipe().mode is Mode.LOW_RANK_HEAD
+    assert base.recipe.mode is DEFAULT_RECIPE.mode is Mode.LOW_RANK_HEAD
     assert base.keeps_heads_local
 
 
