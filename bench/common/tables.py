@@ -11,9 +11,9 @@ import numpy as np
 from datavector.apps.simulation.experiment import POOLED_TRAINING, ZERO_VECTORS, Experiment, alone_name, merged_name
 from datavector.apps.simulation.federation import Federation
 from datavector.apps.simulation.options import RowKind
-from datavector.apps.simulation.report.bootstrap import METRICS, metrics
 from datavector.apps.simulation.report.results import METRIC_TITLES, format_difference, format_table
 from datavector.artifacts.safetensors_io import FloatArray
+from datavector.evaluation.bootstrap import METRICS, metrics
 from datavector.utils.fs import atomic_write
 
 

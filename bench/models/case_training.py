@@ -25,12 +25,12 @@ from bench.common.cli import create_parser
 from bench.common.resources import resident_mib
 from bench.common.tables import print_table
 from bench.models.studies import SLICES, draw_volume
-from datavector.apps.simulation.report.bootstrap import auroc
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.backbones.dinov2 import CPU_INPUT_PIXELS
 from datavector.backbones.factory import build_model, load_weights
 from datavector.base_creation.create_base import create_base
 from datavector.data import DecodedImages, ImageRecord
+from datavector.evaluation.bootstrap import auroc
 from datavector.labels import Classes
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings

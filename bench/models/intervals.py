@@ -19,9 +19,9 @@ import numpy as np
 from bench.common.cli import create_parser
 from bench.common.tables import print_table
 from bench.recorded import Recording
-from datavector.apps.simulation.report.bootstrap import AUROC_WITHIN, count_pairs
 from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
 from datavector.artifacts.safetensors_io import FloatArray
+from datavector.evaluation.bootstrap import AUROC_WITHIN, count_pairs
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS, evaluate_logits, softmax
 from datavector.evaluation.roc import stratified_auroc
 from datavector.evaluation.score_noise import ScoreNoise

@@ -13,12 +13,12 @@ from functools import cached_property
 import numpy as np
 
 from bench.common.tables import print_table
-from datavector.apps.simulation.report.bootstrap import AUROC_WITHIN, Bootstrap
 from datavector.apps.simulation.report.cross_site import logits_at_home
 from datavector.apps.simulation.report.personalised import pool_thresholds
 from datavector.apps.simulation.report.results import format_difference, format_estimate
 from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
 from datavector.artifacts.safetensors_io import FloatArray
+from datavector.evaluation.bootstrap import AUROC_WITHIN, Bootstrap
 from datavector.evaluation.decisions import DecisionCounts, decide
 from datavector.evaluation.patient_counts import softmax
 from datavector.personalisation.choice import Choice, HeldOut

@@ -20,11 +20,11 @@ from bench.common.tables import print_table
 from datavector.apps.simulation.experiment import Experiment
 from datavector.apps.simulation.federation import Federation, Generation
 from datavector.apps.simulation.inputs.deal import patient_id
-from datavector.apps.simulation.report.bootstrap import METRICS, Bootstrap, bootstrap
 from datavector.apps.simulation.report.results import format_difference, format_estimate
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import Mode
+from datavector.evaluation.bootstrap import METRICS, Bootstrap, bootstrap
 from datavector.head.linear import LinearHead
 from datavector.training.head_init import Probe
 from datavector.utils.console import ProgressCallback

@@ -21,10 +21,10 @@ from bench.common.cli import create_parser
 from bench.models.personalised_tables import Comparison
 from bench.recorded import Recording, add_logits, first_vector_name, open_federation, write_probabilities
 from datavector.apps.simulation.experiment import merged_name
-from datavector.apps.simulation.report.bootstrap import AUROC_WITHIN
 from datavector.apps.simulation.report.cross_site import PERSONALISED
 from datavector.apps.simulation.report.personalised import with_pooled_thresholds
 from datavector.apps.simulation.report.results import format_difference
+from datavector.evaluation.bootstrap import AUROC_WITHIN
 from datavector.evaluation.patient_counts import softmax
 from datavector.labels import Classes
 from datavector.personalisation.choice import HeldOut, find_trained_classes

@@ -16,7 +16,7 @@ import numpy as np
 
 from bench.common.cli import create_parser
 from bench.common.tables import print_table
-from datavector.apps.simulation.report.bootstrap import auroc
+from datavector.evaluation.bootstrap import auroc
 from datavector.head.differential_privacy import mu_from_auroc
 from datavector.head.private_statistics import COUNT_WEIGHT, FEATURE_WEIGHT, ClippingFrame, compute_noisy_statistics
 

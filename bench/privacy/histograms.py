@@ -25,7 +25,7 @@ from bench.common.runs import create_runs_parser, open_runs, with_generations
 from bench.common.tables import print_table
 from bench.privacy.membership import Array, Result, Target, stratified_auroc
 from datavector.apps.simulation.experiment import Experiment
-from datavector.apps.simulation.report.bootstrap import Estimate
+from datavector.evaluation.bootstrap import Estimate
 from datavector.evaluation.classification import CONFIDENCE_BINS
 from datavector.evaluation.patient_counts import (
     MIN_CLASS_PATIENTS,

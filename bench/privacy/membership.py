@@ -15,8 +15,8 @@ from bench.common.runs import Run
 from datavector.apps.simulation.experiment import Experiment
 from datavector.apps.simulation.federation import Federation
 from datavector.apps.simulation.inputs.deal import patient_id
-from datavector.apps.simulation.report.bootstrap import Estimate, auroc
 from datavector.data import DecodedImages, ImageRecord
+from datavector.evaluation.bootstrap import Estimate, auroc
 from datavector.labels import Labels
 
 RESAMPLES = 300

@@ -18,12 +18,12 @@ import numpy as np
 from bench.common.cli import create_parser
 from bench.common.predictions import predict_or_exit
 from bench.common.tables import print_table
-from datavector.apps.simulation.report.bootstrap import auroc
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.reference_images import load_reference
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import ManifestOptions
 from datavector.data.index.manifest import read_manifest
+from datavector.evaluation.bootstrap import auroc
 from datavector.release.graph.onnx_graph import extract_features
 from datavector.release.graph.ood import OodDetector, OodOptions
 

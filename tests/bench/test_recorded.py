@@ -11,11 +11,11 @@ from datavector import simulate
 from datavector.apps.demo.images.synthetic import synthesise
 from datavector.apps.simulation.experiment import merged_name
 from datavector.apps.simulation.options import RowKind
-from datavector.apps.simulation.report.bootstrap import AUROC_WITHIN
 from datavector.apps.simulation.report.cross_site import LOCAL_HEADS, PERSONALISED, ModelLogits, Question
 from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.data.predictions_csv import PREDICTIONS_FILE
+from datavector.evaluation.bootstrap import AUROC_WITHIN
 from datavector.evaluation.patient_counts import softmax
 from tests.datavector.training.dinov2 import ARCHITECTURE, TINY_SHAPE
 

@@ -14,13 +14,13 @@ import torch
 from datavector.apps.simulation.inputs.deal import patient_id
 from datavector.apps.simulation.inputs.hospital_column import HOSPITAL_COLUMN
 from datavector.apps.simulation.options import RowKind
-from datavector.apps.simulation.report.bootstrap import Bootstrap, bootstrap
 from datavector.apps.simulation.report.results import HospitalGain, Row, SimulationResult
 from datavector.apps.simulation.report.within_hospitals import MIN_SCORED_PATIENTS, StratifiedSamples
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.backbones.factory import build_model, load_weights
 from datavector.data import DecodedImages
+from datavector.evaluation.bootstrap import Bootstrap, bootstrap
 from datavector.evaluation.class_pairs import ClassPair, find_unranked_pairs
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.head.case_pooling import pool_logits

@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from datavector.apps.simulation.report.bootstrap import bootstrap
+from datavector.evaluation.bootstrap import bootstrap
 from datavector.evaluation.paired import PairedTest
 from datavector.labels import Classes
 

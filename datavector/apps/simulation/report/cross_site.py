@@ -11,9 +11,9 @@ from typing import NamedTuple
 import numpy as np
 
 from datavector.apps.simulation.options import RowKind
-from datavector.apps.simulation.report.bootstrap import AUROC_WITHIN, Bootstrap, Estimate, bootstrap
 from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
 from datavector.artifacts.safetensors_io import FloatArray
+from datavector.evaluation.bootstrap import AUROC_WITHIN, Bootstrap, Estimate, bootstrap
 
 LOCAL_HEADS = "Merged, with local heads"
 PERSONALISED = "Personalised, at home"

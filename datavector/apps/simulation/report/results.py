@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from datavector.apps.simulation.options import RowKind
-from datavector.apps.simulation.report.bootstrap import AUROC_WITHIN, METRICS, Bootstrap, Estimate
 from datavector.apps.simulation.report.cross_site import CrossSite, MatrixRow
 from datavector.apps.simulation.report.curves import CurvePoint
 from datavector.apps.simulation.report.refusals import Refusals
 from datavector.apps.simulation.report.tables import Table, align_columns
 from datavector.apps.simulation.report.within_hospitals import MIN_SCORED_PATIENTS
 from datavector.apps.simulation.schedule import format_time
+from datavector.evaluation.bootstrap import AUROC_WITHIN, METRICS, Bootstrap, Estimate
 from datavector.evaluation.class_pairs import ClassPair
 from datavector.evaluation.patient_ids import PatientIds
 

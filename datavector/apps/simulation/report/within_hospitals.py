@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from datavector.apps.simulation.report.bootstrap import (
+from datavector.evaluation.bootstrap import (
     AUROC_WITHIN,
     Array,
     Bootstrap,

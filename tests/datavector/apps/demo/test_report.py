@@ -7,8 +7,8 @@ import pytest
 
 from datavector.apps.demo.report import verdict
 from datavector.apps.simulation.options import RowKind
-from datavector.apps.simulation.report.bootstrap import bootstrap
 from datavector.apps.simulation.report.results import Row, SimulationResult
+from datavector.evaluation.bootstrap import bootstrap
 
 LABELS = np.arange(100) % 2
 

@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from datavector.apps.simulation.report.bootstrap import METRICS, auroc, bootstrap, metrics
+from datavector.evaluation.bootstrap import METRICS, auroc, bootstrap, metrics
 from datavector.labels import UNKNOWN
 from tests.datavector.apps.simulation.report.reference_auroc import auroc_by_pairs
 
@@ -71,7 +71,7 @@ def test_bootstrap_differences_between_models_are_paired():
 
 @pytest.mark.parametrize("counts", [(60, 30, 5), (60, 30, 2)])
 def test_bootstrap_intervals_cover_true_value_with_a_rare_class(counts, monkeypatch):
-    monkeypatch.setattr("datavector.apps.simulation.report.bootstrap.RESAMPLES", 100)
+    monkeypatch.setattr("datavector.evaluation.bootstrap.RESAMPLES", 100)
     rng = np.random.default_rng(0)
     labels = np.repeat(np.arange(3), counts)
     patients = [str(number) for number in range(len(labels))]
