@@ -51,7 +51,7 @@ os.environ.setdefault("GOMP_SPINCOUNT", "1000")
 # The module that defines each lazy name, and the extra that installs its dependencies.
 _LAZY_EXPORTS = {
     "ClassificationResult": ("datavector.inference.result_types", ""),
-    "Estimate": ("datavector.evaluation.bootstrap", ""),
+    "Estimate": ("datavector.evaluation.roc", ""),
     "FailedPrediction": ("datavector.inference.prediction_types", ""),
     "MergeResult": ("datavector.merge.checkpoints", "merge"),
     "Prediction": ("datavector.inference.legacy_format", ""),
@@ -72,7 +72,7 @@ if TYPE_CHECKING:
     from datavector.api.vectors import apply_vector, compute_vector, merge_vectors
     from datavector.apps.simulation.api import simulate
     from datavector.apps.simulation.report.results import Row, SimulationResult
-    from datavector.evaluation.bootstrap import Estimate
+    from datavector.evaluation.roc import Estimate
     from datavector.inference.legacy_format import Prediction
     from datavector.inference.prediction_types import FailedPrediction
     from datavector.inference.result_types import ClassificationResult

@@ -25,7 +25,6 @@ from bench.common.runs import create_runs_parser, open_runs, with_generations
 from bench.common.tables import print_table
 from bench.privacy.membership import Array, Result, Target, stratified_auroc
 from datavector.apps.simulation.experiment import Experiment
-from datavector.evaluation.bootstrap import Estimate
 from datavector.evaluation.classification import CONFIDENCE_BINS
 from datavector.evaluation.patient_counts import (
     MIN_CLASS_PATIENTS,
@@ -35,7 +34,15 @@ from datavector.evaluation.patient_counts import (
     softmax,
     sum_results,
 )
-from datavector.evaluation.roc import BIN_EDGES, SCORE_BINS, at_threshold, auroc, operating_points, score_histograms
+from datavector.evaluation.roc import (
+    BIN_EDGES,
+    SCORE_BINS,
+    Estimate,
+    at_threshold,
+    auroc,
+    operating_points,
+    score_histograms,
+)
 from datavector.evaluation.score_noise import NOISE_SHARE, ScoreNoise
 from datavector.labels import Labels, encode_labels
 

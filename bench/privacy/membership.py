@@ -16,7 +16,8 @@ from datavector.apps.simulation.experiment import Experiment
 from datavector.apps.simulation.federation import Federation
 from datavector.apps.simulation.inputs.deal import patient_id
 from datavector.data import DecodedImages, ImageRecord
-from datavector.evaluation.bootstrap import Estimate, auroc
+from datavector.evaluation.bootstrap import auroc
+from datavector.evaluation.roc import Estimate
 from datavector.labels import Labels
 
 RESAMPLES = 300

@@ -6,12 +6,12 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import reduce
-from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from datavector.errors import UsageError
+from datavector.evaluation.roc import Estimate
 from datavector.labels import UNKNOWN, Labels
 
 METRICS = ("accuracy", "balanced_accuracy", "auroc")
@@ -26,14 +26,6 @@ WITHIN_SHARE = 0.25
 WITHIN_PAIRED_SHARE = 0.1
 
 Array = NDArray[np.float64]
-
-
-class Estimate(NamedTuple):
-    """A figure with its 95% confidence interval."""
-
-    value: float
-    low: float
-    high: float
 
 
 @dataclass(frozen=True, eq=False)

@@ -43,7 +43,7 @@ _STUDENT_T = (3.18, 2.78, 2.57, 2.45, 2.36, 2.31, 2.26, 2.23)  # Student's t at 
 
 
 class Estimate(NamedTuple):
-    """A point estimate with its confidence interval."""
+    """A figure with its 95% confidence interval."""
 
     value: float
     low: float

@@ -13,7 +13,8 @@ import numpy as np
 from datavector.apps.simulation.options import RowKind
 from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.evaluation.bootstrap import AUROC_WITHIN, Bootstrap, Estimate, bootstrap
+from datavector.evaluation.bootstrap import AUROC_WITHIN, Bootstrap, bootstrap
+from datavector.evaluation.roc import Estimate
 
 LOCAL_HEADS = "Merged, with local heads"
 PERSONALISED = "Personalised, at home"

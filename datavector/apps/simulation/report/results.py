@@ -18,9 +18,10 @@ from datavector.apps.simulation.report.refusals import Refusals
 from datavector.apps.simulation.report.tables import Table, align_columns
 from datavector.apps.simulation.report.within_hospitals import MIN_SCORED_PATIENTS
 from datavector.apps.simulation.schedule import format_time
-from datavector.evaluation.bootstrap import AUROC_WITHIN, METRICS, Bootstrap, Estimate
+from datavector.evaluation.bootstrap import AUROC_WITHIN, METRICS, Bootstrap
 from datavector.evaluation.class_pairs import ClassPair
 from datavector.evaluation.patient_ids import PatientIds
+from datavector.evaluation.roc import Estimate
 
 FORMAT = "datavector-simulation/1"
 METRIC_TITLES = {"accuracy": "Accuracy", "balanced_accuracy": "Balanced accuracy", "auroc": "AUROC"}

@@ -9,9 +9,9 @@ from dataclasses import replace
 from datavector.apps.simulation.options import RowKind
 from datavector.apps.simulation.report.cross_site import Gain, Question
 from datavector.apps.simulation.report.results import Row, SimulationResult, format_difference, format_estimate
-from datavector.evaluation.bootstrap import Bootstrap, Estimate
+from datavector.evaluation.bootstrap import Bootstrap
 from datavector.evaluation.class_pairs import describe_unranked_pairs
-from datavector.evaluation.roc import is_pooled_clearly_higher
+from datavector.evaluation.roc import Estimate, is_pooled_clearly_higher
 from datavector.utils.console import format_count, format_list
 
 BASELINES = {
