@@ -11,7 +11,8 @@ import numpy as np
 from datavector.apps.simulation.experiment import POOLED_TRAINING, ZERO_VECTORS, Experiment, alone_name, merged_name
 from datavector.apps.simulation.federation import Federation
 from datavector.apps.simulation.options import RowKind
-from datavector.apps.simulation.report.results import METRIC_TITLES, format_difference, format_table
+from datavector.apps.simulation.report.results import METRIC_TITLES, format_difference
+from datavector.apps.simulation.report.tables import align_columns
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.evaluation.bootstrap import METRICS, metrics
 from datavector.utils.fs import atomic_write
@@ -70,5 +71,5 @@ def format_metrics(federation: Federation, logits: FloatArray) -> list[str]:
 
 
 def print_table(heading: str, titles: Iterable[str], cells_by_row: Mapping[str, Sequence[str]]) -> None:
-    header, *lines = format_table(titles, cells_by_row)
+    header, *lines = align_columns([["Model", *titles], *([row, *cells] for row, cells in cells_by_row.items())])
     print("", heading, header.replace("Model", "     ", 1), *lines, sep="\n", flush=True)

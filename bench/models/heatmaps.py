@@ -54,11 +54,19 @@ def main() -> None:
     print_table(f"{arguments.images} images", ("Peak inside the lesion",), rows)
 
 
+def lesion_mask(label: str, look: lesions.Look, rng: np.random.Generator, size: int) -> NDArray[np.bool_]:
+    """Return the pixels of the lesion that `draw_lesion` draws from a generator in the same state."""
+    traits = lesions._sample_traits(label, rng)
+    lesions._skin(look, rng, size)  # advances the generator
+    depth, _ = lesions._shape(traits, look, rng, size)
+    return depth > 0
+
+
 def draw_off_centre(seed: int, number: int) -> tuple[Image.Image, NDArray[np.bool_]]:
     rng = np.random.default_rng([seed, number])
     look = replace(hospital_look(seed, number % len(HOSPITALS)), zoom=RADIUS)
     label = lesions.LABELS[number % len(lesions.LABELS)]
-    is_lesion = lesions.lesion_mask(label, look, deepcopy(rng), SIZE)
+    is_lesion = lesion_mask(label, look, deepcopy(rng), SIZE)
     pixels = lesions.draw_lesion(label, look, rng, SIZE)
     angle = rng.uniform(0, 2 * np.pi)
     shift = [round(OFFSET * SIZE * step) for step in (np.sin(angle), np.cos(angle))]

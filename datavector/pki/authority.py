@@ -85,11 +85,6 @@ def issue_hospital(folder: Path, hospital: str, *, days: float = CERTIFICATE_VAL
     return issue(folder, HOSPITAL, hospital, days=days)
 
 
-def issue_reader(folder: Path, reader: str, *, days: float = CERTIFICATE_VALIDITY_DAYS) -> Path:
-    """Issue `<reader>.crt` and `.key` for a read-only client from the CA in `folder`; return the certificate's path."""
-    return issue(folder, READER, reader, days=days)
-
-
 def issue_releases(folder: Path, *, days: float = CA_VALIDITY_DAYS) -> Path:
     """Issue the release-signing `releases.crt` and `.key` from the CA in `folder`; return the certificate's path."""
     return issue(folder, RELEASES, days=days)

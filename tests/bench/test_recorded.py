@@ -8,7 +8,6 @@ import pytest
 from bench import accuracy, recorded
 from bench.models import full_head, personalised, recorded_personalised
 from datavector import simulate
-from datavector.apps.demo.images.synthetic import synthesise
 from datavector.apps.simulation.experiment import merged_name
 from datavector.apps.simulation.options import RowKind
 from datavector.apps.simulation.report.cross_site import LOCAL_HEADS, PERSONALISED, ModelLogits, Question
@@ -18,6 +17,7 @@ from datavector.data.predictions_csv import PREDICTIONS_FILE
 from datavector.evaluation.bootstrap import AUROC_WITHIN
 from datavector.evaluation.patient_counts import softmax
 from tests.datavector.training.dinov2 import ARCHITECTURE, TINY_SHAPE
+from tests.files.lesions import synthesise
 
 RECIPE = "42px-12-epochs-10-steps"
 

@@ -12,11 +12,11 @@ import bench
 from bench.common.consortia import CONSORTIA, KNEE
 from bench.recorded import RESULTS
 from datavector import simulate
-from datavector.apps.demo.images.synthetic import synthesise
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.base_creation.pretrained import DEFAULT_REPOSITORIES
 from tests.datavector.training.dinov2 import TINY_SHAPE
 from tests.files.graph_cache import write_graph_cached
+from tests.files.lesions import synthesise
 
 RUNS = "{data} knee-0 --output {data}/results --size 42 --epochs 1"
 RECORDED = "{data}/skin-sites-224 --recipe 224px-12-epochs-200-steps"

@@ -12,7 +12,8 @@ from urllib.request import urlopen
 import pytest
 
 from aggregator.store.files import RESTORED_MARKER
-from datavector.pki.authority import issue_reader
+from datavector.pki.authority import issue
+from datavector.pki.certificate import READER as READER_ROLE
 from datavector.pki.certificate import expiry_timestamp
 from devcluster.ports import free_port
 from tests.charts.rendering import AGGREGATORS, HelmFailed, environment, find, pod_of, render
@@ -151,7 +152,7 @@ class Replica:
 
 @pytest.fixture
 def objects(helm, consortium):
-    issue_reader(consortium.certificates, READER, days=5)
+    issue(consortium.certificates, READER_ROLE, READER, days=5)
     return render(helm, "aggregator", VALUES)
 
 

@@ -10,7 +10,6 @@ import shutil
 import pytest
 
 from datavector.apps.demo.images.lesions import LABELS
-from datavector.apps.demo.images.synthetic import synthesise
 from datavector.backbones.factory import DEFAULT
 from datavector.base_creation.pretrained import find_weights
 from datavector.errors import BaseModelError
@@ -18,6 +17,7 @@ from devcluster.pages import blocks, page, without_numbers
 from devcluster.ports import free_port
 from tests.conftest import build_shared
 from tests.datavector.training.dinov2 import ARCHITECTURE
+from tests.files.lesions import synthesise
 from tests.integration.guide_reader import GuideReader
 from tests.integration.processes import Process
 

@@ -11,8 +11,16 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from datavector.errors import CertificateError, UsageError
-from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital, issue_reader, issue_releases
+from datavector.pki.authority import (
+    CERTIFICATE_VALIDITY_DAYS,
+    init_authority,
+    issue,
+    issue_aggregator,
+    issue_hospital,
+    issue_releases,
+)
 from datavector.pki.certificate import (
+    READER,
     Identity,
     days_until,
     expiry_timestamp,
@@ -92,13 +100,13 @@ def test_invalid_or_reserved_hospital_name_is_rejected(ca_folder, name):
 
 
 def test_reader_certificate_cannot_overwrite_hospital_certificate(ca_folder):
-    issue_reader(ca_folder, "serving")
+    issue(ca_folder, READER, "serving", days=CERTIFICATE_VALIDITY_DAYS)
     assert (
         parse_certificate((ca_folder / "serving.crt").read_bytes()).identity.uri
         == "spiffe://trial.example/reader/serving"
     )
     with pytest.raises(UsageError, match=r"north\.crt is the certificate of .*/hospital/north; choose another name"):
-        issue_reader(ca_folder, "north")
+        issue(ca_folder, READER, "north", days=CERTIFICATE_VALIDITY_DAYS)
 
 
 def test_init_does_not_overwrite_existing_ca(ca_folder):

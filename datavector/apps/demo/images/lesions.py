@@ -101,14 +101,6 @@ def draw_lesion(label: str, look: Look, rng: Generator, size: int) -> FloatArray
     return image
 
 
-def lesion_mask(label: str, look: Look, rng: Generator, size: int) -> NDArray[np.bool_]:
-    """Return the pixels of the lesion that `draw_lesion` draws from a generator in the same state."""
-    traits = _sample_traits(label, rng)
-    _skin(look, rng, size)  # advances the generator
-    depth, _ = _shape(traits, look, rng, size)
-    return depth > 0
-
-
 def photograph(image: FloatArray, look: Look, rng: Generator) -> Image.Image:
     """Add hairs, a ruler, and the effects of a hospital's lighting, lens and sensor."""
     size = image.shape[0]

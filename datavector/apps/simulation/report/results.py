@@ -15,7 +15,7 @@ from datavector.apps.simulation.options import RowKind
 from datavector.apps.simulation.report.cross_site import CrossSite, MatrixRow
 from datavector.apps.simulation.report.curves import CurvePoint
 from datavector.apps.simulation.report.refusals import Refusals
-from datavector.apps.simulation.report.tables import Table, align_columns
+from datavector.apps.simulation.report.tables import Table
 from datavector.apps.simulation.report.within_hospitals import MIN_SCORED_PATIENTS
 from datavector.apps.simulation.schedule import format_time
 from datavector.evaluation.bootstrap import AUROC_WITHIN, METRICS, Bootstrap
@@ -434,11 +434,6 @@ def format_difference(estimate: Estimate) -> str:
     if math.isnan(estimate.value):
         return "undefined"
     return f"{100 * estimate.value:+.1f} ({100 * estimate.low:+.1f} to {100 * estimate.high:+.1f})"
-
-
-def format_table(titles: Iterable[str], cells_by_model: Mapping[str, Sequence[str]]) -> list[str]:
-    """Align a header and a line for each model in columns."""
-    return align_columns([["Model", *titles], *([model, *cells] for model, cells in cells_by_model.items())])
 
 
 def _to_json(estimates: Mapping[str, Estimate]) -> dict[str, dict[str, float | None]]:

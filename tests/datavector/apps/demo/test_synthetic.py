@@ -10,13 +10,14 @@ import pytest
 
 from datavector.apps.demo import sources
 from datavector.apps.demo.images.lesions import LABELS
-from datavector.apps.demo.images.synthetic import hospital_look, hospital_name, synthesise
+from datavector.apps.demo.images.synthetic import hospital_look, hospital_name
 from datavector.artifacts.base_model import Input
 from datavector.data import ImageDataset
 from datavector.data.decode import decode
 from datavector.data.index.loader import read_records
 from datavector.errors import UsageError
 from datavector.labels import Classes
+from tests.files.lesions import synthesise
 
 INPUT = Input(48, (0.5,) * 3, (0.5,) * 3)
 SMALL = {"hospitals": 3, "images": 15, "test_images": 10, "size": 48}
