@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -17,21 +16,6 @@ from datavector.evaluation.roc import quantize_scores
 
 Confusion = NDArray[np.int64]
 WeightedConfusion = NDArray[np.int64] | NDArray[np.float64]  # a confusion matrix whose counts may be fractional
-
-
-@dataclass(frozen=True)
-class ClassMetrics:
-    """One-vs-rest metrics of a class.
-
-    Attributes:
-        sensitivity: the true positive rate (recall); NaN if the class has no images.
-        specificity: the true negative rate; NaN if the other classes have no images.
-        support: the number of images of the class.
-    """
-
-    sensitivity: float
-    specificity: float
-    support: int
 
 
 def cap_sample_counts(images: ArrayLike) -> NDArray[np.float64]:
@@ -75,17 +59,6 @@ def balanced_accuracy(confusion: WeightedConfusion) -> float:
     support = confusion.sum(axis=1)
     present = support > 0
     return float(np.mean(np.diag(confusion)[present] / support[present])) if present.any() else math.nan
-
-
-def per_class_metrics(confusion: Confusion) -> list[ClassMetrics]:
-    """Return the one-vs-rest metrics of each class, in class order."""
-    support = confusion.sum(axis=1)
-    true_positives = np.diag(confusion)
-    negatives = confusion.sum() - support
-    false_positives = confusion.sum(axis=0) - true_positives
-    with np.errstate(invalid="ignore"):  # 0 / 0 is NaN
-        columns = true_positives / support, (negatives - false_positives) / negatives, support
-    return [ClassMetrics(*scores) for scores in zip(*(column.tolist() for column in columns), strict=True)]
 
 
 CONFIDENCE_BINS = 10  # confidence bins of the reliability diagram

@@ -8,13 +8,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from datavector.evaluation.classification import (
-    ClassMetrics,
     accuracy,
     accuracy_margins,
     balanced_accuracy,
     calibration_error,
     confusion_matrix,
-    per_class_metrics,
     reliability_bins,
 )
 from datavector.evaluation.roc import quantize_scores
@@ -35,11 +33,6 @@ def test_metrics_match_hand_computed_values() -> None:
     matrix = np.array([[8, 2, 0], [1, 3, 0], [0, 0, 0]])
     assert accuracy(matrix) == 11 / 14
     assert balanced_accuracy(matrix) == pytest.approx((0.8 + 0.75) / 2)
-    first, second, third = per_class_metrics(matrix)
-    assert first == ClassMetrics(sensitivity=0.8, specificity=0.75, support=10)
-    assert second == ClassMetrics(sensitivity=0.75, specificity=0.8, support=4)
-    assert math.isnan(third.sensitivity)
-    assert (third.specificity, third.support) == (1.0, 0)
 
 
 def test_accuracy_of_empty_confusion_matrix_is_nan() -> None:
@@ -65,7 +58,7 @@ def test_confusion_matrices_of_hospitals_sum_to_pooled_matrix(
 
 
 @given(PAIRS)
-def test_accuracy_and_specificity_match_reference_implementation(pairs: list[tuple[int, int]]) -> None:
+def test_accuracies_match_reference_implementation(pairs: list[tuple[int, int]]) -> None:
     matrix = confusion(pairs)
     recalls = [
         np.mean([prediction == label for label, prediction in pairs if label == class_index])
@@ -73,10 +66,6 @@ def test_accuracy_and_specificity_match_reference_implementation(pairs: list[tup
     ]
     assert accuracy(matrix) == pytest.approx(np.mean([label == prediction for label, prediction in pairs]))
     assert balanced_accuracy(matrix) == pytest.approx(np.mean(recalls))
-    for class_index, metrics in enumerate(per_class_metrics(matrix)):
-        true_negatives = [prediction != class_index for label, prediction in pairs if label != class_index]
-        if true_negatives:
-            assert metrics.specificity == pytest.approx(np.mean(true_negatives))
 
 
 def test_reliability_bins_sum_samples_correct_predictions_and_confidence():
