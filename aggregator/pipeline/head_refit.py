@@ -362,14 +362,14 @@ class MergedModel:
         if reference and has_enough_hospitals and guests.frame:
             noise_free = pool_statistics([*accepted.values(), *reference_statistics])
             guest_statistics, noise_stds = effective_statistics_by_guest(guests, noise_free, classes.softmax_size)
-            if self.rule is StatisticsRule.SEPARATION:
+            if self.rule is StatisticsRule.HARM:
+                whole_reference = reference.full.feature_statistics(provisional_head, projection)
+                excluded |= find_swapped_classes(guest_statistics, whole_reference, classes, noise_stds)
+            else:
                 features, labels = reference.full.labelled_features(provisional_head, projection)
                 excluded |= find_contradicting_hospitals(
                     projected_head.weight, features, labels, guest_statistics, classes, noise_stds
                 )
-            else:
-                whole_reference = reference.full.feature_statistics(provisional_head, projection)
-                excluded |= find_swapped_classes(guest_statistics, whole_reference, classes, noise_stds)
             guest_statistics = {name: sums for name, sums in guest_statistics.items() if name not in excluded}
 
         note = "; ".join(f"the feature statistics of {name} are excluded: {why}" for name, why in excluded.items())

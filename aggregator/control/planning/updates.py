@@ -42,8 +42,10 @@ def _advance(state: PolicyState, now: datetime) -> Update | None:
         return _begin(state, now)
 
     # 1. Forget a failed version before the retention deletes it, which would look like a request to retry.
-    if update.failed_version and now >= _expiry(update, state):
-        return update.model_copy(update={"failed_version": ""})
+    if update.failed_version:
+        may_be_deleted_at = update.ended_at + timedelta(days=state.policy.spec.retention_days) - MAX_CLOCK_SKEW
+        if now >= may_be_deleted_at:
+            return update.model_copy(update={"failed_version": ""})
 
     # 2. A withdrawal or an administrator's action replaces the update, whose model is no longer wanted.
     start = state.next_start
@@ -70,11 +72,6 @@ def _advance(state: PolicyState, now: datetime) -> Update | None:
         case Stage.FINISHING:
             takes_joiner = admission.joiners and not update.replaces_final_model  # clients get interim models meanwhile
             return merging if takes_joiner else _end(update, state, now)
-
-
-def _expiry(update: Update, state: PolicyState) -> datetime:
-    """Return from when the deletion of an update's failed version may be the retention's, and no administrator's."""
-    return update.ended_at + timedelta(days=state.policy.spec.retention_days) - MAX_CLOCK_SKEW
 
 
 def _begin(state: PolicyState, now: datetime) -> Update:
