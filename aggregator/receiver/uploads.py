@@ -37,13 +37,7 @@ from aggregator.receiver.upload_stream import (
     interrupted_error,
 )
 from aggregator.resources.common import Artifact, Metadata, utc_now
-from aggregator.resources.vector import (
-    MAX_SAMPLE_COUNT,
-    DataVector,
-    VectorSpec,
-    VectorStatus,
-    last_sequence,
-)
+from aggregator.resources.vector import MAX_SAMPLE_COUNT, DataVector, VectorSpec, VectorStatus, last_sequence
 from aggregator.resources.version import ModelVersion
 from aggregator.settings import Limits
 from aggregator.store.files import PARTIAL_FILE, PENDING_RECORD_FILE, Store

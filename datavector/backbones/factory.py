@@ -22,12 +22,7 @@ from datavector.artifacts.timm_spec import TIMM_PREFIX, TimmSpec
 from datavector.backbones import dinov2
 from datavector.backbones.dinov2 import DINOV2_CONFIGS, Dinov2
 from datavector.backbones.efficientnet_lite import EFFICIENTNET_LITE0, needs_lite0_packages
-from datavector.backbones.timm_network import (
-    TimmClassifier,
-    create_classifier,
-    install_remedy,
-    verify_probes,
-)
+from datavector.backbones.timm_network import TimmClassifier, create_classifier, install_remedy, verify_probes
 from datavector.errors import BaseModelError, UsageError, WrongLayout
 from datavector.head.case_pooling import SHARPNESS
 

@@ -11,13 +11,7 @@ from typing import Any
 from datavector.artifacts.base_model import Origin
 from datavector.backbones.efficientnet_lite import EFFICIENTNET_LITE0, needs_lite0_packages
 from datavector.base_creation.hub import Snapshot, open_snapshot
-from datavector.checkpoints import (
-    CHECKPOINT_SUFFIXES,
-    Checkpoint,
-    find_checkpoint_file,
-    load_checkpoint,
-    split_key,
-)
+from datavector.checkpoints import CHECKPOINT_SUFFIXES, Checkpoint, find_checkpoint_file, load_checkpoint, split_key
 from datavector.errors import ArtifactError, BaseModelError
 
 RANDOM_WEIGHTS = "random"  # the value of --weights that selects random initialisation

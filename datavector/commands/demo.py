@@ -10,10 +10,7 @@ import typer
 
 from datavector.commands.groups import ANYWHERE_PANEL, DeviceOption, OutputOption, app
 from datavector.errors import DataVectorError
-from datavector.utils.choices import (
-    STORED_PIXEL_TYPES,
-    PixelTypeChoice,
-)
+from datavector.utils.choices import STORED_PIXEL_TYPES, PixelTypeChoice
 
 
 def _warn_about_controls(requested: bool) -> None:

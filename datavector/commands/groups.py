@@ -11,9 +11,7 @@ import typer
 
 from datavector.commands.old_names import GroupWithOldNames
 from datavector.errors import UsageError
-from datavector.utils.choices import (
-    TaskChoice,
-)
+from datavector.utils.choices import TaskChoice
 
 if TYPE_CHECKING:
     from datavector.release.signature import Trust

@@ -25,13 +25,7 @@ from datavector.commands.groups import (
     parse_model_args,
 )
 from datavector.errors import UsageError
-from datavector.utils.choices import (
-    STORED_FLIPS,
-    STORED_PIXEL_TYPES,
-    FlipChoice,
-    PixelTypeChoice,
-    ResizeChoice,
-)
+from datavector.utils.choices import STORED_FLIPS, STORED_PIXEL_TYPES, FlipChoice, PixelTypeChoice, ResizeChoice
 
 
 @base_app.command("create")

@@ -25,11 +25,7 @@ from datavector.commands.groups import (
     parse_model_args,
     parse_settings,
 )
-from datavector.utils.choices import (
-    FlipChoice,
-    PixelTypeChoice,
-    ResizeChoice,
-)
+from datavector.utils.choices import FlipChoice, PixelTypeChoice, ResizeChoice
 
 IMAGES = "Images"
 FEDERATION = "Training and merging"

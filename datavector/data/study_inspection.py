@@ -15,11 +15,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 
-from datavector.data.index.dicom_headers import (
-    SPACING_TOLERANCE,
-    find_non_diagnostic_files,
-    merge_split_series,
-)
+from datavector.data.index.dicom_headers import SPACING_TOLERANCE, find_non_diagnostic_files, merge_split_series
 from datavector.data.index.slice_geometry import dominant_axis, group_into_levels
 from datavector.data.input_warning import MISSING_SLICES, InputWarning
 from datavector.data.io.dicom import (

@@ -4,12 +4,7 @@ from __future__ import annotations
 
 from typing import NotRequired, TypedDict, cast, final
 
-from datavector.inference.prediction_types import (
-    AdjustedPrediction,
-    CommonFields,
-    FailedPrediction,
-    RawPrediction,
-)
+from datavector.inference.prediction_types import AdjustedPrediction, CommonFields, FailedPrediction, RawPrediction
 from datavector.utils.released_keys import ReleasedKeys, swap_keys
 
 RELEASED_KEYS: ReleasedKeys = {

@@ -25,12 +25,7 @@ from datavector.artifacts.training_recipe import CNN_RECIPE
 from datavector.artifacts.weights_files import write_full_weights
 from datavector.checkpoints import StoredTensor, load_checkpoint
 from datavector.checkpoints.alignment import Alignment, align
-from datavector.checkpoints.output import (
-    SafetensorsWriter,
-    in_storage_order,
-    require_not_an_input,
-    safetensors_target,
-)
+from datavector.checkpoints.output import SafetensorsWriter, in_storage_order, require_not_an_input, safetensors_target
 from datavector.errors import ArtifactError, UsageError
 from datavector.merge import MergeInput, configure_method, gram_matrix, merge_tensors, merge_vector_files
 from datavector.merge.vector_set import DoubleArray, VectorSet

@@ -37,14 +37,7 @@ from aggregator.control.planning.vector_index import VectorIndex, replacement_or
 from aggregator.resources.common import UNIX_EPOCH, Metadata
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import QUARANTINED, DataVector
-from aggregator.resources.version import (
-    ModelVersion,
-    Phase,
-    StatisticsUpload,
-    VersionSpec,
-    newest_ready,
-    newest_served,
-)
+from aggregator.resources.version import ModelVersion, Phase, StatisticsUpload, VersionSpec, newest_ready, newest_served
 from aggregator.store.updates import AdminChoices, AgentStatus, Update
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.training_recipe import CNN_RECIPE

@@ -17,12 +17,7 @@ from pathlib import Path
 
 from datavector.apps.pacs.study_content import StudyContent
 from datavector.apps.pacs.study_spool import ResultLog, digest
-from datavector.data import (
-    DicomInfo,
-    find_non_diagnostic_files,
-    find_scouts_and_screens,
-    read_dicom_info,
-)
+from datavector.data import DicomInfo, find_non_diagnostic_files, find_scouts_and_screens, read_dicom_info
 from datavector.errors import DataError, ReleaseError, UnreadableData
 from datavector.labels import LABEL_SEPARATOR
 from datavector.utils.fs import reject_newer_format, write_json

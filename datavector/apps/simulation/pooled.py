@@ -14,10 +14,7 @@ from datavector.apps.simulation.options import RowKind
 from datavector.apps.simulation.report.curves import CurvePoint, save_curve
 from datavector.artifacts.safetensors_io import FloatArray, write_tensors
 from datavector.head.case_pooling import pool_logits
-from datavector.head.linear import (
-    LinearHead,
-    fit_bias_offsets,
-)
+from datavector.head.linear import LinearHead, fit_bias_offsets
 from datavector.labels import mask_rare_classes
 from datavector.training.head_init import RIDGE_PENALTY
 from datavector.training.train import train

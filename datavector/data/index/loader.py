@@ -25,13 +25,7 @@ from datavector.data.index.multilabel import AddNote, label_folders
 from datavector.data.index.patient_ids import assign_patients
 from datavector.data.index.row_rules import column_rules, describe_consent, requested_series
 from datavector.data.io.dicom import DicomInfo
-from datavector.data.records import (
-    MANIFEST_EXTENSIONS,
-    MANIFEST_FILE,
-    OTHER_LABELS_KEY,
-    ImageRecord,
-    ManifestOptions,
-)
+from datavector.data.records import MANIFEST_EXTENSIONS, MANIFEST_FILE, OTHER_LABELS_KEY, ImageRecord, ManifestOptions
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import Classes
 from datavector.utils.console import format_list

@@ -89,11 +89,7 @@ from datavector.errors import DataError, UnreadableData, UsageError
 from datavector.labels import LABEL_SEPARATOR
 from datavector.utils.console import format_count, format_list
 from datavector.utils.fs import atomic_write
-from datavector.utils.names import (
-    normalize_label,
-    normalize_name,
-    normalize_patient_id,
-)
+from datavector.utils.names import normalize_label, normalize_name, normalize_patient_id
 
 logger = logging.getLogger(__name__)
 
