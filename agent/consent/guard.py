@@ -24,10 +24,10 @@ from dataclasses import dataclass, replace
 
 from pydantic import ValidationError
 
+from agent.compat.roster import has_cached_only
 from agent.consent.answers import Answers
 from agent.consent.erasure import erase_local_heads, erase_reports, erase_trainings
 from agent.consent.errors import ConsentUnknown, RosterOutdated, StaleMount, WorkOutdated
-from agent.consent.legacy_roster import has_cached_only
 from agent.consent.restarts import record_restart
 from agent.consent.review import Review, review_images
 from agent.consent.roster import TRAINING_SPLITS, Roster

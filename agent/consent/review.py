@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from agent.compat.roster import upgrade_samples, with_legacy_filter
 from agent.consent.errors import ConsentUnknown
-from agent.consent.legacy_roster import upgrade_samples, with_legacy_filter
 from agent.consent.mounts import require_current_mounts
 from agent.consent.roster import TRAINING_SPLITS, Roster
 from agent.consent.roster_state import Abandoned, Outdated, Untrained, after_check

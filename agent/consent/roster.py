@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from agent.consent.legacy_roster import LegacySample, upgrade_fields
+from agent.compat.roster import LegacySample, upgrade_fields
 from agent.consent.roster_state import Outdated, RosterState, Trained, Training, Untrained
 from agent.consent.samples import Sample
 from agent.state_folder import StateFolder, read_stored

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Set
 from pathlib import Path
 
+from agent.compat.roster import count_known_damage
 from agent.consent.errors import ConsentUnknown
-from agent.consent.legacy_roster import count_known_damage
 from agent.consent.roster import Roster
 from agent.consent.samples import Matching
 from datavector.data.image_identity import KnownFiles

@@ -10,7 +10,7 @@ from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, ValidationError, field_serializer
 
-from agent.data.legacy_history import LegacyDigests
+from agent.compat.history import LegacyDigests
 from agent.data.patient_recognition import Recognition, Role, Use, group_by_patient, uses_of
 from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import EntryKind
@@ -32,12 +32,12 @@ class TrainingHistory(BaseModel):
     Its methods take identified records. Those that compare them need a history that `follow` has returned.
 
     Attributes:
-        images: each `Use` for training or validation, as PIXELS:PATIENT, beside the digests of `legacy_history`. They
+        images: each `Use` for training or validation, as PIXELS:PATIENT, beside the digests of `compat.history`. They
             share a key, because an older agent keeps its values, and drops unknown keys.
         held_out: the same for the test split.
         unrevoked_pixels: those used since the last complete withdrawal; None if an older agent has written the file.
         labelled_pixels: digests of the samples, of all splits, that the hospital had for the newest vector.
-        unrevoked, samples: the last two by `legacy_history`.
+        unrevoked, samples: the last two by `compat.history`.
         whole: whether the history is complete; False if the file was damaged, or if a vector was trained in another
             state folder, or by an older DataVector that kept no history, or if its images cannot be recognised.
         trained: SHA-256 of the newest vector.
@@ -169,7 +169,7 @@ class TrainingHistory(BaseModel):
     def _find_without_pixels(
         self, patients: Iterable[Sequence[ImageRecord]], folder: Path
     ) -> tuple[list[ImageRecord], list[ImageRecord]]:
-        """Return the records that were trained on, and those that were held out, by `legacy_history`."""
+        """Return the records that were trained on, and those that were held out, by `compat.history`."""
         by_role = defaultdict[Role, list[ImageRecord]](list)
         for patient in patients:
             by_role[LegacyDigests(folder).find_role(patient, self.images, self.held_out)] += patient
