@@ -32,7 +32,7 @@ from agent.evaluation.comparison_tables import write_tables
 from agent.evaluation.model_comparison import Comparison
 from agent.evaluation.prevalence_adjusted import LOCAL_HEAD
 from agent.identity import Identity
-from agent.releases.local_heads import LocalHeads
+from agent.local_head.fitting import LocalHeads
 from agent.settings import PrivacySettings
 from agent.state_folder import StateFolder
 from agent.transport.client import Client

@@ -15,10 +15,10 @@ from agent.consent.guard import ConsentGuard
 from agent.consent.roster import ALL_SPLITS, TRAINING_SPLITS
 from agent.data.training_history import has_complete_history
 from agent.identity import Identity
+from agent.local_head.export import export_local_head
 from agent.participant.phases import (
     Participating,
 )
-from agent.releases.exports import export_local_head
 from agent.releases.fetched import fetched_releases
 from agent.runtime import Agent
 from agent.training.finetune import TrainingInputs, load_images, report_progress
@@ -63,7 +63,7 @@ def _must_skip(agent: Agent, evaluator: ReleaseEvaluator | GuestEvaluator, poll:
 
 def fit_missing_local_heads(agent: Agent, inputs: TrainingInputs, guard: ConsentGuard) -> None:
     """Fit the heads of fetched releases, if they are to be exported."""
-    from agent.releases.local_heads import LocalHeads
+    from agent.local_head.fitting import LocalHeads
 
     if not agent.settings.export_local_head:
         return
@@ -87,7 +87,7 @@ def create_evaluator(
     """Create the object that evaluates releases on the images of `inputs`."""
     from agent.evaluation.evaluator import ReleaseEvaluator
     from agent.evaluation.guest_evaluator import GuestEvaluator
-    from agent.releases.local_heads import LocalHeads
+    from agent.local_head.fitting import LocalHeads
     from datavector.training.device import choose_device
     from datavector.training.precision import feature_dtype
 

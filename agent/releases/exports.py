@@ -1,4 +1,4 @@
-"""Writes a hospital's own files beside a fetched release: its class counts, and the model with its local head."""
+"""Writes a hospital's class counts beside a fetched release."""
 
 from __future__ import annotations
 
@@ -6,12 +6,10 @@ import logging
 from contextlib import suppress
 from pathlib import Path
 
-from agent.runtime import Agent
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from datavector.errors import DataVectorError
 from datavector.inference.prevalence import Prevalence
-from datavector.release import local_model_path
 from datavector.release.lineage import read_description
 
 logger = logging.getLogger(__name__)
@@ -43,23 +41,3 @@ def export_class_counts(settings: AgentSettings, release: Path) -> None:
                 "probability can compute the counts; export_class_counts=false omits the file",
                 target,
             )
-
-
-def export_local_head(agent: Agent, release: Path, version: str) -> None:
-    """Write the model with the local head beside a release, or remove it, as the setting `export_local_head` says."""
-    source = agent.state.local_head(version)
-    target = local_model_path(release)
-    if not agent.settings.export_local_head:
-        target.unlink(missing_ok=True)
-    elif not source.is_file():
-        target.unlink(missing_ok=True)
-        message = f"{version} has no local head yet: run the agent with export_local_head, then fetch it again"
-        agent.status.update("local head", message, logging.WARNING)
-    elif not target.is_file():
-        from datavector.inference.local_head import LocalHead  # imports onnx
-
-        try:
-            LocalHead.read(source).export(release)
-            logger.info("%s: has the local head, which reveals who was a patient; keep it in this hospital", target)
-        except DataVectorError as error:  # must not keep a newer release away
-            agent.status.update("local head", f"the local head is not exported: {error}", logging.WARNING)

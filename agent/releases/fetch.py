@@ -8,8 +8,9 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from agent.local_head.export import export_local_head
 from agent.releases.download import Verify, describe_release, download_release
-from agent.releases.exports import export_class_counts, export_local_head
+from agent.releases.exports import export_class_counts
 from agent.releases.fetched import register_release, versions_in
 from agent.releases.revocation import ask_what_has_ended
 from agent.runtime import open_agent

@@ -12,9 +12,10 @@ from functools import partial
 from pathlib import Path
 from threading import Event
 
+from agent.local_head.export import export_local_head
 from agent.releases.confirmation import write_confirmation
 from agent.releases.download import ReleaseDownload, Verify, describe_release, download_release, staging_folder
-from agent.releases.exports import export_class_counts, export_local_head
+from agent.releases.exports import export_class_counts
 from agent.releases.fetched import linked_version, register_release
 from agent.releases.personalised_folder import PersonalisedFolder
 from agent.releases.revocation import ask_what_has_ended

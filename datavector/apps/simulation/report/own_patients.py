@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from agent.releases.local_heads import fit_local_head
+from agent.local_head.fitting import fit_local_head
 from datavector.apps.simulation.federation import Federation
 from datavector.apps.simulation.report.results import AdjustedComparison
 from datavector.artifacts.safetensors_io import FloatArray

@@ -3,7 +3,7 @@ from dataclasses import replace
 import numpy as np
 import torch
 
-from agent.releases.local_heads import fit_local_head
+from agent.local_head.fitting import fit_local_head
 from datavector.head.linear import LinearHead
 from datavector.labels import Classes
 from tests.datavector.training.samples import noisy_colours
