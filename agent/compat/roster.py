@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from agent.consent.roster_state import Abandoned, Outdated, RosterState, Trained, Training, Untrained
+from agent.consent.roster_state import Abandoned, Outdated, RosterState, Trained, TrainingBegun, Untrained
 from agent.consent.samples import NO_PATIENT, Listing, Sample
 from agent.settings import Data
 from datavector.artifacts.base_model import Input
@@ -49,7 +49,7 @@ def upgrade_fields(content: bytes) -> dict[str, Any] | None:
     if old.get("vector"):
         state = (Outdated if has_lost_images else Trained)(old["vector"], old.get("update", 0))
     elif old.get("is_training"):
-        state = Abandoned() if has_lost_images else Training()
+        state = Abandoned() if has_lost_images else TrainingBegun()
     samples = [(*sample, old.get("has_replaced_files", False)) for sample in old.pop("samples", ())]
     return {**old, "format": "datavector-roster/2", "state": state, "legacy_samples": samples}
 

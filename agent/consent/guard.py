@@ -31,7 +31,7 @@ from agent.consent.errors import ConsentUnknown, RosterOutdated, StaleMount, Wor
 from agent.consent.restarts import record_restart
 from agent.consent.review import Review, review_images
 from agent.consent.roster import TRAINING_SPLITS, Roster
-from agent.consent.roster_state import Trained, Training
+from agent.consent.roster_state import Trained, TrainingBegun
 from agent.consent.samples import Sample, list_records
 from agent.data.splits import assign_splits
 from agent.data.training_history import TrainingHistory
@@ -262,7 +262,7 @@ class ConsentGuard:
             self._erase_all_but(review.remaining)
         if any(sample.split in TRAINING_SPLITS for sample in review.excluded):
             erase_local_heads(state)
-            if erase_trainings(state) or isinstance(stored.state, Training):
+            if erase_trainings(state) or isinstance(stored.state, TrainingBegun):
                 record_restart(state)
         if review.corrected_labels:
             Answers(state).note_corrected_labels(review.corrected_labels)

@@ -9,7 +9,7 @@ from typing import Any, Literal
 from pydantic import BaseModel, ConfigDict, Field
 
 from agent.compat.roster import LegacySample, upgrade_fields
-from agent.consent.roster_state import Outdated, RosterState, Trained, Training, Untrained
+from agent.consent.roster_state import Outdated, RosterState, Trained, TrainingBegun, Untrained
 from agent.consent.samples import Sample
 from agent.state_folder import StateFolder, read_stored
 from datavector.utils.fs import atomic_write
@@ -83,7 +83,7 @@ class Roster(BaseModel):
 def record_training(state: StateFolder, unread: Set[str]) -> None:
     """Note that the roster's first training has begun, without these pixels."""
     roster = Roster.read(state)
-    updated = roster.model_copy(update={"state": Training(), "unread": roster.unread | unread})
+    updated = roster.model_copy(update={"state": TrainingBegun(), "unread": roster.unread | unread})
     if roster.base and updated != roster:
         updated.write(state)
 

@@ -1,9 +1,9 @@
 """What rests on the roster's images: one of these states, which decides whether a training or a vector is kept.
 
-    Untrained --> Training --> Trained
-                     |            |        a training image is excluded
-                     v            v
-                 Abandoned    Outdated
+    Untrained --> TrainingBegun --> Trained
+                       |               |        a training image is excluded
+                       v               v
+                   Abandoned       Outdated
 
 A new roster begins as Untrained.
 """
@@ -22,7 +22,7 @@ class Untrained:
 
 
 @dataclass(frozen=True)
-class Training:
+class TrainingBegun:
     """The first training has begun, and has not ended."""
 
     name: Literal["training"] = "training"
@@ -62,13 +62,13 @@ class Outdated:
     name: Literal["outdated"] = "outdated"
 
 
-RosterState = Untrained | Training | Abandoned | Trained | Outdated
+RosterState = Untrained | TrainingBegun | Abandoned | Trained | Outdated
 
 
 def after_check(state: RosterState, update: int, *, has_lost_training_image: bool) -> RosterState:
     """Return the state after a check during the aggregator's update of this number, which is 0 if it is unknown."""
     match state:
-        case Training() if has_lost_training_image:
+        case TrainingBegun() if has_lost_training_image:
             return Abandoned()
         case Trained(vector, last_update) if has_lost_training_image:
             return Outdated(vector, last_update or update)

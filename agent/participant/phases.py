@@ -1,11 +1,11 @@
 """The state of a running agent: one of these phases, with what is known in it.
 
-    Starting --> Training --> Uploading --> Participating
+    Starting --> TrainingDue --> Uploading --> Participating
                   ^    ^
     Preparing ----+    +--> Paused
 
-A hospital with no vector to send goes from Training straight to Participating. Starting over leads from any phase to
-Preparing. A withdrawal leads to StandingBy, and a rejoin from there to Preparing.
+A hospital with no vector to send goes from TrainingDue straight to Participating. Starting over leads from any phase
+to Preparing. A withdrawal leads to StandingBy, and a rejoin from there to Preparing.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Prepared:
     inputs: TrainingInputs
 
 
-class Training(Prepared):
+class TrainingDue(Prepared):
     """The first vector is to be trained, or taken from the state folder."""
 
 
@@ -72,4 +72,4 @@ class StandingBy:
     decisions: list[Entry]
 
 
-Phase = Starting | Preparing | Training | Paused | Uploading | Participating | StandingBy
+Phase = Starting | Preparing | TrainingDue | Paused | Uploading | Participating | StandingBy

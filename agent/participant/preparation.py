@@ -12,7 +12,7 @@ from agent.consent.changed_settings import describe_changed_settings
 from agent.consent.guard import ConsentGuard, log_warnings
 from agent.consent.mounts import warn_of_network_mount
 from agent.consent.roster import TRAINING_SPLITS
-from agent.consent.roster_state import Training
+from agent.consent.roster_state import TrainingBegun
 from agent.data.training_history import has_foreign_vector
 from agent.runtime import Agent, connect, last_policy
 from agent.settings import AgentSettings
@@ -130,7 +130,7 @@ def adopt_images(agent: Agent, base: BaseModelFolder, policy: PolicyInfo, *, sca
         logger.warning("going on without new images: %s", error)
     if choice.new_roster:
         reason = review.why_unusable(settings.privacy.min_class_size)
-        if reason and isinstance(review.roster.state, Training):
+        if reason and isinstance(review.roster.state, TrainingBegun):
             logger.warning("the training starts from the beginning, because %s", reason)
         guard.draw_up_roster(review, choice.new_roster, choice.inputs.images)
     return choice.inputs, choice.summary

@@ -27,7 +27,7 @@ from agent.participant.phases import (
     Preparing,
     StandingBy,
     Starting,
-    Training,
+    TrainingDue,
     Uploading,
 )
 from agent.participant.preparation import adopt_images, find_current_policy, prepare, require_decodable
@@ -87,10 +87,10 @@ class Participant:
         if poll and isinstance(self.phase, Participating) and self._is_scan_due(self.phase.watch):
             yield Task(Activity.SCAN, partial(self._scan, self.phase))
         if isinstance(self.phase, Paused) and not must_wait(self.agent, "training"):
-            self.phase = Training(self.phase.inputs)
+            self.phase = TrainingDue(self.phase.inputs)
         if poll and not isinstance(self.phase, Participating):
             yield from self.personalisation()
-        if isinstance(self.phase, Preparing | Training | Uploading):
+        if isinstance(self.phase, Preparing | TrainingDue | Uploading):
             yield Task(Activity.CONTRIBUTION, partial(self._contribute, has_polled=poll is not None))
         elif poll:
             yield from self._requested_tasks(poll)
@@ -125,7 +125,7 @@ class Participant:
 
     def pause(self) -> None:
         """Wait for the training hours. A retraining needs no phase for that: each poll asks for it again."""
-        if isinstance(self.phase, Training):
+        if isinstance(self.phase, TrainingDue):
             self.phase = Paused(self.phase.inputs)
 
     def stand_by(self) -> None:
@@ -183,7 +183,7 @@ class Participant:
         """Prepare, train and upload, from the step at which the last attempt has stopped."""
         if isinstance(self.phase, Preparing):
             self._prepare()
-        if isinstance(self.phase, Training):
+        if isinstance(self.phase, TrainingDue):
             self._train(self.phase)
         if isinstance(self.phase, Uploading):
             if has_polled:
@@ -194,9 +194,9 @@ class Participant:
         find_policy = partial(find_current_policy, self.agent)
         inputs = prepare(self.agent, find_policy, partial(adopt_images, scans=self.scans), preflight.log_check)
         self._base_checked_at = time.monotonic()
-        self.phase = Training(inputs)
+        self.phase = TrainingDue(inputs)
 
-    def _train(self, phase: Training) -> None:
+    def _train(self, phase: TrainingDue) -> None:
         inputs = phase.inputs
         if not (self.trains and inputs.can_train):
             self.take_part(inputs, self._vector_without_training(inputs))

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from agent.consent.guard import vector_settings_digest
 from agent.consent.review import Review, find_loss
-from agent.consent.roster_state import Abandoned, Outdated, Trained, Training, Untrained
+from agent.consent.roster_state import Abandoned, Outdated, Trained, TrainingBegun, Untrained
 from agent.data.splits import all_for_testing, assign_splits, choose_test_fraction, is_evaluation_only
 from agent.data.training_history import TrainingHistory, delivered_vectors, has_foreign_vector
 from agent.settings import AgentSettings
@@ -74,7 +74,7 @@ def can_keep_roster(settings: AgentSettings, base: BaseModelFolder, policy: Poli
     match roster.state:
         case Untrained() | Abandoned():
             return False
-        case Training():
+        case TrainingBegun():
             return settings.training.enabled
         case Trained(vector):
             return _is_current_vector(state, base, policy, vector)

@@ -14,7 +14,7 @@ from agent.data.dataset_check import run_check
 from agent.evaluation.evaluate import evaluate
 from agent.metrics import Metrics
 from agent.participant import Loop, Participant
-from agent.participant.phases import Training
+from agent.participant.phases import TrainingDue
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from agent.training import finetune
@@ -56,7 +56,7 @@ class Hospital:
 
     def contribute(self) -> None:
         draw_up_roster(self.agent, self.inputs)
-        participant = Participant(self.agent, phase=Training(self.inputs))
+        participant = Participant(self.agent, phase=TrainingDue(self.inputs))
         Loop(participant, once=True).run()
         self.vector = participant.phase.vector
 

@@ -31,7 +31,7 @@ IDLE_POLLS = tuple(POLL_INTERVAL + timeout for timeout in (timedelta(), ONLINE_P
 MAX_STEPS = 100_000
 
 
-class Training(NamedTuple):
+class RunningTraining(NamedTuple):
     """A running training. Without a request it is of new images; otherwise `name` gives its seed."""
 
     ends_at: datetime
@@ -61,7 +61,7 @@ class VirtualAgent:
     edition: int = 0
     trained: tuple[str, int] = ("", 0)
     is_running: bool = False
-    training: Training | None = None
+    training: RunningTraining | None = None
     refusal: str = ""
     watch: ImageWatch = field(default_factory=lambda: ImageWatch(is_enabled=False, update=NextUpdate(), read_at=0))
     trainings: int = 0
@@ -86,7 +86,7 @@ class VirtualConsortium(ABC):
         self._active_at = aggregator.now
 
     @abstractmethod
-    def upload(self, agent: VirtualAgent, training: Training) -> None:
+    def upload(self, agent: VirtualAgent, training: RunningTraining) -> None:
         """Hand the result of a training to the aggregator."""
 
     @abstractmethod
@@ -150,7 +150,7 @@ class VirtualConsortium(ABC):
         if agent.trained != current and not update.new_images_wait:
             agent.trained = current
             agent.connections += 1
-            self._begin_training(agent, Training(now + agent.training_time))
+            self._begin_training(agent, RunningTraining(now + agent.training_time))
         watches = agent.settings.data is not None and agent.settings.data.watch
         agent.watch = ImageWatch(watches, update, now.timestamp(), has_waiting_images=agent.trained != current)
 
@@ -181,7 +181,7 @@ class VirtualConsortium(ABC):
         downloads = self._evaluate(agent, version) if version else set()
         if (training := answer.training) and self._may_train(agent, training):
             name = RetrainingRequest.from_message(to_message(training, agent.name, state)).name
-            self._begin_training(agent, Training(now + agent.training_time, training, name))
+            self._begin_training(agent, RunningTraining(now + agent.training_time, training, name))
             downloads |= {training.start_version.name} if training.start_version else set()
         if downloads or agent.training:
             agent.connections += 1
@@ -225,7 +225,7 @@ class VirtualConsortium(ABC):
         since = self.aggregator.now - DAY
         return sum(time > since for time in times)
 
-    def _begin_training(self, agent: VirtualAgent, training: Training) -> None:
+    def _begin_training(self, agent: VirtualAgent, training: RunningTraining) -> None:
         agent.training = training
         agent.trainings += 1
 

@@ -6,7 +6,7 @@ import hashlib
 from dataclasses import replace
 
 from aggregator.resources.version import ModelVersion
-from datavector.apps.simulation.consortium import Training, VirtualAgent, VirtualConsortium
+from datavector.apps.simulation.consortium import RunningTraining, VirtualAgent, VirtualConsortium
 from datavector.apps.simulation.federation import Federation, Start
 from datavector.apps.simulation.options import RowKind
 from datavector.apps.simulation.report.results import HospitalCost, TimedRelease, Timeline
@@ -51,7 +51,7 @@ class ScheduledRun(VirtualConsortium):
         if with_statistics:
             self._federation.send_statistics(self.aggregator, agent.name, version)
 
-    def upload(self, agent: VirtualAgent, training: Training) -> None:
+    def upload(self, agent: VirtualAgent, training: RunningTraining) -> None:
         federation = self._federation
         aggregator = self.aggregator
         request = training.request
