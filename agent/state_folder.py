@@ -110,13 +110,9 @@ class StateFolder:
         """The folder of a base model."""
         return self.root / "bases" / digest.removeprefix("sha256:")
 
-    def local_head(self, version: str) -> Path:
-        """The file of a release's local head. The aggregator chooses the version, but not the folder."""
-        return self.local_heads / f"{Path(version).name}.npz"
-
-    def local_head_versions(self) -> set[str]:
-        """The versions that have a local head."""
-        return {path.stem for path in self.local_heads.glob("*.npz")}
+    def read_announcement(self) -> VectorInfo:
+        """Read the announcement of the first vector; an empty one if there is none."""
+        return read_stored(self.announcement, VectorInfo()) or VectorInfo()
 
     def release_folders(self) -> list[str]:
         """Read the list of folders into which releases were fetched. A damaged list is deleted."""

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterable
-from contextlib import suppress
 from pathlib import Path
 
 from agent.data.training_history import delivered_vectors
 from agent.state_folder import StateFolder
 from datavector.artifacts.local_layers import local_layers_path
-from datavector.release import local_model_path
 from datavector.training.disk_usage import RESULT_FILE, TUNED_WEIGHTS_FILE
 from datavector.utils.fs import sha256_file
 
@@ -19,14 +17,6 @@ def erase_reports(state: StateFolder) -> None:
     """Delete features, logits and the local report."""
     _delete([state.baselines, *state.local_heads.glob("*.npy"), *state.root.glob(f"{state.page.stem}.*")])
     _delete(filter(Path.is_dir, state.evaluation_folder.glob("*")))  # the activations of a killed evaluation
-
-
-def erase_local_heads(state: StateFolder) -> None:
-    """Delete the local heads, and their exports as far as that is permitted."""
-    _delete([state.local_heads])
-    for folder in state.release_folders():
-        with suppress(OSError):
-            local_model_path(Path(folder)).unlink()
 
 
 def erase_trainings(state: StateFolder) -> bool:

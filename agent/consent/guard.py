@@ -26,7 +26,7 @@ from pydantic import ValidationError
 
 from agent.compat.roster import has_cached_only
 from agent.consent.answers import Answers
-from agent.consent.erasure import erase_local_heads, erase_reports, erase_trainings
+from agent.consent.erasure import erase_reports, erase_trainings
 from agent.consent.errors import ConsentUnknown, RosterOutdated, StaleMount, WorkOutdated
 from agent.consent.restarts import record_restart
 from agent.consent.review import Review, review_images
@@ -35,6 +35,7 @@ from agent.consent.roster_state import Trained, TrainingBegun
 from agent.consent.samples import Sample, list_records
 from agent.data.splits import assign_splits
 from agent.data.training_history import TrainingHistory
+from agent.local_head.files import erase_local_heads
 from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
 from agent.transport.client import Client

@@ -11,9 +11,8 @@ from pydantic import BaseModel, ConfigDict, Field
 from agent.compat.roster import LegacySample, upgrade_fields
 from agent.consent.roster_state import Outdated, RosterState, Trained, TrainingBegun, Untrained
 from agent.consent.samples import Sample
-from agent.state_folder import StateFolder, read_stored
+from agent.state_folder import StateFolder
 from datavector.utils.fs import atomic_write
-from datavector.wire.v1.exchange_pb2 import VectorInfo
 
 logger = logging.getLogger(__name__)
 
@@ -63,7 +62,7 @@ class Roster(BaseModel):
         except ValueError:
             logger.warning("%s cannot be read and is recreated", state.roster)
             return cls()
-        announced = read_stored(state.announcement, VectorInfo()) or VectorInfo()
+        announced = state.read_announcement()
         return roster if roster.vector in ("", announced.sha256) else cls()
 
     def write(self, state: StateFolder) -> None:

@@ -25,6 +25,7 @@ from agent.evaluation.model_comparison import Comparison
 from agent.evaluation.prevalence_adjusted import LOCAL_HEAD
 from agent.evaluation.threshold_check import OperatingPoints
 from agent.identity import Identity
+from agent.local_head.files import local_head_path
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder, read_stored
 from datavector.artifacts.base_model import BaseModelFolder
@@ -84,7 +85,7 @@ def evaluate(
     device = choose_device(settings.training.device)
     state = StateFolder(settings.state)
     description = read_description(release) if (release / DESCRIPTION_FILE).is_file() else None
-    local_head = state.local_head(description["version"]) if description else None
+    local_head = local_head_path(state, description["version"]) if description else None
     if local_head and not local_head.is_file():
         local_head = None  # the exported one, as in predictions
     model = Model.open(release, ca, use_gpu=settings.training.device != "cpu", local_head=local_head)

@@ -3,6 +3,7 @@
 import logging
 from pathlib import Path
 
+from agent.local_head.files import local_head_path
 from agent.runtime import Agent
 from datavector.errors import DataVectorError
 from datavector.release import local_model_path
@@ -12,7 +13,7 @@ logger = logging.getLogger(__name__)
 
 def export_local_head(agent: Agent, release: Path, version: str) -> None:
     """Write the model with the local head beside a release, or remove it, as the setting `export_local_head` says."""
-    source = agent.state.local_head(version)
+    source = local_head_path(agent.state, version)
     target = local_model_path(release)
     if not agent.settings.export_local_head:
         target.unlink(missing_ok=True)

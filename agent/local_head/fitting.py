@@ -11,6 +11,7 @@ import numpy as np
 from torch import nn
 
 from agent.data.last_result import cached_array
+from agent.local_head.files import local_head_path
 from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
@@ -67,7 +68,7 @@ class LocalHeads:
         """Fit a fetched release's head from its ONNX model, as the aggregator offers it only once; False if not due."""
         description = read_description(release)
         version = description["version"]
-        if self.state.local_head(version).is_file() or description["base"]["digest"] != self.base.digest:
+        if local_head_path(self.state, version).is_file() or description["base"]["digest"] != self.base.digest:
             return False
         if Differences.between(read_checksums(release), hash_files(release)):
             raise ReleaseError(f"{release} is damaged", remedy="fetch the release again")
@@ -79,7 +80,7 @@ class LocalHeads:
 
     def _save(self, version: str, shared: LinearHead, features: FloatArray, training: DecodedImages) -> LinearHead:
         head = fit_local_head(shared, features, training)
-        LocalHead(version, head.tensors(self.base)).write(self.state.local_head(version))
+        LocalHead(version, head.tensors(self.base)).write(local_head_path(self.state, version))
         for path in sorted(self.state.local_heads.glob("*.npz"), key=lambda path: path.stat().st_mtime)[:-KEPT_HEADS]:
             path.unlink()
         return head

@@ -12,17 +12,16 @@ from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
-from agent.consent.erasure import erase_local_heads
+from agent.local_head.files import erase_local_heads, erase_revoked_local_head, local_head_versions
 from agent.releases.fetched import fetched_releases, linked_version, versions_in
 from agent.releases.personalised_folder import PersonalisedFolder
 from agent.runtime import Agent
-from agent.state_folder import StateFolder, read_stored
+from agent.state_folder import StateFolder
 from agent.transport.client import Client
 from agent.transport.offline_client import OfflineClient
 from datavector.errors import DataVectorError, UnreadableData
 from datavector.release import CURRENT_LINK, local_model_path
 from datavector.release.personalised import SIGNER_FILE
-from datavector.wire.v1.exchange_pb2 import VectorInfo
 
 logger = logging.getLogger(__name__)
 
@@ -55,9 +54,7 @@ def end_models(
     fetched = fetched_releases(state) | versions_in([output] if output else [])
     for version in sorted({*revoked} - {*reported}):
         folders = [folder for folder in fetched if fetched[folder] == version]
-        _delete(state.local_head(version), *map(local_model_path, folders))
-        with suppress(OSError):
-            _delete(*state.local_heads.glob("*.npy"))  # the features
+        erase_revoked_local_head(state, version, folders)
         for folder in folders:
             logger.critical("STOP USING %s: %s %s; fetch a newer release", folder, version, REVOKED)
 
@@ -75,7 +72,8 @@ def _erase_from_served_folder(folder: Path, revoked: Collection[str]) -> None:
     if (folder / SIGNER_FILE).is_file():
         PersonalisedFolder(folder).erase_revoked(revoked)
     elif version in revoked:
-        _delete(local_model_path(current))
+        with suppress(OSError):
+            local_model_path(current).unlink()
         current.unlink()
         shutil.rmtree(current.with_name(version), ignore_errors=True)  # the watcher's next poll deletes any remains
         logger.warning("%s is removed: %s %s", current, version, REVOKED)
@@ -87,17 +85,11 @@ def _act_on_withdrawals(state: StateFolder, personalised: PersonalisedFolder) ->
     if not ledger.decisions():
         return
     if personalised.erase_withdrawn(ledger):
-        _delete(state.last_fit)
-        shutil.rmtree(state.personalised_outputs, ignore_errors=True)
-    vector = read_stored(state.announcement, VectorInfo()) or VectorInfo()
-    if ledger.active_withdrawal(vector.base_digest):
-        erase_local_heads(state)
-
-
-def _delete(*files: Path) -> None:
-    for file in files:
         with suppress(OSError):
-            file.unlink()
+            state.last_fit.unlink()
+        shutil.rmtree(state.personalised_outputs, ignore_errors=True)
+    if ledger.active_withdrawal(state.read_announcement().base_digest):
+        erase_local_heads(state)
 
 
 def act_on_revocations(agent: Agent, revoked: Collection[str], output: Path | None = None) -> None:
@@ -136,7 +128,7 @@ def check_held_models(agent: Agent) -> None:
 
 def held_versions(state: StateFolder) -> set[str]:
     """Return the versions of which this hospital has any model."""
-    return _held_releases(state) | state.local_head_versions()
+    return _held_releases(state) | local_head_versions(state)
 
 
 def versions_for_poll(state: StateFolder, *, trains: bool) -> set[str]:

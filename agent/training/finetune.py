@@ -22,7 +22,6 @@ from agent.consent.restarts import reset_restarts
 from agent.consent.roster import record_training, record_vector
 from agent.data.training_history import TrainingHistory, has_foreign_vector
 from agent.runtime import Agent
-from agent.state_folder import read_stored
 from agent.training.time_window import StopOrWindowEnd
 from agent.transport.disclosure_ledger import Ledger
 from agent.transport.upload import Delivery, upload
@@ -88,7 +87,7 @@ def train_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
     """
     state = agent.state
     base = inputs.base
-    previous = read_stored(state.announcement, VectorInfo()) or VectorInfo()
+    previous = state.read_announcement()
     training, sha256 = _fine_tune_base_model(agent, inputs, previous.sha256)
     # An unchanged vector keeps its sequence number, which the aggregator knows if the state folder has lost it.
     last = inputs.policy.last_vector

@@ -89,7 +89,7 @@ def _is_current_vector(state: StateFolder, base: BaseModelFolder, policy: Policy
 
 def _aggregator_has_vector(state: StateFolder, policy: PolicyInfo) -> bool:
     """Whether the first vector was delivered, and has not been lost or quarantined since, as far as is known."""
-    announced = read_stored(state.announcement, VectorInfo()) or VectorInfo()
+    announced = state.read_announcement()
     names_last_vector = policy.HasField("next_update")  # older aggregators, and the policy of the last start, do not
     is_missing = names_last_vector and policy.last_vector.sequence < announced.sequence
     return announced.sha256 in delivered_vectors(state) and not is_missing

@@ -7,6 +7,7 @@ from contextlib import ExitStack
 import numpy as np
 import pytest
 
+from agent.local_head.files import local_head_path
 from agent.state_folder import BACKUP_FILES, StateFolder
 from aggregator.store.inbox import View
 from devcluster.ports import free_port
@@ -70,7 +71,7 @@ def test_backup_restores_the_local_head_and_an_empty_folder_does_no_harm(story):
     assert "no record of" not in output
     assert state.vector.read_bytes() == backup.vector.read_bytes()
     version = story._release()["version"]
-    with np.load(state.local_head(version)) as fitted, np.load(backup.local_head(version)) as original:
+    with np.load(local_head_path(state, version)) as fitted, np.load(local_head_path(backup, version)) as original:
         for name, values in original.items():
             assert np.linalg.norm(fitted[name] - values) < 0.1 * np.linalg.norm(values) + 0.01
 

@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import pytest
 
+from agent.local_head.files import local_head_path
 from agent.settings import Training
 from agent.transport.disclosure_ledger import EntryKind
 from datavector.apps.demo.deployment import write_toml
@@ -89,7 +90,7 @@ class Holder:
         log = self._caplog.text + (self._folder / "command.log").read_text()
         is_left = {
             FETCHED: f"STOP USING {self._downloads / 'fetched'}" not in log,
-            LOCAL_HEAD: self.state.local_head(release_of(self.version)).exists(),
+            LOCAL_HEAD: local_head_path(self.state, release_of(self.version)).exists(),
             EXPORT: local_model_path(self._downloads / "fetched").exists(),
             PERSONALISED: (self.state.personalised / self.version).exists(),
         }

@@ -14,6 +14,7 @@ from pydantic import ValidationError
 from agent.consent.guard import MODEL_IN_USE
 from agent.data.training_history import TrainingHistory
 from agent.evaluation.evaluate import evaluate
+from agent.local_head.files import local_head_versions
 from agent.participant import personalisation
 from agent.releases.personalised_folder import PersonalisedFolder
 from agent.settings import AgentSettings, Training
@@ -112,14 +113,14 @@ def test_air_gapped_agent_gets_a_model_and_erases_it_even_without_its_images(mem
     make_a_trip()
     assert is_personalised(folder_of(north).served)
     release = release_of(folder_of(north).served)
-    assert release in north.agent.state.local_head_versions()
+    assert release in local_head_versions(north.agent.state)
 
     south.agent.client.withdraw("")
     shutil.rmtree(north.folder)
     with pytest.raises(DataVectorError):
         make_a_trip()
     assert not folder_of(north).releases()
-    assert release not in north.agent.state.local_head_versions()
+    assert release not in local_head_versions(north.agent.state)
 
 
 @pytest.mark.parametrize("has_images", [True, False])

@@ -12,6 +12,7 @@ import pytest
 from PIL import Image
 
 from agent.data.training_history import TrainingHistory
+from agent.local_head.files import local_head_path
 from agent.metrics import Metrics
 from agent.participant.polling import poll_aggregator
 from agent.releases.fetch import fetch_release
@@ -339,14 +340,14 @@ def test_local_head_is_exported_only_on_request_predicts_and_is_revoked(
     assert local["probabilities"] == pytest.approx(plain["probabilities"])
     network = build_model(base)
     load_weights(network, base, receiver.store.weights(version))
-    weight, bias = map(LocalHead.read(north.state.local_head(version)).tensors.get, base.head_tensors)
+    weight, bias = map(LocalHead.read(local_head_path(north.state, version)).tensors.get, base.head_tensors)
     expected = softmax(run_inference(network, base, images.images[:1]).features.numpy() @ weight.T + bias, 3)[0]
     assert [*local["here"]["probabilities"].values()] == pytest.approx(expected, abs=1e-3)
     assert [*plain["here"]["probabilities"].values()] != pytest.approx(expected, abs=1e-3)
     session = onnxruntime.InferenceSession(local_model_path(release), providers=["CPUExecutionProvider"])
     (output,) = session.run(["local_probabilities"], {"images": np.asarray(Image.open(images.records[0].path))[None]})
     assert output[0] == pytest.approx(expected, abs=1e-3)
-    files = [local_model_path(release), north.state.local_head(version)]
+    files = [local_model_path(release), local_head_path(north.state, version)]
     assert {file.stat().st_mode & 0o777 for file in files} == {0o600}
 
     south.client.withdraw("")
@@ -357,7 +358,7 @@ def test_local_head_is_exported_only_on_request_predicts_and_is_revoked(
 def test_local_head_of_a_release_that_was_never_fetched_is_revoked_without_alarm(receiver, contribute, base):
     north, inputs, info = contribute("north")
     south, _, _ = contribute("south")
-    head = north.state.local_head(receiver.release().name)
+    head = local_head_path(north.state, receiver.release().name)
     poll_releases(north, inputs, info, once=True)
     poll_aggregator(north, base.name)
     assert head.exists()
