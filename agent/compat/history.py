@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+from collections import defaultdict
 from collections.abc import Iterable, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass
@@ -35,6 +36,15 @@ class LegacyDigests:
 
     def files(self, records: Sequence[ImageRecord]) -> set[str]:
         return {f"{self._file_name(path)}{SEPARATOR}{_tail(path)}" for path in _paths(records)}
+
+    def find(
+        self, patients: Iterable[Sequence[ImageRecord]], trained: Set[str], held_out: Set[str]
+    ) -> tuple[list[ImageRecord], list[ImageRecord]]:
+        """Return the records that were trained on, and those that were held out, without looking at their pixels."""
+        by_role = defaultdict[Role, list[ImageRecord]](list)
+        for patient in patients:
+            by_role[self.find_role(patient, trained, held_out)] += patient
+        return by_role[Role.TRAINED], by_role[Role.HELD_OUT]
 
     def find_role(self, patient: Sequence[ImageRecord], trained: Set[str], held_out: Set[str]) -> Role:
         """Look up a patient's records. A name can pass to another image, and a tail can be a device's banner."""

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from agent.consent.roster_state import Abandoned, Outdated, RosterState, Trained, TrainingBegun, Untrained
-from agent.consent.samples import NO_PATIENT, Listing, Sample
+from agent.consent.samples import NO_PATIENT, Listing, Matching, Sample
 from agent.settings import Data
 from datavector.artifacts.base_model import Input
 from datavector.data import RASTER_EXTENSIONS, VIDEO_EXTENSIONS, VOLUME_EXTENSIONS, ImageRecord, extension
@@ -79,11 +79,11 @@ def upgrade_samples(samples: Sequence[LegacySample], listings: Sequence[Listing]
     return [_upgrade(sample, matches.get(position)) for position, sample in enumerate(samples)]
 
 
-def count_known_damage(samples: Sequence[LegacySample], listings: Sequence[Listing], unreadable: Set[Path]) -> int:
+def count_known_damage(samples: Sequence[LegacySample], matching: Matching, unreadable: Set[Path]) -> int:
     """Count the unreadable files that 0.19 has listed just as they are, so that no other image can hide in them."""
     known = {(sample.name, sample.content) for sample in samples}
     files = set[Path]()
-    for listing in listings:
+    for listing in (*filter(None, matching.listings), *matching.unmatched):
         paths = {path for path, _ in listing.record.image_refs if path in unreadable}
         if paths and (_describe(listing).name, _hash_content(listing.record)) in known:
             files |= paths

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from agent.compat.roster import upgrade_samples, with_legacy_filter
+from agent.compat.roster import count_known_damage, upgrade_samples, with_legacy_filter
 from agent.consent.errors import ConsentUnknown
 from agent.consent.mounts import require_current_mounts
 from agent.consent.roster import TRAINING_SPLITS, Roster
@@ -208,7 +208,12 @@ def _compare(
     if not read_error:  # otherwise nothing is sent anyway
         matching = without_doubtful_stand_ins(matching, files, roster)
     stray_files = find_stray_files(matching, files)
-    require_certain_exclusions(matching, stray_files, roster)
+    if stray_files and matching.missing:  # a new export may have put the missing images into these files
+        if roster.legacy_samples:
+            known_count = count_known_damage(roster.legacy_samples, matching, stray_files)
+            require_certain_exclusions(matching, stray_files, known_count)
+        elif matching.is_new_export or not any(matching.listings):
+            require_certain_exclusions(matching, stray_files, roster.stray_file_count)
 
     # 2. Follow each sample, and keep trained patients out of the test split.
     history, recognition = history.follow(current.records, data.folder)

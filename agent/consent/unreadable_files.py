@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Set
 from pathlib import Path
 
-from agent.compat.roster import count_known_damage
 from agent.consent.errors import ConsentUnknown
 from agent.consent.roster import Roster
 from agent.consent.samples import Matching
@@ -43,15 +42,8 @@ def find_stray_files(matching: Matching, files: KnownFiles) -> set[Path]:
     return files.unknown.keys() - {path for _, path in _once_read(matching, files.unknown.keys())}
 
 
-def require_certain_exclusions(matching: Matching, stray_files: Set[Path], roster: Roster) -> None:
-    """Raise ConsentUnknown if a new export has brought as many stray files as images are missing."""
-    is_new_export = matching.is_new_export or not any(matching.listings)
-    if not (stray_files and matching.missing and (is_new_export or roster.legacy_samples)):
-        return
-    known_count = roster.stray_file_count
-    if roster.legacy_samples:
-        listings = [*filter(None, matching.listings), *matching.unmatched]
-        known_count = count_known_damage(roster.legacy_samples, listings, stray_files)
+def require_certain_exclusions(matching: Matching, stray_files: Set[Path], known_count: int) -> None:
+    """Raise ConsentUnknown if, beyond `known_count`, there are as many stray files as images are missing."""
     if matching.count_missing_files() <= len(stray_files) - known_count:
         count = format_count(len(stray_files), "file")
         raise _error(f"some images are missing, but may be in {count} that cannot be read", min(stray_files))

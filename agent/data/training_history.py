@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable, Sequence, Set
 from pathlib import Path
 from typing import Literal
@@ -11,6 +11,7 @@ from typing import Literal
 from pydantic import BaseModel, ConfigDict, ValidationError, field_serializer
 
 from agent.compat.history import LegacyDigests
+from agent.compat.peers import names_last_vector
 from agent.data.patient_recognition import Recognition, Role, Use, group_by_patient, uses_of
 from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import EntryKind
@@ -106,7 +107,7 @@ class TrainingHistory(BaseModel):
         if not self.images:
             return set(), set()
         _, recognition = self.follow(records, folder)
-        trained, held_out = self._find_without_pixels(recognition.patients[Role.UNKNOWN], folder)
+        trained, held_out = LegacyDigests(folder).find(recognition.patients[Role.UNKNOWN], self.images, self.held_out)
         trained += recognition.records(Role.TRAINED, Role.TWIN)
         held_out += recognition.records(Role.HELD_OUT)
         return {record.image_refs[0] for record in trained}, {record.image_refs[0] for record in held_out}
@@ -148,7 +149,7 @@ class TrainingHistory(BaseModel):
     def _with_pixels(self, records: Sequence[ImageRecord], folder: Path) -> TrainingHistory:
         """Add the pixels of the images that an older agent has recorded."""
         legacy = LegacyDigests(folder)
-        trained, held_out = self._find_without_pixels(group_by_patient(records), folder)
+        trained, held_out = legacy.find(group_by_patient(records), self.images, self.held_out)
         last = [record for record in records if legacy.sample(record) in self.samples]
         unrevoked = _pixels(trained)
         if legacy.lack_any(records, self.unrevoked, self.images):
@@ -165,15 +166,6 @@ class TrainingHistory(BaseModel):
             "whole": self.whole and not may_be_transcoded,
         }
         return self.model_copy(update=changes)
-
-    def _find_without_pixels(
-        self, patients: Iterable[Sequence[ImageRecord]], folder: Path
-    ) -> tuple[list[ImageRecord], list[ImageRecord]]:
-        """Return the records that were trained on, and those that were held out, by `compat.history`."""
-        by_role = defaultdict[Role, list[ImageRecord]](list)
-        for patient in patients:
-            by_role[LegacyDigests(folder).find_role(patient, self.images, self.held_out)] += patient
-        return by_role[Role.TRAINED], by_role[Role.HELD_OUT]
 
 
 EMPTY = TrainingHistory(format="datavector-taught/1", joins_patients=True)
@@ -200,7 +192,7 @@ def has_complete_history(state: StateFolder, policy: PolicyInfo, vector: VectorI
 
 def has_foreign_vector(state: StateFolder, policy: PolicyInfo) -> bool:
     """Whether the aggregator has a vector of this hospital that this state folder has no record of."""
-    if not policy.HasField("next_update"):  # an older aggregator says only whether it has one
+    if not names_last_vector(policy):  # an older aggregator says only whether it has one
         return bool(policy.last_sequence) and not (state.training_history.is_file() or state.announcement.is_file())
     if not policy.HasField("last_vector"):
         return False

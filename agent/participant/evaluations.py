@@ -10,15 +10,14 @@ from dataclasses import replace
 from functools import cache, partial
 from typing import TYPE_CHECKING
 
+from agent.compat.peers import announced_counts
 from agent.consent.answers import Answers
 from agent.consent.guard import ConsentGuard
 from agent.consent.roster import ALL_SPLITS, TRAINING_SPLITS
 from agent.data.training_history import has_complete_history
 from agent.identity import Identity
 from agent.local_head.export import export_local_head
-from agent.participant.phases import (
-    Participating,
-)
+from agent.participant.phases import Participating
 from agent.releases.fetched import fetched_releases
 from agent.runtime import Agent
 from agent.training.finetune import TrainingInputs, load_images, report_progress
@@ -111,7 +110,7 @@ def create_evaluator(
         ledger=agent.state.ledger,
         base=inputs.base,
         vector=agent.state.vector if vector_info.sha256 else None,
-        announced=vector_info.class_counts or [0] * len(inputs.base.classes),  # older agents sent no class counts
+        announced=announced_counts(vector_info, inputs.base),
         load_images=lambda split: load_images(agent, inputs, (split,))[0],
         held_out="test" if len(inputs.images.subset("test")) else "val",
         records=inputs.images.records,

@@ -6,8 +6,7 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
-from google.protobuf.json_format import MessageToDict
-
+from agent.compat.peers import storable_policy
 from agent.consent.changed_settings import describe_changed_settings
 from agent.consent.guard import ConsentGuard, log_warnings
 from agent.consent.mounts import warn_of_network_mount
@@ -85,9 +84,7 @@ def prepare(
         if settings.privacy.as_guest or preflight.was_guest(ledger, policy):
             checks.check("guarantee", partial(preflight.check_guarantee, settings.privacy, ledger, policy))
     if policy is not None and checks.check("disk", partial(preflight.check_disk, settings, policy)):
-        # Older agents reject these two keys, which would be out of date at the next start anyway.
-        stored = {key: value for key, value in MessageToDict(policy).items() if key not in ("nextUpdate", "lastVector")}
-        write_json(agent.state.policy, stored)
+        write_json(agent.state.policy, storable_policy(policy))
         base = checks.check_and_get("base model", partial(preflight.check_base_model, settings, agent.client, policy))
     if policy is not None and base is not None:
         if has_foreign_vector(agent.state, policy):

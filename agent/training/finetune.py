@@ -7,7 +7,7 @@ by which a hospital's newer vector replaces its older ones.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -18,17 +18,16 @@ from typing import TYPE_CHECKING
 import numpy as np
 from google.protobuf.json_format import MessageToDict
 
+from agent.compat.peers import announced_counts, was_sent_whole
 from agent.consent.restarts import reset_restarts
 from agent.consent.roster import record_training, record_vector
 from agent.data.training_history import TrainingHistory, has_foreign_vector
 from agent.runtime import Agent
 from agent.training.time_window import StopOrWindowEnd
-from agent.transport.disclosure_ledger import Ledger
 from agent.transport.upload import Delivery, upload
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.artifacts.local_layers import write_vector_for_upload
-from datavector.artifacts.safetensors_io import FloatArray
-from datavector.artifacts.vector import vector_sha256, write_vector
+from datavector.artifacts.local_layers import withhold_local_layers
+from datavector.artifacts.vector import write_vector
 from datavector.data import (
     DecodedImages,
     ImageDataset,
@@ -95,7 +94,7 @@ def train_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
     is_unchanged = (announced.sha256, announced.base_digest) == (sha256, base.digest)
     sample_count, class_counts = disclosable_counts(training, base, agent.settings.privacy.min_class_size)
     if is_unchanged:  # the aggregator keeps the first announcement, so a count that was 0 there must stay 0
-        previous_counts = announced.class_counts or [0] * len(class_counts)  # older agents sent no class counts
+        previous_counts = announced_counts(announced, base)
         class_counts = [min(pair) for pair in zip(class_counts, previous_counts, strict=True)]
     last_sequence = max(inputs.policy.last_sequence, previous.sequence, state.ledger.last_sequence(base.digest))
     info = VectorInfo(
@@ -219,7 +218,10 @@ def fine_tune(
             on_step=on_step,
             stop=StopOrWindowEnd(agent.stop, settings.hours),
         )
-    sha256 = _write_vector(vector, base, result.tensors(base), agent.state.ledger)
+    tuned = result.tensors(base)
+    if not was_sent_whole(agent.state.ledger, base, tuned):
+        tuned = withhold_local_layers(vector, base, tuned)
+    sha256 = write_vector(vector, base, tuned)
     samples = format_count(result.num_samples, base.classes.unit)
     size = format_count(vector.stat().st_size, "byte")
     if has_trained:
@@ -227,18 +229,6 @@ def fine_tune(
     else:
         logger.info("nothing to train: reusing the finished training (%s); vector of %s", samples, size)
     return training_images, sha256
-
-
-def _write_vector(path: Path, base: BaseModelFolder, tuned: Mapping[str, FloatArray], ledger: Ledger) -> str:
-    """Write the vector to upload, and return its SHA-256. One that an older agent has sent whole stays whole.
-
-    Without its local layers it would count as a new vector, and complete a cohort although it adds nothing. The
-    difference of two releases would then be the other hospital's vector.
-    """
-    sent = ledger.vectors()
-    if base.keeps_heads_local and sent and (base.digest, vector_sha256(base, tuned)) in sent:
-        return write_vector(path, base, tuned)
-    return write_vector_for_upload(path, base, tuned)
 
 
 def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+from agent.compat.peers import names_last_vector
 from agent.consent.guard import vector_settings_digest
 from agent.consent.review import Review, find_loss
 from agent.consent.roster_state import Abandoned, Outdated, Trained, TrainingBegun, Untrained
@@ -90,8 +91,7 @@ def _is_current_vector(state: StateFolder, base: BaseModelFolder, policy: Policy
 def _aggregator_has_vector(state: StateFolder, policy: PolicyInfo) -> bool:
     """Whether the first vector was delivered, and has not been lost or quarantined since, as far as is known."""
     announced = state.read_announcement()
-    names_last_vector = policy.HasField("next_update")  # older aggregators, and the policy of the last start, do not
-    is_missing = names_last_vector and policy.last_vector.sequence < announced.sequence
+    is_missing = names_last_vector(policy) and policy.last_vector.sequence < announced.sequence
     return announced.sha256 in delivered_vectors(state) and not is_missing
 
 

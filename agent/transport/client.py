@@ -19,10 +19,11 @@ import grpc
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
+from agent.compat.peers import require_withdraw_flags
 from agent.transport.connection import CertificateFiles, Connection, ConnectionOptions
 from agent.transport.disclosure_ledger import Disclosure, EntryKind, EntryState, Ledger
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.errors import ArtifactError, NotFound, OtherVersion, ProtocolError
+from datavector.errors import ArtifactError, OtherVersion, ProtocolError
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import atomic_write, fsync, sha256_file, translate_disk_full
 from datavector.wire.names import (
@@ -277,25 +278,11 @@ class Client(Connection):
             try:
                 return self.unary(method, request, WithdrawReply)
             except OtherVersion:
-                self._require_withdraw_flags()
+                require_withdraw_flags(self)
                 return self.unary("Withdraw", request, WithdrawReply)
 
         with self._sending(what, request, base=request.base_digest):
             return self.with_retries(attempt)
-
-    def _require_withdraw_flags(self) -> None:
-        """Raise OtherVersion unless the aggregator honours `preview` and `only_sent` in Withdraw.
-
-        An aggregator that does so sets `poll_seconds` in its reply to a poll. In older ones, a poll looks up
-        a task, and finds none for an empty request.
-        """
-        with suppress(NotFound):
-            if self.unary(POLL, PollRequest(), PollResponse).poll_seconds:
-                return
-        raise OtherVersion(
-            "the aggregator runs an older version of DataVector, which can neither preview nor replay a withdrawal",
-            remedy="ask the aggregator to upgrade; a withdrawal itself works there, too",
-        )
 
     def submit_evaluation(self, report: EvaluationReport, base: BaseModelFolder) -> EvaluationReceipt:
         """Send the report on a release: evaluation results, or the reason for declining."""

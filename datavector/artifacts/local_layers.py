@@ -1,4 +1,4 @@
-"""The layers that stay at a hospital if the aggregator can do without them: its head, and DINOv2's last block.
+"""The *local layers*, which a hospital withholds if the aggregator can do without them: head, and DINOv2's last block.
 
 A head that is fitted on a few hundred images holds their class means in all feature dimensions, and so reveals who was
 a patient. So does the last block: the gradients of its output layers are combinations of the head's rows, which the
@@ -6,12 +6,14 @@ singular vectors of their change give back.
 
 Where `BaseModelFolder.keeps_heads_local`, a vector therefore has placeholders for these tensors, which no image
 influences. The trained ones are saved in a file beside the vector, and only complete the hospital's local model.
+
+They are no "local head", which is fitted on a release: see `datavector.inference.local_head`.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
@@ -19,7 +21,7 @@ from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray, Layout, TensorFile, write_tensors
-from datavector.artifacts.vector import open_vector, write_vector
+from datavector.artifacts.vector import open_vector
 from datavector.utils.console import format_list
 
 DINOV2_BLOCK = re.compile(r"encoder\.layers\.encoder_layer_(\d+)\.")
@@ -32,17 +34,13 @@ def local_layers_path(vector: Path) -> Path:
     return vector.with_suffix(".local.safetensors")
 
 
-def write_vector_for_upload(path: Path, base: BaseModelFolder, tuned: Mapping[str, FloatArray]) -> str:
-    """Write a hospital's vector as `write_vector` does, but without the layers that stay at the hospital.
-
-    Returns:
-        SHA-256 of the vector's file.
-    """
+def withhold_local_layers(vector: Path, base: BaseModelFolder, tuned: dict[str, FloatArray]) -> dict[str, FloatArray]:
+    """Save the local layers beside `vector`, and return the weights for `write_vector`, with placeholders for them."""
     if not base.keeps_heads_local:
-        return write_vector(path, base, tuned)
+        return tuned
     layout = _local_layout(base)
-    write_tensors(local_layers_path(path), layout, (tuned[spec.name] for spec in layout.tensors), mode=0o600)
-    return write_vector(path, base, {**tuned, **_placeholders(base)})
+    write_tensors(local_layers_path(vector), layout, (tuned[spec.name] for spec in layout.tensors), mode=0o600)
+    return tuned | _placeholders(base)
 
 
 def read_local_layers(vector: Path, base: BaseModelFolder) -> dict[str, FloatArray]:

@@ -31,7 +31,7 @@ from datavector.apps.simulation.options import RowKind
 from datavector.apps.simulation.report.curves import CurvePoint, save_curve
 from datavector.apps.simulation.virtual_aggregator import BEGINNING, VirtualAggregator
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.artifacts.local_layers import write_vector_for_upload
+from datavector.artifacts.local_layers import withhold_local_layers
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import Mode
 from datavector.artifacts.vector import write_vector
@@ -197,7 +197,7 @@ class Federation:
                 for report in result.history
             ]
             save_curve(self.curve_path(name, generation), points)
-        write_vector_for_upload(path, base, result.tensors(base))
+        write_vector(path, base, withhold_local_layers(path, base, result.tensors(base)))
         shutil.rmtree(checkpoints)
 
     def vectors(self, previous: Generation | None = None) -> dict[str, Path]:

@@ -49,7 +49,7 @@ class Witness:
         for owner, name, wrapper in (
             (ImageDataset, "decode", self._decode),
             (datavector.training.train, "train", self._train),
-            (finetune, "_write_vector", self._write_vector),
+            (finetune, "write_vector", self._write_vector),
             (evaluator.ReleaseEvaluator, "evaluate", self._evaluate),
             (guest_evaluator.GuestEvaluator, "evaluate", self._evaluate),
             (Client, "submit_evaluation", self._submit_evaluation),

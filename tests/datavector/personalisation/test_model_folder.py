@@ -13,8 +13,9 @@ import datavector
 from agent.evaluation.evaluate import run_release
 from agent.releases.personalised_model import install_model
 from agent.state_folder import StateFolder
-from datavector.artifacts.local_layers import write_vector_for_upload
+from datavector.artifacts.local_layers import withhold_local_layers
 from datavector.artifacts.safetensors_io import write_tensors
+from datavector.artifacts.vector import write_vector
 from datavector.backbones.factory import build_model, export_tensors
 from datavector.commands.main import command_line
 from datavector.data import ImageDataset, ImageRecord
@@ -82,7 +83,8 @@ class Hospital:
         self.release_logits = self._run(network)
         results = PatientEvaluation(evaluate_logits(self.test.labels, self.release_logits))
         update_evaluation(self.release, {"north": results}, frozenset())
-        sha256 = write_vector_for_upload(folder / "vector", base, perturb(network, base))
+        tuned = withhold_local_layers(folder / "vector", base, perturb(network, base))
+        sha256 = write_vector(folder / "vector", base, tuned)
         self.own_model = OwnModel(folder / "vector", sha256, [9, 9, 9, 0])
         self.own_logits = self._run(network)
         self.state = StateFolder(folder / "state")

@@ -7,8 +7,9 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from datavector.artifacts.local_layers import read_local_layers, write_vector_for_upload
+from datavector.artifacts.local_layers import read_local_layers, withhold_local_layers
 from datavector.artifacts.training_recipe import DEFAULT_RECIPE, INITIAL_HEAD_DIMENSIONS, Mode
+from datavector.artifacts.vector import write_vector
 from datavector.base_creation.warm_start import LabelledSplit, warm_start_base
 from datavector.training.head_init import Probe, solve_initial_head
 from datavector.training.settings import TrainSettings
@@ -61,7 +62,8 @@ def test_refit_of_own_head_changes_the_local_model_and_not_the_vector(create, tm
     def train_vector(name):
         result = train(base, noisy_colours(48, 2, 42), None, TrainSettings(epochs=1), tmp_path / name)
         vector = tmp_path / f"{name}.safetensors"
-        return write_vector_for_upload(vector, base, result.tensors(base)), read_local_layers(vector, base)
+        tuned = withhold_local_layers(vector, base, result.tensors(base))
+        return write_vector(vector, base, tuned), read_local_layers(vector, base)
 
     digest, layers = train_vector("refitted")
     with patch("datavector.training.train._refit_own_head"):

@@ -14,8 +14,7 @@ import datavector
 from aggregator.store.files import Store
 from datavector.apps.simulation.federation import Federation
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.artifacts.local_layers import write_vector_for_upload
-from datavector.artifacts.vector import write_vector
+from datavector.artifacts.local_layers import withhold_local_layers
 from datavector.errors import DataError, GpuBusy, ReleaseError, UsageError
 from datavector.inference.predict import predict
 from datavector.utils.fs import sha256_file
@@ -89,9 +88,9 @@ def test_last_block_is_merged_only_if_all_agents_upload_it_as_older_versions_do(
     simulate, images, tmp_path, monkeypatch, older_agents, is_merged
 ):
     def upload(path, base, tuned):
-        return (write_vector if path.name.startswith(older_agents) else write_vector_for_upload)(path, base, tuned)
+        return tuned if path.name.startswith(older_agents) else withhold_local_layers(path, base, tuned)
 
-    monkeypatch.setattr("datavector.apps.simulation.federation.write_vector_for_upload", upload)
+    monkeypatch.setattr("datavector.apps.simulation.federation.withhold_local_layers", upload)
     simulate(aggregator_images=images / "aggregator", rows=["merged"], generations=0)
     (folder,) = (path.parent for path in (tmp_path / "out").glob("*/stores"))
     base = BaseModelFolder.load(folder / "base")
