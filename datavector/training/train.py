@@ -1,6 +1,8 @@
 """Fine-tune a base model: `train(base, train_set, val_set, TrainSettings(), folder).weights` is the resulting file.
 
-Hospitals call this on their own images. The aggregator calls it to warm-start a new base model on the task.
+Hospitals call this on their own images, from `agent.training.finetune`. `base create` calls it to warm-start a new base
+model on the task. `train` prepares the run and completes its result; the epochs are in `trainer.fit`. Next, a hospital
+subtracts the start weights: see `datavector.artifacts.vector`.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ Every random number is derived from the seed and the epoch, step or sample index
 that is interrupted at any step and resumed therefore produces bit-identical weights.
 
 A sample is one image or one case. The images of a case are stored consecutively.
+
+`train` calls `fit`, directly or in each process of `distributed`, and then completes the best epoch's weights.
 """
 
 from __future__ import annotations
@@ -157,7 +159,10 @@ class TrainingRun:
         return [0, *accumulate(self.case_sizes)]
 
     def fingerprint(self) -> str:
-        """Hash all inputs that affect the result, except the hardware. This reads every image, so call it once."""
+        """Hash all inputs that affect the result, except the hardware. This reads every image, so call it once.
+
+        A new field of `TrainSettings` changes the hash, unless it is left out at its default, as `precision` is.
+        """
         hashed_fields = TrainSettings.model_fields.keys() - {"workers", "device", "processes"}
         hyperparameters = self.settings.model_dump(include=hashed_fields)
         hyperparameters["label_adjust"] = 1.0  # A removed setting. Dropping it would invalidate existing checkpoints.
@@ -265,7 +270,12 @@ def fit(
     trainer.restore_checkpoint()
     with deterministic_kernels(trainer.model, context.device), forked_generators(context.device), reuse_freed_memory():
         while trainer.state.epoch < run.settings.epochs:
-            report = trainer.train_epoch(on_step, stop)
+            for batch in trainer.begin_epoch():
+                trainer.raise_if_stopped(stop)
+                while not trainer.try_step(batch):
+                    continue
+                on_step(trainer.global_step, trainer.schedule.total_steps)
+            report = trainer.evaluate_epoch()
             trainer.finish_epoch(report)
             on_epoch(report)
     return trainer.state
@@ -300,28 +310,26 @@ class _Trainer:
     def global_step(self) -> int:
         return self.state.epoch * self.schedule.steps_per_epoch + self.state.step
 
-    def train_epoch(self, on_step: ProgressCallback, stop: threading.Event) -> EpochReport:
-        """Run the remaining steps of the current epoch, then validate."""
-        state = self.state
-        start_time = time.monotonic()
-        losses: list[torch.Tensor] = []  # They stay on the device: reading each back would synchronize the GPU.
-        num_images = 0
-
+    def begin_epoch(self) -> Sequence[Batch]:
+        """Return the remaining batches of the current epoch."""
+        self.start_time = time.monotonic()
+        self.losses: list[torch.Tensor] = []  # They stay on the device: reading each back would synchronize the GPU.
+        self.num_images = 0  # This rank's, times the world size.
         self.model.train()
-        for batch in self.schedule.batches(state.epoch)[state.step :]:
-            if self.context.any_rank(stop.is_set()):
-                state.add_losses(losses)
-                self.context.run_on_rank_zero(self._write_checkpoint)
-                raise Interrupted(
-                    f"training stopped in epoch {state.epoch + 1} of {self.settings.epochs}", remedy=RESUME_REMEDY
-                )
-            loss, num_step_images = self._train_step_until_applied(batch)
-            losses.append(loss)
-            num_images += num_step_images
-            state.step += 1
-            on_step(self.global_step, self.schedule.total_steps)
+        return self.schedule.batches(self.state.epoch)[self.state.step :]
 
-        state.add_losses(losses)
+    def raise_if_stopped(self, stop: threading.Event) -> None:
+        """Save a checkpoint and raise Interrupted, if any rank is to stop."""
+        if self.context.any_rank(stop.is_set()):
+            self.state.add_losses(self.losses)
+            self.context.run_on_rank_zero(self._write_checkpoint)
+            message = f"training stopped in epoch {self.state.epoch + 1} of {self.settings.epochs}"
+            raise Interrupted(message, remedy=RESUME_REMEDY)
+
+    def evaluate_epoch(self) -> EpochReport:
+        """Check the training loss after the epoch's last step, and validate."""
+        state = self.state
+        state.add_losses(self.losses)
         if not math.isfinite(state.loss):
             remedy = "lower learning_rate and train again"
             if self.dtype is torch.float16:
@@ -336,8 +344,8 @@ class _Trainer:
             val_loss=val_loss,
             val_accuracy=accuracy(confusion),
             val_balanced_accuracy=balanced_accuracy(confusion),
-            learning_rate=self._learning_rate(self.global_step - 1),
-            images_per_second=num_images / (time.monotonic() - start_time),
+            learning_rate=self.schedule.learning_rate(self.global_step - 1),
+            images_per_second=self.num_images / (time.monotonic() - self.start_time),
         )
 
     def finish_epoch(self, report: EpochReport) -> None:
@@ -391,28 +399,13 @@ class _Trainer:
             torch_save(checkpoint, file)
         self.checkpoint_time = time.monotonic()
 
-    def _learning_rate(self, global_step: int) -> float:
-        return self.schedule.learning_rate(global_step)
-
-    def _train_step_until_applied(self, batch: Batch) -> tuple[torch.Tensor, int]:
-        """Call `_train_step`, and during the calibration of the loss scale again for as long as it is skipped."""
-        if self.global_step >= LOSS_SCALE_CALIBRATION_STEPS:
-            return self._train_step(batch)
-        while True:
-            scale = self.grad_scaler.get_scale()  # 1 unless training is in float16.
-            result = self._train_step(batch)
-            if scale <= 1 or self.grad_scaler.get_scale() >= scale:
-                return result
-
-    def _train_step(self, batch: Batch) -> tuple[torch.Tensor, int]:
-        """Take one optimizer step on a global batch.
-
-        Returns:
-            The loss averaged over ranks, and the number of images processed (this rank's times the world size).
-        """
+    def try_step(self, batch: Batch) -> bool:
+        """Take one optimizer step on a global batch. Return False if it was skipped, and is to be repeated."""
+        is_calibrating = self.global_step < LOSS_SCALE_CALIBRATION_STEPS
+        scale = self.grad_scaler.get_scale() if is_calibrating else 1  # Also 1 unless training is in float16.
         run = self.run
         context = self.context
-        lr = self._learning_rate(self.global_step)
+        lr = self.schedule.learning_rate(self.global_step)
         for optimizer_group, group in zip(self.optimizer.param_groups, self.param_groups, strict=True):
             optimizer_group["lr"] = lr * group.lr_scale
         seed = derive_seed(self.settings.seed, "step", self.state.epoch, self.state.step, context.rank)
@@ -439,7 +432,12 @@ class _Trainer:
             nn.utils.clip_grad_norm_(self.trainable_params, run.base.recipe.max_gradient_norm)
         self.grad_scaler.step(self.optimizer)
         self.grad_scaler.update()
-        return loss, num_images
+        if scale > 1 and self.grad_scaler.get_scale() < scale:  # The gradients have overflowed.
+            return False
+        self.losses.append(loss)
+        self.num_images += num_images
+        self.state.step += 1
+        return True
 
     def _validate(self) -> tuple[Confusion, float]:
         """Evaluate on the validation set, sharded across ranks.
