@@ -1,4 +1,7 @@
-"""The commands `agent` and `agent --preflight`. `agent.participant` has the loop that they start."""
+"""The commands `agent` and `agent --preflight`, as `agent.commands` calls them.
+
+Next, `agent.participant.loop` runs the tasks. `Participant._contribute` lists the steps from images to upload.
+"""
 
 from __future__ import annotations
 

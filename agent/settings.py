@@ -1,6 +1,11 @@
 """A hospital's settings: agent.toml, DATAVECTOR_AGENT_* environment variables, flags.
 
 `make values reference` copies the descriptions below to the chart's values and to docs/reference.md.
+
+Two classes hold the section `training`. A new setting goes into `Training` below, unless it changes the trained
+weights. Only then does it go into `TrainSettings`, whose fields enter `TrainingRun.fingerprint` and
+`vector_settings_digest`: a new field there discards every checkpoint and finished training, unless the fingerprint
+leaves out its default.
 """
 
 from __future__ import annotations
@@ -153,6 +158,7 @@ class Data(Section):
 class Training(TrainSettings):
     """Fine-tuning. The defaults suit a few hundred to some tens of thousands of images."""
 
+    # Whether and when to train. The inherited fields say how, and enter the checkpoint's fingerprint; these do not.
     enabled: bool = Field(
         default=True,
         description="Train and upload vectors. false: only evaluate releases, on all images if it has never trained.",

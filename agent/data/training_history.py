@@ -122,6 +122,26 @@ class TrainingHistory(BaseModel):
         """Whether `records` lack an image that was used to train a vector that has not been withdrawn."""
         return not (self.unrevoked_pixels or frozenset()) <= _pixels(records)
 
+    def reconciled(self, state: StateFolder, policy: PolicyInfo, vector: VectorInfo, previous: str) -> TrainingHistory:
+        """Return the history with what the ledger and the aggregator know of the vectors before a newly trained one.
+
+        Args:
+            previous: SHA-256 of the vector that the state folder has announced so far; "" if there is none.
+        """
+        history = self
+        if previous not in ("", self.trained, self.replaced):  # by an older agent that kept no history
+            announcements = state.ledger.announcements(vector.base_digest)
+            # If every earlier vector had as many images as this one, assume the same images: the history stays whole.
+            has_same_size = all(int(earlier.get("sampleCount", 0)) == vector.sample_count for earlier in announcements)
+            history = history.model_copy(update={"delivered": previous, "whole": self.whole and has_same_size})
+        # The patients of another state folder are unknown, unless its only vector is the same as this one.
+        repeats_only_vector = (policy.last_vector.sha256, policy.last_vector.sequence) == (vector.sha256, 1)
+        if has_foreign_vector(state, policy) and not repeats_only_vector:
+            history = history.model_copy(update={"whole": False})
+        if not state.ledger.active_vectors():
+            history = history.after_withdrawal()
+        return history if previous == vector.sha256 else history.model_copy(update={"replaced": previous})
+
     def after_training(self, images: ImageDataset, folder: Path, sha256: str) -> TrainingHistory:
         """Return the history extended by a training with these splits, which produced the vector `sha256`."""
         training = images.subset("train", "val").records

@@ -1,8 +1,9 @@
 """The agent's one loop: poll, run the tasks that are due, sleep.
 
 No task waits for the training hours, the GPU or a retry. So while the aggregator answers, the agent learns of a
-revocation within its polling interval, unless it is computing or transferring. `tasks` has the tasks, and
-`failures` what follows each error.
+revocation within its polling interval, unless it is computing or transferring.
+
+`agent.main` starts the loop. Next, `tasks` has the tasks, and `failures` what follows each error.
 """
 
 from __future__ import annotations

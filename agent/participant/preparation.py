@@ -1,4 +1,7 @@
-"""The preflight checks in their order, from this machine to the indexed images."""
+"""The preflight checks in their order, from this machine to the indexed images.
+
+`Participant` in `tasks` calls `prepare`. Next, `agent.training.finetune` trains on the `TrainingInputs`.
+"""
 
 from __future__ import annotations
 

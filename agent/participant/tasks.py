@@ -1,4 +1,8 @@
-"""The tasks that follow from the agent's phase and from a poll, and the phase that each leads to."""
+"""The tasks that follow from the agent's phase and from a poll, and the phase that each leads to.
+
+`loop` runs them. The main one is `Participant._contribute`, which lists the steps from images to upload. Those are in
+`preparation`, and then in `agent.training.finetune`.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from agent.consent.errors import RosterOutdated
-from agent.consent.guard import ConsentGuard
+from agent.consent.guard import ConsentGuard, Permit
 from agent.consent.mounts import require_current_mounts
 from agent.consent.restarts import is_starved
 from agent.consent.roster import TRAINING_SPLITS
@@ -34,7 +38,7 @@ from agent.participant.preparation import adopt_images, find_current_policy, pre
 from agent.runtime import Agent, policy_name
 from agent.state_folder import read_stored
 from agent.training import preflight
-from agent.training.finetune import TrainingInputs, deliver_first_vector, train_vector
+from agent.training.finetune import TrainingInputs, build_first_vector, deliver_first_vector
 from agent.training.image_choice import calls_for_new_vector, take_current_images
 from agent.training.image_watch import ImageWatch
 from agent.training.limits import describe_limits
@@ -180,15 +184,23 @@ class Participant:
     # --- The first vector
 
     def _contribute(self, *, has_polled: bool) -> None:
-        """Prepare, train and upload, from the step at which the last attempt has stopped."""
+        """Take the images to an uploaded vector, from the step at which the last attempt has stopped."""
+        # 1. Run the preflight checks, download the base model, and choose the images.
         if isinstance(self.phase, Preparing):
             self._prepare()
-        if isinstance(self.phase, TrainingDue):
-            self._train(self.phase)
-        if isinstance(self.phase, Uploading):
+        # 2. Check consent, fine-tune, subtract the base model, and record the vector.
+        if isinstance(phase := self.phase, TrainingDue) and (permit := self._permit_or_skip_training(phase)):
+            with self._guard(phase).training(permit) as check_consent:
+                inputs = replace(phase.inputs, images=permit.images, check_consent=check_consent)
+                vector = build_first_vector(self.agent, inputs)
+            self.phase = Uploading(phase.inputs, vector, permit)
+        # 3. Check consent again, and upload. From then on, evaluate and retrain.
+        if isinstance(phase := self.phase, Uploading):
             if has_polled:
                 self.agent.client.describe()  # after a poll that asked for a top-up, this vector could be taken for one
-            self._upload(self.phase)
+            with self._guard(phase).sending(self.agent.client, phase.permit):
+                deliver_first_vector(self.agent, phase.vector)
+            self.take_part(phase.inputs, phase.vector)
 
     def _prepare(self) -> None:
         find_policy = partial(find_current_policy, self.agent)
@@ -196,27 +208,20 @@ class Participant:
         self._base_checked_at = time.monotonic()
         self.phase = TrainingDue(inputs)
 
-    def _train(self, phase: TrainingDue) -> None:
+    def _permit_or_skip_training(self, phase: TrainingDue) -> Permit | None:
+        """Return the permit to train. If there is nothing to train, take part without that, and return None."""
         inputs = phase.inputs
         if not (self.trains and inputs.can_train):
             self.take_part(inputs, self._vector_without_training(inputs))
-            return
-        guard = self._guard(phase)
-        permit = guard.permit(TRAINING_SPLITS)
+            return None
+        permit = self._guard(phase).permit(TRAINING_SPLITS)
         if not isinstance(permit.roster.state, Abandoned | Outdated):
-            with guard.training(permit) as check_consent:
-                vector = train_vector(self.agent, replace(inputs, images=permit.images, check_consent=check_consent))
-            self.phase = Uploading(inputs, vector, permit)
-        elif permit.roster.vector in delivered_vectors(self.agent.state):
-            logger.info("nothing to train: the delivered vector stays until the next update")
-            self.take_part(inputs, self._stored_vector(inputs))
-        else:
+            return permit
+        if permit.roster.vector not in delivered_vectors(self.agent.state):
             raise RosterOutdated("images of this training are excluded", remedy="starting again without them")
-
-    def _upload(self, phase: Uploading) -> None:
-        with self._guard(phase).sending(self.agent.client, phase.permit):
-            deliver_first_vector(self.agent, phase.vector)
-        self.take_part(phase.inputs, phase.vector)
+        logger.info("nothing to train: the delivered vector stays until the next update")
+        self.take_part(inputs, self._stored_vector(inputs))
+        return None
 
     def _vector_without_training(self, inputs: TrainingInputs) -> VectorInfo:
         settings = self.agent.settings

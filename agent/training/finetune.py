@@ -1,5 +1,9 @@
 """Fine-tuning at a hospital, from the images to the uploaded data vector.
 
+`Participant._contribute` calls `build_first_vector`, and then `deliver_first_vector`. `retraining` makes later ones.
+Both use `train_and_subtract`, whose next steps are `datavector.training.train` and `datavector.artifacts.vector`, and
+`deliver`, whose next step is `agent.transport.upload`.
+
 A vector's announcement (`VectorInfo`) is the metadata that is sent first: digest, image counts, and a sequence number
 by which a hospital's newer vector replaces its older ones.
 """
@@ -8,7 +12,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import compress
@@ -21,8 +24,9 @@ from google.protobuf.json_format import MessageToDict
 from agent.compat.peers import announced_counts, was_sent_whole
 from agent.consent.restarts import reset_restarts
 from agent.consent.roster import record_training, record_vector
-from agent.data.training_history import TrainingHistory, has_foreign_vector
+from agent.data.training_history import TrainingHistory
 from agent.runtime import Agent
+from agent.state_folder import StateFolder
 from agent.training.time_window import StopOrWindowEnd
 from agent.transport.upload import Delivery, upload
 from datavector.artifacts.base_model import BaseModelFolder
@@ -68,15 +72,7 @@ class TrainingInputs:
     check_consent: Callable[[], None] = lambda: None
 
 
-def deliver_first_vector(agent: Agent, info: VectorInfo) -> None:
-    """Upload the result of `train_vector`."""
-    state = agent.state
-    delivery = deliver(agent, info, state.vector)
-    if delivery and delivery.vector:
-        TrainingHistory.read(state).model_copy(update={"delivered": info.sha256}).write(state)
-
-
-def train_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
+def build_first_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
     """Fine-tune from the base model, resuming an interrupted training and reusing a finished one.
 
     Write the vector, its announcement and the training history to the state folder, and return the announcement.
@@ -84,82 +80,49 @@ def train_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
     Raises:
         Interrupted: the agent is stopped, or there is something to train outside `training.hours`.
     """
-    state = agent.state
-    base = inputs.base
-    previous = state.read_announcement()
-    training, sha256 = _fine_tune_base_model(agent, inputs, previous.sha256)
-    # An unchanged vector keeps its sequence number, which the aggregator knows if the state folder has lost it.
-    last = inputs.policy.last_vector
-    announced = last if last.sha256 == sha256 and not previous.sha256 else previous
-    is_unchanged = (announced.sha256, announced.base_digest) == (sha256, base.digest)
-    sample_count, class_counts = disclosable_counts(training, base, agent.settings.privacy.min_class_size)
-    if is_unchanged:  # the aggregator keeps the first announcement, so a count that was 0 there must stay 0
-        previous_counts = announced_counts(announced, base)
-        class_counts = [min(pair) for pair in zip(class_counts, previous_counts, strict=True)]
-    last_sequence = max(inputs.policy.last_sequence, previous.sequence, state.ledger.last_sequence(base.digest))
-    info = VectorInfo(
-        base_digest=base.digest,
-        sha256=sha256,
-        size=state.vector.stat().st_size,
-        sequence=announced.sequence if is_unchanged else last_sequence + 1,
-        sample_count=sample_count,
-        class_counts=class_counts,
-    )
-    history = TrainingHistory.read(state)
-    if previous.sha256 not in ("", history.trained, history.replaced):  # by an older agent that kept no history
-        announcements = state.ledger.announcements(base.digest)
-        # If every earlier vector had as many images as this one, assume the same images: the history stays complete.
-        has_same_size = all(int(earlier.get("sampleCount", 0)) == sample_count for earlier in announcements)
-        history = history.model_copy(update={"delivered": previous.sha256, "whole": history.whole and has_same_size})
-    if has_foreign_vector(state, inputs.policy) and (last.sha256, last.sequence) != (sha256, 1):
-        history = history.model_copy(update={"whole": False})
-    if not state.ledger.active_vectors():
-        history = history.after_withdrawal()
-    if previous.sha256 != sha256:
-        history = history.model_copy(update={"replaced": previous.sha256})
-    history.after_training(inputs.images, agent.settings.require_data().folder, sha256).write(state)
-    write_json(state.announcement, MessageToDict(info))
-    record_vector(state, sha256)
-    return info
-
-
-def _fine_tune_base_model(agent: Agent, inputs: TrainingInputs, previous_sha256: str) -> tuple[DecodedImages, str]:
-    """Run `fine_tune`, with a new seed if its vector is to replace one that was sent.
-
-    After a few corrected labels, the old seed would give almost the old vector. The two would cancel in the difference
-    of two releases, and leave the vector of the cohort's other hospital.
-    """
     from datavector.training.train import OtherResult
 
     state = agent.state
+    seed = agent.settings.training.seed
+    previous = state.read_announcement()
     state.ledger.require_consent(inputs.base.digest)
     history = TrainingHistory.read(state)
-    seed = agent.settings.training.seed
     sent = [sha256 for base, sha256 in state.ledger.vectors() if base == inputs.base.digest]
-    was_sent = previous_sha256 in sent
+    was_sent = previous.sha256 in sent
     sent += filter(None, [inputs.policy.last_vector.sha256])
-    offset = int((previous_sha256 or (sent[-1] if sent else "0"))[:7], 16)
-    with suppress(OtherResult):
-        images, sha256 = fine_tune(
-            agent, inputs, state.training, state.vector, seed=seed + history.seed, overwrite=not was_sent
-        )
+    last_sha256 = previous.sha256 or (sent[-1] if sent else "0")
+    new_offset = int(last_sha256[:7], 16)
+    # 1. Train with the seed of the previous vector, which gives that vector again if nothing has changed.
+    try:
+        images, sha256 = train_and_subtract(agent, inputs, state, seed + history.seed, overwrite=not was_sent)
         # A restored or empty state folder has no earlier training to compare with, so only the result tells.
-        if previous_sha256 or not sent or sha256 in sent or history.seed == offset:
-            return images, sha256
-    logger.info("the images or settings have changed: training a new vector, with a new seed")
-    history.model_copy(update={"seed": offset}).write(state)
-    (state.training / RESULT_FILE).unlink()
-    return fine_tune(agent, inputs, state.training, state.vector, seed=seed + offset)
+        replaces_sent_vector = not previous.sha256 and bool(sent) and sha256 not in sent
+        needs_new_seed = replaces_sent_vector and history.seed != new_offset
+    except OtherResult:
+        needs_new_seed = True
+    # 2. To replace a sent vector, take a new seed. After a few corrected labels, the old one would give almost the old
+    # vector. The two would cancel in the difference of two releases, and leave that of the cohort's other hospital.
+    if needs_new_seed:
+        logger.info("the images or settings have changed: training a new vector, with a new seed")
+        history.model_copy(update={"seed": new_offset}).write(state)
+        (state.training / RESULT_FILE).unlink()
+        images, sha256 = train_and_subtract(agent, inputs, state, seed + new_offset)
+    # 3. Record the vector. The history comes first, so that no announced vector has patients whom it lacks.
+    announcement = _build_announcement(agent, inputs, images, sha256, previous)
+    history = TrainingHistory.read(state).reconciled(state, inputs.policy, announcement, previous.sha256)
+    history.after_training(inputs.images, agent.settings.require_data().folder, sha256).write(state)
+    write_json(state.announcement, MessageToDict(announcement))
+    record_vector(state, sha256)
+    return announcement
 
 
-def fine_tune(
-    agent: Agent, inputs: TrainingInputs, folder: Path, vector: Path, *, seed: int, overwrite: bool = True
+def train_and_subtract(
+    agent: Agent, inputs: TrainingInputs, files: StateFolder, seed: int, *, overwrite: bool = True
 ) -> tuple[DecodedImages, str]:
-    """Fine-tune from the starting weights of `inputs.base`, and write the data vector.
+    """Decode the images, fine-tune from the start weights of `inputs.base`, and write the difference as a vector.
 
     Args:
-        folder: for checkpoints and the result. A finished training with the same inputs is reused.
-        vector: the file to write.
+        files: the agent's state folder, or a retraining's. A finished training with the same inputs is reused.
         seed: replaces `training.seed`.
         overwrite: as for `train`.
     Returns:
@@ -170,6 +133,7 @@ def fine_tune(
     settings = agent.settings.training
     base = inputs.base
     metrics = agent.metrics
+    # 1. Decode and check the images.
     training_images, validation_images = load_images(agent, inputs, ("train", "val"))
     min_patients = agent.settings.privacy.min_class_size
     if training_images.corrupt and not ImageDataset(training_images.records, base.classes).can_train(min_patients):
@@ -177,7 +141,7 @@ def fine_tune(
             f"without the images that cannot be decoded, {describe_training_minimum(base.classes, min_patients)}",
             remedy="repair or remove those images; `datavector check` lists them",
         )
-    is_first_training = folder == agent.state.training
+    is_first_training = files.training == agent.state.training
     if is_first_training and agent.checked_images != inputs.images:
         _log_dataset_problems(agent, base, [training_images, validation_images])
         agent.checked_images = inputs.images
@@ -204,31 +168,64 @@ def fine_tune(
         if report.epoch < report.epochs:
             inputs.check_consent()
 
-    logger.debug("fine-tuning in %s with seed %d", folder, seed)
+    # 2. Fine-tune.
+    logger.debug("fine-tuning in %s with seed %d", files.training, seed)
     with progress("training") as on_step:
         result = train(
             base,
             labelled_images,
             validation_images,
             settings.model_copy(update={"seed": seed}),
-            folder,
+            files.training,
             overwrite=overwrite,
             on_start=on_start,
             on_epoch=on_epoch,
             on_step=on_step,
             stop=StopOrWindowEnd(agent.stop, settings.hours),
         )
+    # 3. Subtract the start weights from the layers that may leave the hospital.
     tuned = result.tensors(base)
     if not was_sent_whole(agent.state.ledger, base, tuned):
-        tuned = withhold_local_layers(vector, base, tuned)
-    sha256 = write_vector(vector, base, tuned)
+        tuned = withhold_local_layers(files.vector, base, tuned)
+    sha256 = write_vector(files.vector, base, tuned)
     samples = format_count(result.num_samples, base.classes.unit)
-    size = format_count(vector.stat().st_size, "byte")
+    size = format_count(files.vector.stat().st_size, "byte")
     if has_trained:
         logger.info("trained on %s, kept epoch %d; vector of %s", samples, result.epoch, size)
     else:
         logger.info("nothing to train: reusing the finished training (%s); vector of %s", samples, size)
     return training_images, sha256
+
+
+def _build_announcement(
+    agent: Agent, inputs: TrainingInputs, images: DecodedImages, sha256: str, previous: VectorInfo
+) -> VectorInfo:
+    """Describe the first vector for the aggregator. `previous` is the state folder's announcement so far."""
+    base = inputs.base
+    # An unchanged vector keeps its sequence number, which the aggregator knows if the state folder has lost it.
+    is_only_at_aggregator = not previous.sha256 and inputs.policy.last_vector.sha256 == sha256
+    earlier = inputs.policy.last_vector if is_only_at_aggregator else previous
+    is_unchanged = (earlier.sha256, earlier.base_digest) == (sha256, base.digest)
+    sample_count, class_counts = disclosable_counts(images, base, agent.settings.privacy.min_class_size)
+    if is_unchanged:  # the aggregator keeps the first announcement, so a count that was 0 there must stay 0
+        class_counts = [min(pair) for pair in zip(class_counts, announced_counts(earlier, base), strict=True)]
+    last_sequence = max(inputs.policy.last_sequence, previous.sequence, agent.state.ledger.last_sequence(base.digest))
+    return VectorInfo(
+        base_digest=base.digest,
+        sha256=sha256,
+        size=agent.state.vector.stat().st_size,
+        sequence=earlier.sequence if is_unchanged else last_sequence + 1,
+        sample_count=sample_count,
+        class_counts=class_counts,
+    )
+
+
+def deliver_first_vector(agent: Agent, info: VectorInfo) -> None:
+    """Upload the result of `build_first_vector`."""
+    state = agent.state
+    delivery = deliver(agent, info, state.vector)
+    if delivery and delivery.vector:
+        TrainingHistory.read(state).model_copy(update={"delivered": info.sha256}).write(state)
 
 
 def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:

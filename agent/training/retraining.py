@@ -2,6 +2,8 @@
 
 A retraining normally starts from a merged model, and so belongs to the next generation. To complete a cohort of
 generation 0, the aggregator asks for a top-up: a retraining from the base model with another seed.
+
+`Participant` calls `retrain` after a poll. The next steps are those of the first vector, in `finetune`.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from agent.consent.restarts import reset_restarts
 from agent.consent.roster import TRAINING_SPLITS
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
-from agent.training.finetune import TrainingInputs, deliver, fine_tune
+from agent.training.finetune import TrainingInputs, deliver, train_and_subtract
 from agent.training.time_window import must_wait
 from agent.transport.disclosure_ledger import EntryKind
 from datavector.wire.poll_reply import RetrainingRequest
@@ -54,7 +56,8 @@ def retrain(
         delete_retraining_files(agent)
         reset_restarts(agent.state)
         return ""
-    folder = _folder(agent, start)
+    # The folder's name is a hash, so that no text from the aggregator becomes a path.
+    folder = agent.state.retrainings / hashlib.sha256(start.name.encode()).hexdigest()[:16]
     delete_retraining_files(agent, keep=folder)
     if agent.state.evaluation_weights.is_file():  # the release that was just evaluated; `fetch` verifies its checksum
         folder.mkdir(parents=True, exist_ok=True)
@@ -74,12 +77,15 @@ def retrain(
     permit = guard.permit(TRAINING_SPLITS)
     logger.info("retraining %s, for generation %d", origin, start.generation)
     with guard.sending(agent.client, permit), guard.training(permit) as check_consent:
-        _train(agent, replace(inputs, images=permit.images, check_consent=check_consent), start, announced, folder)
+        inputs = replace(inputs, images=permit.images, check_consent=check_consent)
+        _build_and_send(agent, inputs, start, announced, folder)
     delete_retraining_files(agent)
     return ""
 
 
-def _train(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest, announced: VectorInfo, folder: Path) -> None:
+def _build_and_send(
+    agent: Agent, inputs: TrainingInputs, start: RetrainingRequest, announced: VectorInfo, folder: Path
+) -> None:
     """Fetch and check the starting weights, if any, then fine-tune in `folder` and upload the vector."""
     from agent.evaluation.evaluator import require_near_base
 
@@ -90,7 +96,7 @@ def _train(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest, annou
         require_near_base(inputs.base, agent.state.vector, weights, agent.settings.privacy.max_update_norm_ratio)
         inputs = replace(inputs, base=inputs.base.starting_from(weights))
     seed = retraining_seed(agent.settings.training.seed, start.name)
-    _, sha256 = fine_tune(agent, inputs, files.training, files.vector, seed=seed)
+    _, sha256 = train_and_subtract(agent, inputs, files, seed)
     info = VectorInfo(
         base_digest=inputs.base.digest,
         sha256=sha256,
@@ -107,11 +113,6 @@ def _train(agent: Agent, inputs: TrainingInputs, start: RetrainingRequest, annou
 
 def describe_start(start: RetrainingRequest) -> str:
     return f"from {start.version}" if start.version else "from the base model, as the aggregator asks"
-
-
-def _folder(agent: Agent, start: RetrainingRequest) -> Path:
-    """Return the folder of a retraining. Its name is a hash, so that no text from the aggregator becomes a path."""
-    return agent.state.retrainings / hashlib.sha256(start.name.encode()).hexdigest()[:16]
 
 
 def retraining_seed(seed: int, name: str) -> int:

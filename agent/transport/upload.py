@@ -1,6 +1,8 @@
 """Resumable upload of a data vector, retried until the aggregator has committed it.
 
 The durable offset is the number of bytes that the aggregator has safely stored.
+
+`deliver` in `agent.training.finetune` calls `upload`. Next, `aggregator.receiver.uploads` checks and stores the vector.
 """
 
 from __future__ import annotations

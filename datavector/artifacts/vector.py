@@ -3,6 +3,9 @@
 A vector is a safetensors file with the deltas of all trainable tensors, including BatchNorm statistics. The base model
 determines the header byte for byte, so the receiver parses nothing: it checks the length, the header, the digest, and
 that all values are finite.
+
+`agent.training.finetune` calls `write_vector` after a training, and `_weight_deltas` subtracts. Next,
+`agent.transport.upload` sends the file, which the receiver checks with `VectorScanner`.
 """
 
 from __future__ import annotations
@@ -134,21 +137,19 @@ class VectorScanner:
 
 
 def _weight_deltas(base: BaseModelFolder, tuned: Mapping[str, FloatArray]) -> Iterator[FloatArray]:
+    """Subtract the start weights from the fine-tuned ones, tensor by tensor."""
     with base.open_start_weights() as start:
-        for spec in base.trainable_layout.tensors:
-            yield _weight_delta(start, tuned, spec.name)
-
-
-def _weight_delta(start: TensorFile, tuned: Mapping[str, FloatArray], name: str) -> FloatArray:
-    if name not in tuned:
-        raise WrongLayout(f"fine-tuned weights lack {name}", remedy="fine-tune the base model's own architecture")
-    start_values = start.read(name)
-    if tuned[name].shape != start_values.shape:  # numpy would broadcast some shapes
-        raise WrongLayout(
-            f"{name} has shape {tuned[name].shape}, but its base model requires {start_values.shape}",
-            remedy="fine-tune the base model's own architecture and classes",
-        )
-    delta: FloatArray = tuned[name].astype(FLOAT) - start_values
-    if not np.isfinite(delta).all():
-        raise ArtifactError(f"{name} became NaN or infinite", remedy="lower learning_rate and train again")
-    return delta
+        for name in (spec.name for spec in base.trainable_layout.tensors):
+            if name not in tuned:
+                remedy = "fine-tune the base model's own architecture"
+                raise WrongLayout(f"fine-tuned weights lack {name}", remedy=remedy)
+            start_values = start.read(name)
+            if tuned[name].shape != start_values.shape:  # numpy would broadcast some shapes
+                raise WrongLayout(
+                    f"{name} has shape {tuned[name].shape}, but its base model requires {start_values.shape}",
+                    remedy="fine-tune the base model's own architecture and classes",
+                )
+            delta = tuned[name].astype(FLOAT) - start_values
+            if not np.isfinite(delta).all():
+                raise ArtifactError(f"{name} became NaN or infinite", remedy="lower learning_rate and train again")
+            yield delta

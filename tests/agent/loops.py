@@ -2,7 +2,7 @@
 
 from agent.consent.guard import ConsentGuard
 from agent.participant import Loop, Participant
-from agent.training.finetune import deliver_first_vector, train_vector
+from agent.training.finetune import build_first_vector, deliver_first_vector
 
 
 def draw_up_roster(agent, inputs):
@@ -18,7 +18,7 @@ def draw_up_roster(agent, inputs):
 
 
 def contribute(agent, inputs):
-    vector = train_vector(agent, inputs)
+    vector = build_first_vector(agent, inputs)
     deliver_first_vector(agent, vector)
     return vector
 

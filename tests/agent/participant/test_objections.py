@@ -201,7 +201,7 @@ def test_training_restarts_only_for_its_own_images(consenting, trainings, caplog
 def test_task_reads_no_objector_who_takes_another_name_meanwhile(north, trainings, monkeypatch, tmp_path, is_cached):
     objector, other, *_ = trainings[0]
     north.write_manifest(objector)
-    fine_tune = retraining.fine_tune
+    train_and_subtract = retraining.train_and_subtract
     refused, allowed = (decoded_pixels(north, file) for file in (objector, other))
     read = set()
 
@@ -213,11 +213,11 @@ def test_task_reads_no_objector_who_takes_another_name_meanwhile(north, training
             other.rename(objector)
             north.objectors = {parked.rename(other)}
             north.write_manifest()
-        images, sha256 = fine_tune(*arguments, **options)
+        images, sha256 = train_and_subtract(*arguments, **options)
         read.update(image.tobytes() for image in images.images.numpy())
         return images, sha256
 
-    monkeypatch.setattr(retraining, "fine_tune", swap_names_and_train)
+    monkeypatch.setattr(retraining, "train_and_subtract", swap_names_and_train)
     north.run_once()
     assert (refused in read, allowed in read, len(north.agent.state.ledger.vectors())) == (False, True, 2)
 

@@ -10,7 +10,7 @@ from agent.metrics import Metrics
 from agent.runtime import Agent
 from agent.settings import Training
 from agent.state_folder import StateFolder
-from agent.training.finetune import TrainingInputs, load_images, train_vector
+from agent.training.finetune import TrainingInputs, build_first_vector, load_images
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import ImageDataset, ImageRecord
 from datavector.errors import DataError, Interrupted
@@ -81,10 +81,10 @@ def test_corrupt_announcement_file_is_recreated(base, records, tmp_path, capsys)
     training = settings.training.model_copy(update={"epochs": 1, "device": "cpu"})
     agent = Agent(settings.model_copy(update={"training": training}), None, Metrics())
     inputs = TrainingInputs(PolicyInfo(last_sequence=4), base, ImageDataset(records[1:], base.classes))
-    first = train_vector(agent, inputs)
+    first = build_first_vector(agent, inputs)
     for content in DAMAGED_JSON:
         StateFolder(settings.state).announcement.write_bytes(content)
-        assert train_vector(agent, inputs) == first
+        assert build_first_vector(agent, inputs) == first
     assert first.size == StateFolder(settings.state).vector.stat().st_size
     assert f"{StateFolder(settings.state).announcement} cannot be read and is recreated" in capsys.readouterr().out
 
@@ -94,23 +94,23 @@ def test_restart_gives_same_vector_after_any_state_file_is_corrupted(base, recor
     training = settings.training.model_copy(update={"epochs": 1, "device": "cpu"})
     agent = Agent(settings.model_copy(update={"training": training}), None, Metrics())
     inputs = make_inputs(base, records[1:])
-    first = train_vector(agent, inputs)
+    first = build_first_vector(agent, inputs)
     files = [path for path in settings.state.rglob("*") if path.is_file()]
     assert len(files) == 9
     for file in files:
         for damage in damages(file):
-            assert train_vector(agent, inputs) == first, damage
+            assert build_first_vector(agent, inputs) == first, damage
 
 
 def test_history_stays_complete_if_the_agent_ends_before_the_announcement(base, records, tmp_path, monkeypatch):
     settings = make_agent_settings(tmp_path / "state", tmp_path / "data")
     agent = Agent(settings.model_copy(update={"training": Training(epochs=1, device="cpu")}), None, Metrics())
-    train_vector(agent, make_inputs(base, records[2:]))
+    build_first_vector(agent, make_inputs(base, records[2:]))
     monkeypatch.setattr(agent.state.ledger, "announcements", lambda _: [{"sampleCount": 2}])
     announcement = agent.state.announcement.read_bytes()
-    train_vector(agent, make_inputs(base, records[1:]))
+    build_first_vector(agent, make_inputs(base, records[1:]))
     agent.state.announcement.write_bytes(announcement)
-    train_vector(agent, make_inputs(base, records[1:]))
+    build_first_vector(agent, make_inputs(base, records[1:]))
     assert TrainingHistory.read(agent.state).whole
 
 
@@ -120,20 +120,20 @@ def test_announcement_suppresses_small_class_counts(base, records, tmp_path):
     overrides = {"training": settings.training.model_copy(update={"epochs": 1, "device": "cpu"})}
     overrides["privacy"] = settings.privacy.model_copy(update={"min_class_size": 2})
     agent = Agent(settings.model_copy(update=overrides), None, Metrics())
-    info = train_vector(agent, make_inputs(base, records[1:]))
+    info = build_first_vector(agent, make_inputs(base, records[1:]))
     assert [record.label for record in images] == ["red", "dark", "red"]
     assert (list(info.class_counts), info.sample_count) == ([0, 2, 0], 2)
     overrides["privacy"] = settings.privacy.model_copy(update={"min_class_size": 3})
     agent = Agent(settings.model_copy(update=overrides), None, Metrics())
-    stricter = train_vector(agent, make_inputs(base, records[1:]))
+    stricter = build_first_vector(agent, make_inputs(base, records[1:]))
     assert (list(stricter.class_counts), stricter.sequence) == ([0, 0, 0], info.sequence)
     overrides["privacy"] = settings.privacy.model_copy(update={"min_class_size": 1})
     agent = Agent(settings.model_copy(update=overrides), None, Metrics())
-    looser = train_vector(agent, make_inputs(base, records[1:]))
+    looser = build_first_vector(agent, make_inputs(base, records[1:]))
     assert list(looser.class_counts) == [0, 0, 0], "the aggregator keeps what was announced first"
     looser.ClearField("class_counts")  # as old agents wrote it
     StateFolder(settings.state).announcement.write_text(MessageToJson(looser))
-    looser = train_vector(agent, make_inputs(base, records[1:]))
+    looser = build_first_vector(agent, make_inputs(base, records[1:]))
     assert list(looser.class_counts) == [0, 0, 0]
 
 
@@ -143,6 +143,8 @@ def test_restart_that_reuses_vector_does_not_log_training(base, records, tmp_pat
     vectors = []
     for limits, has_trained in (({}, True), ({"max_retrains_per_day": 1}, False), ({"max_generation": 7}, False)):
         training = Training(epochs=1, device="cpu", **limits)
-        vectors.append(train_vector(Agent(settings.model_copy(update={"training": training}), None, Metrics()), inputs))
+        vectors.append(
+            build_first_vector(Agent(settings.model_copy(update={"training": training}), None, Metrics()), inputs)
+        )
         assert ("trained on " in capsys.readouterr().out) == has_trained
     assert vectors == 3 * vectors[:1]

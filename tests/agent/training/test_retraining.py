@@ -18,7 +18,7 @@ from agent.participant.polling import poll_aggregator
 from agent.releases.fetch import fetch_release
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
-from agent.training.finetune import TrainingInputs, deliver, train_vector
+from agent.training.finetune import TrainingInputs, build_first_vector, deliver
 from agent.training.preflight import check_consent
 from agent.training.retraining import retrain
 from datavector import load_release
@@ -96,7 +96,7 @@ def contribute(make_hospital):
     def send(name: str, **training: object):
         agent, inputs = make_hospital(name, **training)
         draw_up_roster(agent, inputs)
-        info = train_vector(agent, inputs)
+        info = build_first_vector(agent, inputs)
         deliver(agent, info, StateFolder(agent.settings.state).vector)
         return agent, inputs, info
 
@@ -193,7 +193,7 @@ def test_hospitals_retrain_from_base_model_after_all_versions_are_revoked(receiv
     north, inputs, _ = agents["north"]
     poll_releases(*agents["north"], once=True)
     assert generations(receiver)["north"] == [0, 0, 1], "then it retrains from the release as usual"
-    deliver(north, train_vector(north, inputs), StateFolder(north.settings.state).vector)
+    deliver(north, build_first_vector(north, inputs), StateFolder(north.settings.state).vector)
     assert "not sent: " in capsys.readouterr().out, "a restart does not upload the first vector again"
 
 
@@ -307,7 +307,7 @@ def test_repeating_lost_retraining_is_exempt_from_daily_limit(tmp_path, monkeypa
         folder.mkdir(parents=True)
         trained.append(network.version)
 
-    monkeypatch.setattr("agent.training.retraining._train", train)
+    monkeypatch.setattr("agent.training.retraining._build_and_send", train)
     for start in ("small-1", "small-1+2", "small-4", ""):
         request = RetrainingRequest.from_message(Network(version=start, generation=1))
         retrain(agent, TrainingInputs(None, None, None), request, VectorInfo(), MagicMock())

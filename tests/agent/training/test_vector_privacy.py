@@ -12,7 +12,7 @@ from PIL import Image
 from agent.metrics import Metrics
 from agent.runtime import Agent
 from agent.settings import Training
-from agent.training.finetune import TrainingInputs, train_vector
+from agent.training.finetune import TrainingInputs, build_first_vector
 from agent.transport.disclosure_ledger import EntryKind
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.local_layers import local_layers_path
@@ -54,7 +54,7 @@ def train_hospital(
         records.append(replace(ImageRecord(path, (label,), "train"), group=f"{label}-{patient}"))
     settings = make_agent_settings(folder / "state", folder / "data")
     agent = Agent(settings.model_copy(update={"training": Training(epochs=1, device="cpu")}), None, Metrics())
-    return agent, train_vector(agent, TrainingInputs(PolicyInfo(), base, ImageDataset(records, base.classes)))
+    return agent, build_first_vector(agent, TrainingInputs(PolicyInfo(), base, ImageDataset(records, base.classes)))
 
 
 def uploads_placeholder(agent: Agent, base: BaseModelFolder) -> bool:
