@@ -65,7 +65,8 @@ def split_for_training(
         return record.image_refs[0] in trained
 
     # Patients whom the data move to "test" after they were trained on neither train nor test. Those whom the data put
-    # into both splits are kept, with warnings in the check and in the reports.
+    # into both splits are kept, with warnings in the check and in the reports. A record without a patient ID stands
+    # for its own patient.
     moved = {record.group or record for record in images.subset("test") if was_trained_on(record)}
     moved -= {record.group for record in images.subset("train", "val")}
     usable = replace(images, records=[record for record in images if (record.group or record) not in moved])
@@ -78,8 +79,10 @@ def split_for_training(
         train_on_validation=recipe is None or recipe.trains_on_validation,
     )
     assigned = restore_patients(assigned, usable)
-    if not data.test or len(images.subset("test")):
+    agent_chooses_test_split = data.test > 0 and not len(images.subset("test"))
+    if not agent_chooses_test_split:  # the hospital's own choice overrides the history
         return assigned
+    # Held-out patients stay so, or they would move into training as the data grow.
     records = [replace(record, split="test") if record.image_refs[0] in held_out else record for record in assigned]
     return replace(assigned, records=sorted(_with_twins_in_training(records)))
 

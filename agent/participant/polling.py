@@ -37,14 +37,17 @@ def poll_aggregator(
     settings = agent.settings
     agent.status.update("certificate", agent.client.expiry_warning(), logging.WARNING)
     trains = settings.accepts_retraining and can_train
+    # An offline bundle and its reply may be weeks old, so they say nothing of how things are now.
+    is_online = not settings.offline_dir
     message = agent.client.poll(
         policy,
         sorted(versions_for_poll(agent.state, trains=trains)),
         as_guest=settings.privacy.as_guest,
         trains=trains,
-        repeats_withdrawals=not settings.offline_dir,
-        limits=None if settings.offline_dir else limits,
-        images_read_for=None if settings.offline_dir else images_read_for,
+        repeats_withdrawals=is_online,
+        limits=limits if is_online else None,
+        images_read_for=images_read_for if is_online else None,
+        # A guest sends no evaluation results, so it has none to correct.
         corrected=() if settings.privacy.as_guest else Answers(agent.state).corrected_versions(),
     )
     poll = PollReply.from_message(message)
@@ -52,16 +55,16 @@ def poll_aggregator(
     logger.debug("release to evaluate: %s; revoked: %s", poll.version or "none", ", ".join(poll.revoked) or "none")
     act_on_revocations(agent, poll.revoked)
     ledger = agent.client.ledger
-    if ledger and poll.withdrawn_vectors is not None:
+    if ledger and poll.withdrawn_vectors is not None:  # None if the aggregator does not say
         for sha256 in ledger.record_aggregator_withdrawals(poll.withdrawn_vectors):
             logger.warning("the aggregator has withdrawn vector %s of this hospital", sha256[:16])
             end_models(agent.state)  # a personalised model may have its network
+        # Withdrawals that a restored aggregator has lost: it lacks that of a vector, or holds withdrawn results.
         unconfirmed = set(ledger.vectors(withdrawn=True)) - poll.withdrawn_vectors
         unconfirmed -= Identity.read(agent.state).former_vectors
         has_withdrawn_results = not poll.evaluated.isdisjoint(ledger.withdrawn_results())
         agent.withdrawal_replay.update(is_missing=bool(unconfirmed) or has_withdrawn_results)
-    is_fresh_reply = not settings.offline_dir  # a bundle may be weeks old
-    if is_fresh_reply and PersonalisedFolder(agent.state.personalised).releases():
+    if is_online and PersonalisedFolder(agent.state.personalised).releases():
         with suppress(DiskFull, OSError):
             write_confirmation(agent.state.personalised)
     report_notices(agent, poll.notices)

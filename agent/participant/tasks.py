@@ -86,12 +86,16 @@ class Participant:
             yield Task(Activity.START, self._prepare)
         elif self.agent.settings.data:
             yield Task(Activity.MOUNT_CHECK, partial(require_current_mounts, self.agent.settings.data))
-        if poll and isinstance(self.phase, Prepared) and time.monotonic() > self._base_checked_at + HOUR:
+        # The policy may get another base model at any time, so ask now and then, while the aggregator answers.
+        is_base_check_due = time.monotonic() > self._base_checked_at + HOUR
+        if poll and isinstance(self.phase, Prepared) and is_base_check_due:
             yield Task(Activity.BASE_CHECK, partial(self._check_base, self.phase.inputs.policy))
+        # Only a poll's answer tells whether an update wants new images.
         if poll and isinstance(self.phase, Participating) and self._is_scan_due(self.phase.watch):
             yield Task(Activity.SCAN, partial(self._scan, self.phase))
         if isinstance(self.phase, Paused) and not must_wait(self.agent, "training"):
             self.phase = TrainingDue(self.phase.inputs)
+        # The personalised model must not wait for a training. While participating, it follows the requested tasks.
         if poll and not isinstance(self.phase, Participating):
             yield from self.personalisation()
         if isinstance(self.phase, Preparing | TrainingDue | Uploading):
@@ -155,13 +159,15 @@ class Participant:
         return self.phase.watch.read_for if isinstance(self.phase, Participating) else 0
 
     def limits(self, failure: str) -> AgentLimits | None:
+        """Return what a poll says of the work that this agent declines or fails at; None after a withdrawal."""
         phase = self.phase
         if isinstance(phase, StandingBy):
             return None
         base_digest = phase.inputs.base.digest if isinstance(phase, Prepared) else ""
         vector = phase.vector if isinstance(phase, Uploading | Participating) else VectorInfo()
-        refusal = Cause.TOO_FAR if isinstance(phase, Participating) and phase.declined_retraining else ""
-        limits = describe_limits(self.agent.settings, base_digest, vector, refusal)
+        has_declined = isinstance(phase, Participating) and phase.declined_retraining
+        limits = describe_limits(self.agent.settings, base_digest, vector, Cause.TOO_FAR if has_declined else "")
+        # Exclusions that keep ending the training raise no lasting error, but the aggregator must not wait for it.
         if not failure and self.trains and is_starved(self.agent.state):
             failure = Cause.OTHER
         limits.failure = "" if self.agent.settings.privacy.as_guest else failure  # it may depend on the images
