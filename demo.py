@@ -2,7 +2,8 @@
 
 import sys
 
-from datavector.commands.main import command_line, run
+from datavector.commands.main import command_line, exit_on_error
 
 if __name__ == "__main__":
-    run(lambda: command_line()(["demo", *sys.argv[1:]], prog_name="datavector"))
+    with exit_on_error():
+        command_line()(["demo", *sys.argv[1:]], prog_name="datavector")

@@ -10,7 +10,7 @@ import sys
 from enum import StrEnum
 from pathlib import Path
 
-from datavector.commands.main import run
+from datavector.commands.main import exit_on_error
 from datavector.errors import UsageError
 from devcluster.local.node import require_node
 from devcluster.local.node_lock import require_no_demo
@@ -60,4 +60,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    run(main)
+    with exit_on_error():
+        main()

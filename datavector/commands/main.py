@@ -11,7 +11,8 @@ import gc
 import io
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib import metadata
 from typing import Annotated
 
@@ -38,7 +39,9 @@ CTRL_C_EXIT_CODE = 130  # as Typer sets it
 def main() -> None:
     """Entry point."""
     atexit.register(gc.freeze)  # spares the last garbage collections, which take a second once torch is imported
-    run(command_line())
+    command = command_line()
+    with exit_on_error():
+        command()
 
 
 def command_line() -> typer.Typer:
@@ -48,14 +51,15 @@ def command_line() -> typer.Typer:
     return app
 
 
-def run(command: Callable[[], object]) -> None:
-    """Run a command. A DataVectorError ends the process with its message, remedy and exit code, without a traceback."""
+@contextmanager
+def exit_on_error() -> Iterator[None]:
+    """Wrap a command. A DataVectorError ends the process with its message, remedy and exit code, and no traceback."""
     if isinstance(sys.stdout, io.TextIOWrapper):  # a file's name may not be UTF-8
         sys.stdout.reconfigure(errors="backslashreplace")
     log_to_stdout()
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # gRPC's failures surface as DataVectorErrors instead
     try:
-        command()
+        yield
     except Interrupted as interruption:
         print(f"{interruption.message}; {interruption.remedy}", file=sys.stderr)
         sys.exit(interruption.exit_code)

@@ -11,7 +11,7 @@ import sys
 import time
 
 from datavector.apps.demo.steps import print_text
-from datavector.commands.main import run
+from datavector.commands.main import exit_on_error
 from datavector.errors import DataVectorError, Interrupted
 from datavector.utils.fs import locked
 from devcluster import setup_commands
@@ -103,4 +103,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    run(main)
+    with exit_on_error():
+        main()

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 import typer
 
-from datavector.commands.main import command_line, run
+from datavector.commands.main import command_line, exit_on_error
 
 RunFailing = Callable[[str, ImportError], str]
 
@@ -22,8 +22,8 @@ def run_with_import_error(monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
             raise error
 
         monkeypatch.setattr(sys, "argv", ["datavector", *arguments.split()])
-        with pytest.raises(SystemExit) as exit_info:
-            run(command)
+        with pytest.raises(SystemExit) as exit_info, exit_on_error():
+            command()
         assert exit_info.value.code == 1
         return capsys.readouterr().err
 
