@@ -156,10 +156,6 @@ def _log_retry(message: str) -> None:
     logger.warning("aggregator %s", message)
 
 
-def _log_reconnection(message: str) -> None:
-    logger.info("aggregator %s", message)
-
-
 def connect(
     settings: AgentSettings,
     *,
@@ -198,7 +194,7 @@ def connect(
         reading=reading,
         ledger=state.ledger,
         on_retry=on_retry,
-        on_reconnect=_log_reconnection,
+        on_reconnect=partial(logger.info, "aggregator %s"),
         patience_seconds=patience_seconds,
         proxy=find_proxy(settings.aggregator),
     )

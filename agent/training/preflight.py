@@ -36,10 +36,7 @@ from datavector.errors import (
 from datavector.head.differential_privacy import auroc_from_mu
 from datavector.pki.certificate import days_until, read_credentials
 from datavector.release.card_fields import HOSPITAL_FIELDS, read_about
-from datavector.training.disk_usage import (
-    RETRAINING_COPIES,
-    estimate_state_bytes,
-)
+from datavector.training.disk_usage import RETRAINING_COPIES, estimate_state_bytes
 from datavector.utils.console import format_count, format_list, print_line
 from datavector.utils.fs import claim_folder, translate_disk_full
 from datavector.wire.v1.exchange_pb2 import PolicyInfo

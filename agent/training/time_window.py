@@ -33,13 +33,9 @@ def must_wait(agent: Agent, activity: str) -> bool:
         agent.status.clear("hours")
         return False
     message = f"{activity} waits for its hours, {hours} (training.hours)"
-    agent.status.update("hours", message, detail=f"; it is {_format_local_time()} here")
+    local_time = f"{datetime.now().astimezone():%H:%M (UTC%z)}".replace("+0000", "")  # 13:32 (UTC+0100)
+    agent.status.update("hours", message, detail=f"; it is {local_time} here")
     return True
-
-
-def _format_local_time() -> str:
-    """Format the local time with its offset: 13:32 (UTC+0100)."""
-    return f"{datetime.now().astimezone():%H:%M (UTC%z)}".replace("+0000", "")
 
 
 def unknown_zone() -> str:
