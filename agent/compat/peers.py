@@ -52,4 +52,4 @@ def was_sent_whole(ledger: Ledger, base: BaseModelFolder, tuned: Mapping[str, Fl
     releases would then be the other hospital's vector.
     """
     sent = ledger.vectors()
-    return base.keeps_heads_local and bool(sent) and (base.digest, vector_sha256(base, tuned)) in sent
+    return base.has_local_layers and bool(sent) and (base.digest, vector_sha256(base, tuned)) in sent

@@ -1,7 +1,7 @@
 """Refits the linear head of a merged model in closed form, in two stages.
 
 1. The *provisional* head is fitted on the reference set, shrunk towards the *merged head*, which results from merging
-   the vectors. If hospitals keep their heads (`BaseModelFolder.keeps_heads_local`), it is shrunk towards zero.
+   the vectors. If hospitals keep their heads (`BaseModelFolder.has_local_layers`), it is shrunk towards zero.
 2. The *final* head is fitted on the feature statistics that hospitals upload when they evaluate the model, shrunk
    towards the provisional head. Hospitals compute these statistics in a low-dimensional *projection* of the features.
 
@@ -126,7 +126,7 @@ def fit_head(
 
     # 2. Choose the projection and the guests' clipping, once for a backbone: uploaded statistics depend on both.
     if projection is None:
-        heads = [] if base.keeps_heads_local else hospital_heads(base, vectors)
+        heads = [] if base.has_local_layers else hospital_heads(base, vectors)
         projection = merged.choose_projection(head, heads, image_counts)
     frame = guests.frame
     needs_frame = frame is None and len(projection) > 0  # without dimensions, guests have nothing to send
@@ -174,7 +174,7 @@ def _has_examples(
     """Return for each class whether it is in the reference set, in the uploaded heads or in the statistics."""
     reference_counts = base.reference_summary.get("images", {})
     has_examples = np.array([reference_counts.get(name, 0) > 0 for name in base.classes])
-    if not base.keeps_heads_local:
+    if not base.has_local_layers:
         has_examples |= ~np.isin(np.arange(len(base.classes)), [*rare_classes])
     for sums in statistics:
         has_examples |= (sums.counts[1::2] if is_one_vs_rest(base.classes) else sums.counts) > 0
@@ -215,7 +215,7 @@ class MergedModel:
     def load(cls, base: BaseModelFolder, weights: Path) -> MergedModel:
         with base.open_weights(weights) as file:
             head = LinearHead.read(file, base)
-        if base.keeps_heads_local:  # Older agents upload theirs all the same, and these must not reach a release.
+        if base.has_local_layers:  # Older agents upload theirs all the same, and these must not reach a release.
             head = LinearHead.zeros(base)
         return cls(head, ReferenceSet.load(base, weights), base.recipe)
 

@@ -40,7 +40,7 @@ def output_span(base: BaseModelFolder, coefficients: Mapping[Path, float]) -> Te
     with ExitStack() as stack:
         pretrained = stack.enter_context(base.open())
         files = [(stack.enter_context(open_vector(path, base)), factor) for path, factor in coefficients.items()]
-        uploaded_blocks = DINOV2_CONFIGS[base.architecture].blocks - base.keeps_heads_local
+        uploaded_blocks = DINOV2_CONFIGS[base.architecture].blocks - base.has_local_layers
         for block in map(BLOCK_NAME.format, range(uploaded_blocks - BLOCKS, uploaded_blocks)):
             for scale, layer in SCALED_LAYERS.items():
                 # Adam removes the size of the factors between a layer and the head, but not their sign.

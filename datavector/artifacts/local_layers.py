@@ -4,7 +4,7 @@ A head that is fitted on a few hundred images holds their class means in all fea
 a patient. So does the last block: the gradients of its output layers are combinations of the head's rows, which the
 singular vectors of their change give back.
 
-Where `BaseModelFolder.keeps_heads_local`, a vector therefore has placeholders for these tensors, which no image
+Where `BaseModelFolder.has_local_layers`, a vector therefore has placeholders for these tensors, which no image
 influences. The trained ones are saved in a file beside the vector, and only complete the hospital's local model.
 
 They are no "local head", which is fitted on a release: see `datavector.inference.local_head`.
@@ -36,7 +36,7 @@ def local_layers_path(vector: Path) -> Path:
 
 def withhold_local_layers(vector: Path, base: BaseModelFolder, tuned: dict[str, FloatArray]) -> dict[str, FloatArray]:
     """Save the local layers beside `vector`, and return the weights for `write_vector`, with placeholders for them."""
-    if not base.keeps_heads_local:
+    if not base.has_local_layers:
         return tuned
     layout = _local_layout(base)
     write_tensors(local_layers_path(vector), layout, (tuned[spec.name] for spec in layout.tensors), mode=0o600)
@@ -46,7 +46,7 @@ def withhold_local_layers(vector: Path, base: BaseModelFolder, tuned: dict[str, 
 def read_local_layers(vector: Path, base: BaseModelFolder) -> dict[str, FloatArray]:
     """Read the trained tensors that were kept out of a vector, by name; none if the vector is complete."""
     path = local_layers_path(vector)
-    if not (base.keeps_heads_local and path.is_file()):
+    if not (base.has_local_layers and path.is_file()):
         return {}
     with base.open_start_weights() as start, open_vector(vector, base) as delta:
         for name, placeholder in _placeholders(base).items():
@@ -61,7 +61,7 @@ def unmerged_layers(base: BaseModelFolder, vectors: Sequence[Path]) -> dict[str,
 
     Merged, these layers would be those of the older agents alone, and perhaps of a single one, whom no cohort hides.
     """
-    if not base.keeps_heads_local:
+    if not base.has_local_layers:
         return {}
     names = [spec.name for spec in _local_layout(base).tensors if spec.name not in base.head_tensors]
     for vector in vectors:
@@ -84,9 +84,9 @@ def _fill_unknown_classes(rows: FloatArray, is_known: NDArray[np.bool_]) -> Floa
 
 def describe_head_disclosure(base: BaseModelFolder) -> str:
     """Say for users whether the vectors of a base model contain the hospitals' heads, and what that reveals."""
-    if base.keeps_heads_local and base.timm is None:
+    if base.has_local_layers and base.timm is None:
         warning = "each hospital's head and last block stay at the hospital, but other layers can reveal a patient"
-    elif base.keeps_heads_local:
+    elif base.has_local_layers:
         warning = "each hospital's head stays at the hospital, but its last layers can reveal who was a patient"
     else:
         warning = "each vector includes its hospital's head, which can reveal who was a patient"

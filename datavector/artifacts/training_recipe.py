@@ -324,15 +324,15 @@ def builtin_recipe(classes: Classes, *, is_dinov2: bool, trains_last_blocks: boo
     return full_fine_tuning_recipe(any_orientation=any_orientation)
 
 
-def with_reference_set(recipe: Recipe, classes: Classes, *, keeps_heads_local: bool, is_timm: bool) -> Recipe:
+def with_reference_set(recipe: Recipe, classes: Classes, *, has_local_layers: bool, is_timm: bool) -> Recipe:
     """Return the recipe with the mode `LOW_RANK_HEAD`, if the base model suits it.
 
     Args:
-        keeps_heads_local: the reference set can stand in for hospitals' heads; see `BaseModelFolder`.
+        has_local_layers: the reference set can stand in for hospitals' heads; see `BaseModelFolder`.
     """
     is_measured = not (is_timm or classes.is_multilabel or classes.is_case_level)  # the mode is measured on no others
     can_separate_classes = len(classes) <= INITIAL_HEAD_DIMENSIONS
-    if keeps_heads_local and is_measured and can_separate_classes:
+    if has_local_layers and is_measured and can_separate_classes:
         return replace(recipe, mode=Mode.LOW_RANK_HEAD)
     return recipe
 

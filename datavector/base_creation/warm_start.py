@@ -128,7 +128,7 @@ def warm_start_base(
     }
     base = replace(base, reference_summary=summary)
     recipe = with_reference_set(
-        base.recipe, base.classes, keeps_heads_local=base.keeps_heads_local, is_timm=base.timm is not None
+        base.recipe, base.classes, has_local_layers=base.has_local_layers, is_timm=base.timm is not None
     )
     warm_started = replace(base, recipe=recipe).with_weights(output, tuned_tensors, reference_summary=summary)
     save_reference(output, _to_reference_set(split))

@@ -219,7 +219,7 @@ def _finalize(
     model = build_model(run.base).to(device)
     load_weights(model, run.base, run.folder / BEST_WEIGHTS_FILE)
     recompute_batchnorm_statistics(model, run.base, run.images, device=device)
-    refits_head = run.base.recipe.rules.has_low_rank_head and run.base.keeps_heads_local and run.base.start is None
+    refits_head = run.base.recipe.rules.has_low_rank_head and run.base.has_local_layers and run.base.start is None
     if refits_head:
         _refit_own_head(model, run, device, stop)
     (run.folder / RESULT_FILE).unlink(missing_ok=True)  # An earlier run's result must never describe the new weights.

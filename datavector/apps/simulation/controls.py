@@ -39,7 +39,7 @@ def zero_vectors(federation: Federation) -> dict[str, Path]:
     paths = {name: federation.vector_path(name, "zero") for name in federation.hospitals}
     first_path = next(iter(paths.values()))
     for name, path in paths.items():
-        if federation.base.keeps_heads_local and path != first_path:  # without heads, all are the same
+        if federation.base.has_local_layers and path != first_path:  # without heads, all are the same
             link_or_copy(first_path, path)
         else:
             write_vector(path, federation.base, _untrained_weights(federation, name))
@@ -97,7 +97,7 @@ def _untrained_weights(federation: Federation, name: str) -> dict[str, FloatArra
     base = federation.base
     with base.open() as file:
         weights = {spec.name: file.read(spec.name) for spec in base.trainable_layout.tensors}
-        if not base.head or base.keeps_heads_local:
+        if not base.head or base.has_local_layers:
             return weights
         head = LinearHead.read(file, base)
     images = federation.hospitals[name].train

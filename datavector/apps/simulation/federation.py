@@ -212,7 +212,7 @@ class Federation:
 
     def whole_vector(self, vector: Path, folder: Path) -> Path:
         """A vector with the layers that stay at its hospital, for baselines. It is written to `folder` if need be."""
-        if not self.base.keeps_heads_local:
+        if not self.base.has_local_layers:
             return vector
         path = folder / vector.name
         write_vector(path, self.base, dict(read_local_weights(self.base, vector)))

@@ -96,7 +96,7 @@ def test_head_is_uploaded_without_reference_set(without_reference, tmp_path):
 def test_vector_uploaded_by_older_agent_is_reused_unchanged(with_reference, tmp_path, monkeypatch):
     train_hospital(tmp_path, with_reference, bright_seed=1)  # leaves the head of another training behind
     with monkeypatch.context() as older_agent:
-        older_agent.setattr(BaseModelFolder, "keeps_heads_local", False)
+        older_agent.setattr(BaseModelFolder, "has_local_layers", False)
         agent, first = train_hospital(tmp_path, with_reference)
     with agent.state.ledger.sending(EntryKind.VECTOR, to="aggregator", base=first.base_digest, sha256=first.sha256):
         pass
@@ -106,7 +106,7 @@ def test_vector_uploaded_by_older_agent_is_reused_unchanged(with_reference, tmp_
 
 def test_unsent_vector_of_older_agent_gets_placeholder_head(with_reference, tmp_path, monkeypatch):
     with monkeypatch.context() as older_agent:
-        older_agent.setattr(BaseModelFolder, "keeps_heads_local", False)
+        older_agent.setattr(BaseModelFolder, "has_local_layers", False)
         train_hospital(tmp_path, with_reference)
     agent, _ = train_hospital(tmp_path, with_reference)
     assert uploads_placeholder(agent, with_reference)

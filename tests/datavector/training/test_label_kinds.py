@@ -143,4 +143,4 @@ def test_probe_takes_whole_cases_and_every_positive_of_a_rare_finding():
 @pytest.mark.parametrize(("second_positives", "is_local"), [(3, True), (0, False)])
 def test_multilabel_heads_stay_local_only_if_the_reference_set_has_every_finding(make_base, second_positives, is_local):
     counts = dict(zip(FINDINGS, (20, 5, 22, second_positives), strict=True))
-    assert replace(make_base(FINDINGS), reference_summary={"images": counts}).keeps_heads_local is is_local
+    assert replace(make_base(FINDINGS), reference_summary={"images": counts}).has_local_layers is is_local

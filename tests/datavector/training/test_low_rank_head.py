@@ -35,7 +35,7 @@ def test_default_base_model_with_reference_set_has_format_10(create):
     description = json.loads((base.path / "base.json").read_text())
     assert (description["format"], description["needs"]) == ("datavector-base/10", "0.16.0")
     assert base.recipe.mode is DEFAULT_RECIPE.mode is Mode.LOW_RANK_HEAD
-    assert base.keeps_heads_local
+    assert base.has_local_layers
 
 
 def test_many_classes_and_last_blocks_keep_their_modes(create):
