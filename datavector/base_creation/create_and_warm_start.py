@@ -1,6 +1,7 @@
 """`datavector base create`: create a base model from a pretrained network.
 
-If the aggregator has a reference set, the model is first fine-tuned on it. This is called the *warm start*.
+If the aggregator has a reference set, the model gets a *warm start* on it: by default a fitted head, and for some
+recipes or with `--epochs` a fine-tuning.
 """
 
 from __future__ import annotations

@@ -99,8 +99,8 @@ def base_create(
         int | None,
         typer.Option(
             min=1,
-            help="Epochs on --images. Default: 16; for single-label timm models and a fully fine-tuned DINOv2, only "
-            "the head is fitted.",
+            help="Epochs on --images. By default, a fully fine-tuned DINOv2 or a single-label timm model only gets a "
+            "fitted head, and other models train for 16.",
         ),
     ] = None,
     opset: Annotated[int, typer.Option(min=18, max=21, help="ONNX operator set of the releases.")] = 20,

@@ -1,7 +1,8 @@
 """Plans the next actions for one policy, as a pure function of its state and the time.
 
-Called by `planner.plan_round`. `_start_merge_when_due` lists all that decides whether a merge starts. Next, the
-`executor` applies the actions, and `RunJob` has the job runner start `aggregator.job`.
+Called by `planner.plan_round`. `_start_merge_when_due` decides whether a merge starts, from the vectors that
+`admission` has let in, unless a restore or a failed job comes first. Next, the `executor` applies the actions, and
+`RunJob` has the job runner start `aggregator.job`.
 
 Version names are deterministic, so planning again after a crash yields the same resources. The caller executes the
 actions and plans again, until only `WakeAt` actions are left.
