@@ -39,17 +39,17 @@ Row = Sequence[str]
 
 DOCS = Path(__file__).parents[2] / "docs"
 GENERATED_PART = re.compile(r"(<!-- make reference: ([a-z ]+) -->\n).*?(<!-- end -->\n)", re.DOTALL)
+UNLISTED_STATUS_FIELDS = "`head.", "`evaluation."  # by prefix; the page refers to `kubectl explain` for them
 
 
 def command_rows(command: Any, name: str = "") -> Iterator[Row]:
-    """Yield the usage, summary and flags of a Typer command and its subcommands. Hidden aliases are left out."""
+    """Yield the usage and summary of a Typer command and its subcommands. Hidden aliases are left out."""
     subcommands = getattr(command, "commands", {})
     if name and (command.params or not subcommands):
         parameters = [parameter for parameter in command.params if not parameter.hidden]
         arguments = [format_argument(argument) for argument in parameters if argument.param_type_name == "argument"]
-        flags = [format_flag(option) for option in parameters if option.param_type_name == "option"]
         summary = command.help.partition("\n\n")[0].replace("\n", " ")
-        yield f"`{' '.join([name, *arguments])}`", summary, " ".join(flags)
+        yield f"`{' '.join([name, *arguments])}`", summary
     for subname, subcommand in sorted(subcommands.items()):
         if not subcommand.hidden:
             yield from command_rows(subcommand, f"{name} {subname}".strip())
@@ -58,12 +58,6 @@ def command_rows(command: Any, name: str = "") -> Iterator[Row]:
 def format_argument(argument: Any) -> str:
     usage = argument.name.upper() + ("..." if argument.nargs == -1 else "")
     return usage if argument.required else f"[{usage}]"
-
-
-def format_flag(option: Any) -> str:
-    """Format an option by its first name, in bold if it is required. A switch that is on shows how to turn it off."""
-    flag = f"`{(option.secondary_opts if option.default is True else option.opts)[0]}`"
-    return f"**{flag}**" if option.required else flag
 
 
 def setting_rows(schema: type[BaseModel]) -> Iterator[Row]:
@@ -165,8 +159,10 @@ def format_resource(crd: Json) -> str:
     (version,) = crd["spec"]["versions"]
     parts = version["schema"]["openAPIV3Schema"]["properties"]
     spec = format_table(("Field", "Type", "Default", "Description"), field_rows(parts["spec"]))
-    status_rows = [(row.name, row.type, row.description) for row in field_rows(parts["status"])]
-    status = format_table(("Field", "Type", "Description"), status_rows)
+    status_rows = [row for row in field_rows(parts["status"]) if not row.name.startswith(UNLISTED_STATUS_FIELDS)]
+    status = format_table(
+        ("Field", "Type", "Description"), [(row.name, row.type, row.description) for row in status_rows]
+    )
     return f"### {kind} spec\n\n{spec}\n### {kind} status\n\n{status}"
 
 
@@ -175,7 +171,7 @@ def tables_by_page() -> dict[str, dict[str, str]]:
     setting_headings = "Setting", "Default", "Description"
     commands = command_rows(typer.main.get_command(command_line()))
     tables = {
-        "commands": format_table(("Command", "Description", "Flags"), commands),
+        "commands": format_table(("Command", "Description"), commands),
         "agent settings": format_table(setting_headings, setting_rows(AgentSettings)),
         "aggregator settings": format_table(setting_headings, setting_rows(AggregatorSettings)),
         "listener settings": format_table(setting_headings, setting_rows(ArchiveSettings)),

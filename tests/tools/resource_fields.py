@@ -27,30 +27,26 @@ def field_rows(schema: Json, prefix: str = "") -> Iterator[FieldRow]:
     Raises:
         SystemExit: a field has no description.
     """
-    listed: dict[str, Json] = {}
     for name, field in schema.get("properties", {}).items():
         path = f"{prefix}{name}"
         description = describe(path, field)
         if description.startswith("Deprecated"):
             continue
-        subfields = field.get("properties", {})
-        twin = next((other for other in listed if subfields and listed[other] == subfields), None)
-        listed[path] = subfields
-        if twin:
-            description += f" It has the fields of `{twin}`."
         default = "required" if name in schema.get("required", ()) else format_default(field)
         yield FieldRow(f"`{path}`", format_type(field), default, description)
-        if not twin and path not in KUBERNETES_TYPES:
+        if path not in KUBERNETES_TYPES:
             yield from field_rows(field, f"{path}.")
             yield from field_rows(field.get("items", {}), f"{path}[].")
             yield from field_rows(field.get("additionalProperties", {}), f"{path}.*.")
 
 
 def describe(path: str, field: Json) -> str:
-    """Return a field's description, with its allowed values. Merge methods have a table of their own."""
+    """Return a field's description, with its allowed values. Merge methods and conditions have their own tables."""
     description: str = field.get("description") or sys.exit(f"{path} has no description")
     if path == "method.name":
         return f"{description} See docs/reference.md#merge-methods."
+    if path == "conditions":
+        return "See docs/reference.md#conditions."
     values = ", ".join(f"`{value}`" for value in field.get("enum", ()))
     return f"{description} One of {values}." if values else description
 
