@@ -294,7 +294,7 @@ test:
   # CPU and memory, which a ResourceQuota may require.
   resources: {}
 
-# Annotations of the ServiceAccounts, such as eks.amazonaws.com/role-arn; see docs/platforms.md#workload-identity.
+# Annotations of the ServiceAccounts, such as eks.amazonaws.com/role-arn; see docs/backup-and-restore.md#workload-identity.
 serviceAccountAnnotations:
   # For the receiver, whose Pod also restores backups.
   receiver: {}
