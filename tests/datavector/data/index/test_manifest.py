@@ -185,7 +185,7 @@ def test_column_mapping_is_applied_and_validated(tmp_path: Path) -> None:
     assert read_records(path, ManifestOptions(columns=columns)) == [ImageRecord(tmp_path / "a.png", ("x",), "", "7")]
     with pytest.raises(UnreadableData, match="column 'Patient' is missing, found are Datei, Diagnose, Fall"):
         read_records(path, ManifestOptions(columns=columns | {"patient": "Patient"}))
-    with pytest.raises(UsageError, match=r"data\.columns has no 'age'; map one of file, label, split, group, frame"):
+    with pytest.raises(UsageError, match=r"data\.columns has no 'age'; map one of file, label, split, patient, frame"):
         read_records(path, ManifestOptions(columns={"age": "Fall"}))
 
 
