@@ -69,7 +69,7 @@ class Step:
         result: the file that the step writes last. If it exists, the step is skipped.
         kind: of the row that `result` holds; None for a training.
         uploads: counts the uploads behind that row, once it is finished.
-        hospital: whose own model that row shows.
+        hospital: whose training alone that row shows.
         curves: the files of a training's curve.
     """
 

@@ -73,7 +73,7 @@ def _draw_gains(axes: Axes, gains: Mapping[Question, Gain]) -> None:
     axes.axvline(0, color=BASELINE_COLOUR, linestyle=":", linewidth=1)
     axes.spines[["top", "right"]].set_visible(False)
     pooled = ", or pooled training" if Question.POOLED in gains else ""
-    axes.set_title(f"The merged model minus own models{pooled}", fontsize=10)
+    axes.set_title(f"The merged model minus training alone{pooled}", fontsize=10)
     axes.set_xlabel("Points of AUROC within hospitals, with 95% intervals")
 
 

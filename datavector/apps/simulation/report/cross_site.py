@@ -25,7 +25,7 @@ class ModelLogits(NamedTuple):
 
     Attributes:
         kind: None for the personalised models and the local heads, which are no single model.
-        hospital: whose own model it is.
+        hospital: that has trained it alone.
     """
 
     model: str
@@ -44,7 +44,7 @@ class Site(NamedTuple):
 
 
 class MatrixRow(NamedTuple):
-    """A model's AUROC at each `Site`, and within all of them. `home` is the hospital whose own model it is."""
+    """A model's AUROC at each `Site`, and within all of them. `home` is the hospital that has trained it alone."""
 
     model: str
     home: str
@@ -67,7 +67,7 @@ class Question(StrEnum):
 
 
 class Gain(NamedTuple):
-    """A paired difference in the AUROC within hospitals, and the same for each hospital's own model, by its title."""
+    """A paired difference in the AUROC within hospitals, and the same for each hospital alone, by its title."""
 
     overall: Estimate
     by_hospital: Mapping[str, Estimate]
@@ -162,7 +162,7 @@ def _accuracy_gain_at_home(test: StratifiedSamples, models: Sequence[ModelLogits
 
 
 def logits_at_home(test: StratifiedSamples, alone: Mapping[str, FloatArray]) -> FloatArray:
-    """Give each sample the logits of its hospital's own model, or zeros if that hospital has none."""
+    """Give each sample the logits of its hospital's model `alone`, or zeros if that hospital has none."""
     home_logits = np.zeros_like(next(iter(alone.values())))
     for name, own_logits in alone.items():
         home_logits = np.where(test.is_at(name)[:, None], own_logits, home_logits)
@@ -170,14 +170,14 @@ def logits_at_home(test: StratifiedSamples, alone: Mapping[str, FloatArray]) -> 
 
 
 def _gain_at_home(test: StratifiedSamples, logits: FloatArray, alone: Mapping[str, FloatArray]) -> Gain:
-    """Compare a model with each hospital's own on its own patients, counting the pairs of all hospitals together."""
+    """Compare a model with each hospital alone on its own patients, counting the pairs of all hospitals together."""
     home_logits = logits_at_home(test, alone)
     by_hospital = {name: _difference(test.at({name}), logits, home_logits) for name in alone}
     return _to_gain(_difference(test.at(alone), logits, home_logits), by_hospital)
 
 
 def _gain_elsewhere(test: StratifiedSamples, logits: FloatArray, alone: Mapping[str, FloatArray]) -> Gain:
-    """Compare a model with each hospital's own at all other hospitals, and average over these own models."""
+    """Compare a model with each hospital's `alone` at all other hospitals, and average over these models."""
     others = {name: test.at(set(test.hospital_names) - {name}) for name in alone}
     by_hospital = {name: _difference(others[name], logits, alone[name]) for name in alone}
     defined = [by_hospital[name] for name in alone if others[name].ranked_classes] or [*by_hospital.values()]

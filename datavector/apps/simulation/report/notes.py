@@ -48,7 +48,7 @@ def _notes_on_hospitals(federation: Federation) -> Iterator[str]:
     if unnamed and samples.hospital_names:
         yield f"{unnamed} of the {len(samples.labels)} test images name no hospital, and count only in pooled figures"
     if outsiders := [name for name in samples.hospital_names if name not in federation.hospitals]:
-        yield f"no own or personalised model is made for the test images of {format_list(outsiders)}"
+        yield f"no model is trained alone or personalised for the test images of {format_list(outsiders)}"
 
 
 def _notes_on_classes(federation: Federation) -> Iterator[str]:

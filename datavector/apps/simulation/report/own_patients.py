@@ -1,4 +1,4 @@
-"""Each hospital's own model, the merged model and its local head, adjusted to the prevalence at that hospital."""
+"""Each hospital alone, the merged model and its local head, adjusted to the prevalence at that hospital."""
 
 from __future__ import annotations
 

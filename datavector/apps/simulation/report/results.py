@@ -76,7 +76,7 @@ class Row:
 
 @dataclass(frozen=True)
 class HospitalGain:
-    """A hospital's own model and the last merged model, on the hospital's own test patients."""
+    """A hospital alone and the last merged model, on the hospital's own test patients."""
 
     hospital: str
     test_patients: int
@@ -96,7 +96,7 @@ class AdjustedComparison(NamedTuple):
     local_head: Bootstrap
 
     def estimates(self) -> dict[str, dict[str, Estimate]]:
-        """The own model's metrics, and the paired differences."""
+        """The metrics of training alone, and the paired differences."""
         rows = {
             "alone": self.alone,
             "merged_minus_alone": self.merged - self.alone,
@@ -230,7 +230,7 @@ class SimulationResult:
         return next((row for row in reversed(self.rows) if row.kind is RowKind.MERGED), None)
 
     def best_hospital(self, metric: str = "accuracy") -> Row | None:
-        """The hospital whose own model has the highest metric. Choosing it on the test set favours the hospital."""
+        """The hospital that has the highest metric alone. Choosing it on the test set favours the hospital."""
         alone = [row for row in self.rows if row.kind is RowKind.ALONE]
         return max(alone, key=lambda row: row.bootstrap.estimate(metric).value, default=None)
 
@@ -357,7 +357,7 @@ class SimulationResult:
             lines.append(["", "", "merged", *map(format_estimate, _estimates(hospital.merged).values())])
             lines.append(["", "", "gain", *(format_difference(hospital.gain(metric)) for metric in METRICS)])
         samples = f"{self.patient_ids.noun(self.unit)}s"
-        caption = f"Each hospital's own model and the last merged model, on its own test {samples}. In % and points:"
+        caption = f"Each hospital alone and the last merged model, on its own test {samples}. In % and points:"
         return Table(caption, ["Hospital", samples.capitalize(), "Model", *METRIC_TITLES.values()], lines)
 
     def _adjusted_table(self) -> Table:

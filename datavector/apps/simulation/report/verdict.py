@@ -15,9 +15,9 @@ from datavector.evaluation.roc import Estimate, is_pooled_clearly_higher
 from datavector.utils.console import format_count, format_list
 
 BASELINES = {
-    Question.HOME: "the hospitals' own models",
-    Question.PERSONALISED: "the hospitals' own models",
-    Question.ELSEWHERE: "a hospital's own model, on average",
+    Question.HOME: "training alone",
+    Question.PERSONALISED: "training alone",
+    Question.ELSEWHERE: "a hospital that trains alone, on average",
     Question.POOLED: "one trained on all images",
 }
 NOTHING_TO_RANK = (
@@ -166,7 +166,7 @@ def _exceptions(gain: Gain) -> Iterator[str]:
 def _remarks(result: SimulationResult, merged: Row) -> Iterator[str]:
     best = result.best_hospital("auroc")
     if best and not result.cross_site:
-        yield f"Overall: {_compare(merged.difference(best, 'auroc'), f'the best own model ({best.model})')}"
+        yield f"Overall: {_compare(merged.difference(best, 'auroc'), f'the best single hospital ({best.model})')}"
     yield from _other_losses(result, merged)
     if result.cross_site and result.unranked_pairs:
         yield (
@@ -188,7 +188,7 @@ def _other_losses(result: SimulationResult, merged: Row) -> Iterator[str]:
         differences["pooled training in balanced accuracy"] = merged.difference(pooled, "balanced_accuracy")
     if result.cross_site and (at_home := result.cross_site.accuracy_at_home):
         is_personalised = Question.PERSONALISED in result.cross_site.gains
-        differences[f"the own models in accuracy at home{', even personalised' if is_personalised else ''}"] = at_home
+        differences[f"training alone in accuracy at home{', even personalised' if is_personalised else ''}"] = at_home
     for comparison, difference in differences.items():
         if difference.high < 0:
             yield f"It is worse than {comparison}: {format_difference(difference)}."

@@ -35,9 +35,9 @@ def test_verdict_is_a_tie_at_home_and_a_gain_elsewhere():
     result = compare([*ALONE, model("merged", LABELS)])
     assert [row.aurocs for row in result.cross_site.rows] == [[1, 0.5], [0.5, 1], [1, 1]]
     assert result.verdict[1:] == [
-        "- At home: it is not clearly better or worse than the hospitals' own models: +0.0 (-0.4 to +0.4).",
+        "- At home: it is not clearly better or worse than training alone: +0.0 (-0.4 to +0.4).",
         "- At home with personalised model: cannot be answered, as no model was personalised.",
-        "- At other hospitals: it is better than a hospital's own model, on average: +50.0 (+46.6 to +53.4).",
+        "- At other hospitals: it is better than a hospital that trains alone, on average: +50.0 (+46.6 to +53.4).",
         "- Against pooled training: not compared, as there is no model `pooled`: see --rows.",
     ]
 
@@ -74,7 +74,7 @@ def test_model_that_knows_only_the_hospital_loses_and_gets_a_warning():
 def test_without_hospitals_only_pooled_training_and_the_best_hospital_are_compared():
     result = compare([*ALONE, model("merged", LABELS), model("pooled", LABELS)], TEST.at(()))
     assert ["name no hospital" in line for line in result.verdict[1:]] == [True, False, False]
-    assert "better than the best own model (north alone): +10.0" in result.verdict[-1]
+    assert "better than the best single hospital (north alone): +10.0" in result.verdict[-1]
 
 
 def test_hospitals_with_one_class_each_get_pooled_figures_and_a_warning():
