@@ -13,6 +13,7 @@ from typer.core import TyperCommand, TyperGroup
 
 from datavector.commands.groups import (
     HOSPITAL_PANEL,
+    START_PANEL,
     TLS_FLAGS,
     BlankOption,
     CaOption,
@@ -59,7 +60,7 @@ StateOption = Annotated[Path | None, typer.Option("--state", help="The agent's p
 BaseOption = Annotated[str, typer.Option("--base", help="Digest of a base model; apply only to that base model.")]
 
 
-@app.command("check", rich_help_panel=HOSPITAL_PANEL)
+@app.command("check", rich_help_panel=START_PANEL)
 def check_images(
     data: Annotated[
         Path | None, typer.Argument(help="Image folder or manifest; by default data.path of --config.")
@@ -159,7 +160,7 @@ def evaluate_release(
     unsigned: UnsignedOption = False,
     device: DeviceOption = None,
 ) -> None:
-    """Evaluate a release on this hospital's images and compare it with the local model. Nothing is sent."""
+    """Evaluate a release on this hospital's images and compare it with your own model. Nothing is sent."""
     from agent.settings import PLACEHOLDER_CONNECTION
 
     overrides = {"data.path": data, "training.device": device}

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from datavector.commands.groups import ANYWHERE_PANEL, DeviceOption, OutputOption, app
+from datavector.commands.groups import START_PANEL, DeviceOption, OutputOption, app
 from datavector.errors import DataVectorError
 from datavector.utils.choices import STORED_PIXEL_TYPES, PixelTypeChoice
 
@@ -18,7 +18,7 @@ def _warn_about_controls(requested: bool) -> None:
         typer.echo("--with-controls is ignored: `datavector simulate` computes the controls", err=True)
 
 
-@app.command(rich_help_panel=ANYWHERE_PANEL)
+@app.command(rich_help_panel=START_PANEL)
 def demo(
     output: OutputOption = Path("demo-out"),
     data: Annotated[

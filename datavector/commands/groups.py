@@ -28,6 +28,7 @@ certs_app = typer.Typer(no_args_is_help=True)
 release_app = typer.Typer(no_args_is_help=True)
 
 # Headings in --help.
+START_PANEL = "Start here"
 HOSPITAL_PANEL = "At a hospital"
 AGGREGATOR_PANEL = "At the aggregator"
 ANYWHERE_PANEL = "Anywhere"

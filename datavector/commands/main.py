@@ -18,14 +18,16 @@ from typing import Annotated
 
 import typer
 
-from datavector.commands import certs as certs
+# --help lists the commands, and their headings, in the order of these imports.
+# isort: off
 from datavector.commands import demo as demo
+from datavector.commands import simulate as simulate
+from datavector.commands import certs as certs
 from datavector.commands import inference as inference
 from datavector.commands import models as models
-from datavector.commands import simulate as simulate
+from datavector.commands import serve as serve
 
-# isort: split
-from datavector.commands import serve as serve  # --help lists the commands in the order of these imports
+# isort: on
 from datavector.commands.groups import app
 from datavector.commands.missing_extras import explain_import_error
 from datavector.errors import DataVectorError, Interrupted

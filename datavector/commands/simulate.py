@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from datavector.commands.groups import (
-    ANYWHERE_PANEL,
+    START_PANEL,
     BlankOption,
     DeviceOption,
     ImagesPerCaseOption,
@@ -36,7 +36,7 @@ def _option(panel: str, text: str, **options: Any) -> Any:
     return typer.Option(help=text, rich_help_panel=panel, show_default=False, **options)
 
 
-@app.command(rich_help_panel=ANYWHERE_PANEL)
+@app.command(rich_help_panel=START_PANEL)
 def simulate(
     data: Annotated[
         list[Path], typer.Argument(help="A folder or manifest for each hospital, or a single one for all of them.")
