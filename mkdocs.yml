@@ -8,7 +8,9 @@ hooks: [docs/site/hook.py]
 exclude_docs: |
   /site/hook.py
   __pycache__/
-not_in_nav: /old-names.md
+not_in_nav: |
+  /old-names.md
+  /triton.md
 extra_css: [site/style.css]
 watch: [README.md, CHANGELOG.md]
 
@@ -37,57 +39,34 @@ markdown_extensions:
 nav:
   - Overview: index.md
   - Installation: installation.md
-  - Guides:
+  - Get started:
       - quickstart.md
+      - simulation.md
       - run-on-kubernetes.md
-      - tutorial.md
-      - simulate-your-images.md
-      - compare-your-data.md
-      - join-as-a-hospital.md
-      - run-the-aggregator.md
-      - use-a-model.md
-      - deploy-a-model.md
-      - erasure.md
   - Concepts:
       - architecture.md
-      - merging.md
-      - updates.md
-      - reading-results.md
       - benchmarks.md
   - Hospitals:
       - install-the-agent.md
-      - hospital.md
       - data.md
-      - multi-label-and-cases.md
-      - consent.md
-      - exports.md
-      - validation.md
+      - hospital.md
       - personalised-model.md
       - serve-in-the-hospital.md
-      - withdrawal.md
-      - hospital-controls.md
+      - erasure.md
       - guests.md
-      - air-gapped.md
   - Aggregator teams:
       - install-the-aggregator.md
       - consortium.md
-      - base-model.md
-      - backbones.md
       - aggregator.md
       - kubernetes.md
-      - platforms.md
   - Model users:
       - inference.md
-      - serving.md
       - onnx.md
-      - triton.md
       - pacs.md
       - python.md
   - Operations:
       - certificates.md
-      - rotate-the-ca.md
       - backup-and-restore.md
-      - back-up-the-agent.md
       - monitoring.md
       - troubleshooting.md
       - upgrading.md
@@ -98,9 +77,6 @@ nav:
   - Reference:
       - Commands and settings: reference.md
       - Custom resources: resources.md
-      - Simulation: simulation.md
-      - special-cases.md
-      - manual-backup.md
       - Agent chart values: charts/agent.md
       - Aggregator chart values: charts/aggregator.md
       - CRD chart: charts/crds.md
