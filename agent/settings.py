@@ -68,7 +68,7 @@ class Data(Section):
     columns: TextMap = Field(
         default_factory=dict,
         description="Your names for the manifest's columns, such as {label: Diagnose, patient: Fallnummer}. The "
-        "columns are file, label, split, patient, study, frame and reader.",
+        "columns are file, label, split, patient, study, date, frame and reader.",
     )
     labels: TextMap = Field(
         default_factory=dict,
@@ -79,8 +79,9 @@ class Data(Section):
     consent: TextMap = Field(
         default_factory=dict,
         description="The manifest's columns for consent, with the values that mean yes, such as {consent: 'yes'}. Any "
-        "other answer excludes all of that patient's images: see docs/erasure.md#consent-in-the-manifest. Helm's --set-json replaces the "
-        "table, so use --set-string. Before a rollback to 0.20.0 or older, move the entries to data.filter.",
+        "other answer excludes all of that patient's images: see docs/erasure.md#consent-in-the-manifest. "
+        "Helm's --set-json replaces the table, so use --set-string. Before a rollback to 0.20.0 or older, move the "
+        "entries to data.filter.",
     )
     select: TextMap = Field(
         default_factory=dict,

@@ -39,15 +39,15 @@ data:
   # the volume's root.
   root: ""
   # Your names for the manifest's columns, such as {label: Diagnose, patient: Fallnummer}. The columns are file, label,
-  # split, patient, study, frame and reader.
+  # split, patient, study, date, frame and reader.
   columns: {}
   # Maps labels or class folders to classes, such as {MEL: melanoma}. An empty class excludes the images; * matches all
   # labels that are not a class. For multi-label data, maps columns or labels to findings, and an empty finding is
   # ignored.
   labels: {}
   # The manifest's columns for consent, with the values that mean yes, such as {consent: 'yes'}. Any other answer
-  # excludes all of that patient's images: see docs/erasure.md#consent-in-the-manifest. Helm's --set-json replaces the table, so use --set-
-  # string. Before a rollback to 0.20.0 or older, move the entries to data.filter.
+  # excludes all of that patient's images: see docs/erasure.md#consent-in-the-manifest. Helm's --set-json replaces the
+  # table, so use --set-string. Before a rollback to 0.20.0 or older, move the entries to data.filter.
   consent: {}
   # Chooses the manifest's rows with these values, such as {Frontal/Lateral: Frontal}. With study-level labels,
   # SeriesDescription selects the series. Do not use it for consent.
