@@ -27,6 +27,7 @@ SMALLEST = {
     "speed.archive": ("--images 40 --tasks evaluate", {}, "Peak anonymous memory"),
     "privacy.averaging": ("{data}/knee --updates 1", {"EPOCHS": 1}, "Best combination"),
     "models.case_training": ("cost 2", {}, "MiB"),
+    "chart": ("{data}/recorded {data}/chart.svg", {}, "Merging: "),
     "speed.consent": ("--images 40", {}, "One objection"),
     "speed.cpu": ("", {"STEPS": 4}, "Ratio"),
     "speed.gpu": ("", {"NETWORKS": {"all": TINY, "last": TINY | {"blocks": 2}}, "GPU_ONLY_NETWORKS": {}}, "images/s"),
@@ -62,14 +63,24 @@ SMALLEST = {
 }
 
 
+def write_recorded_manifest(folder, labels, hospitals):
+    """List a data set's recorded test images, with invented labels and hospitals."""
+    _, *recorded = csv.reader(next(RESULTS.glob(f"{folder.name}/*/*.csv")).read_text().splitlines())
+    rows = [
+        f"{image},{labels[index % 2]},test,{index},{hospitals[index // 2 % len(hospitals)]}"
+        for index, (image, *_) in enumerate(recorded)
+    ]
+    folder.mkdir(parents=True)
+    (folder / "manifest.csv").write_text("\n".join(["file,label,split,patient,hospital", *rows]))
+
+
 @pytest.fixture(scope="module")
 def data(tmp_path_factory):
     folder = tmp_path_factory.mktemp("data")
     synthesise(folder / "knee", hospitals=2, images=400, test_images=50, size=42)
-    images = [row[0] for row in csv.reader(next(RESULTS.glob("skin-sites-224/*/*.csv")).read_text().splitlines())][1:]
-    rows = [f"{image},{('mel', 'nv')[index % 2]},test,{index},rosendahl" for index, image in enumerate(images)]
-    (folder / "skin-sites-224").mkdir()
-    (folder / "skin-sites-224/manifest.csv").write_text("\n".join(["file,label,split,patient,hospital", *rows]))
+    write_recorded_manifest(folder / "skin-sites-224", ("mel", "nv"), ["rosendahl"])
+    write_recorded_manifest(folder / "recorded/knee", ("kl0", "kl1"), ["north"])
+    write_recorded_manifest(folder / "recorded/skin-sites", ("mel", "nv"), ["rosendahl", "vidir-modern"])
     return folder
 
 
@@ -103,4 +114,6 @@ def test_benchmark_prints_its_table(name, data, tiny_release, monkeypatch, capsy
     monkeypatch.setattr(sys, "argv", [name, *arguments.split()])
     module.main()
     printed = capsys.readouterr().out
+    if name == "chart":
+        printed = (data / "chart.svg").read_text()
     assert [part for part in expected if part not in printed] == []
