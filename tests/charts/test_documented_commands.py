@@ -58,7 +58,7 @@ def test_documented_helm_commands_have_valid_flags_and_render(helm: Path, name: 
 
 def test_documented_agent_upgrades_render(helm: Path, tmp_path: Path):
     write_hospital_values(tmp_path)
-    text = page("docs/install-the-agent.md") + page("docs/withdrawal.md")
+    text = page("docs/install-the-agent.md") + page("docs/erasure.md")
     text += section(page("docs/upgrading.md"), "Agent in Kubernetes")
     (install,) = (line for line in commands(text, "helm") if line.startswith("install"))
     install_flags = value_flags(shlex.split(install), tmp_path)
@@ -98,8 +98,7 @@ def test_documented_certificate_and_gateway_match_receiver_service(helm: Path):
     service = find(objects, "Service", "aggregator-receiver")
     port = service["spec"]["ports"][0]
     assert port["appProtocol"] == "tls"
-    ((_, gateway),) = blocks(section(page("docs/platforms.md"), "Gateways and ingress"))
-    routes = list(yaml.safe_load_all(gateway))
+    routes = list(yaml.safe_load_all(page("examples/gateway.yaml")))
     (backend,) = find(routes, "TLSRoute")["spec"]["rules"][0]["backendRefs"]
     assert (backend["name"], backend["port"]) == (service["metadata"]["name"], port["port"])
 

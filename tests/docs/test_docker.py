@@ -12,6 +12,7 @@ from tests.docs.documented_commands import parse_command
 
 IMAGE = " registry.example.org/datavector-agent:"  # and a version
 SECTIONS = section(page("docs/install-the-agent.md"), "With Docker")
+SECTIONS += section(page("docs/erasure.md"), "Without a running container")
 
 
 def test_documented_docker_run_mounts_paths_from_settings():
@@ -32,7 +33,7 @@ def test_documented_container_commands_are_valid_cli_commands():
         line.partition(IMAGE)[2].partition(" ")[2] or line.partition(" datavector ")[2] for line in docker_commands()
     ]
     container_commands = [line for line in arguments if line]
-    assert [line.split()[0] for line in container_commands] == ["agent", "agent", "withdraw", "certs"]
+    assert [line.split()[0] for line in container_commands] == ["agent", "agent", "certs", "withdraw"]
     for line in container_commands:
         parse_command(line)
 
@@ -41,5 +42,5 @@ def docker_commands() -> list[str]:
     """Return the sections' `docker` commands, each on one line."""
     code_blocks = blocks(SECTIONS)
     text = "".join(content for language, content in code_blocks if language == "sh").replace("\\\n", " ")
-    lines = [" ".join(shlex.split(line, comments=True)) for line in text.splitlines()]
-    return [line for line in lines if line.startswith("docker ")]
+    lines = [line for line in text.splitlines() if line.startswith("docker ")]
+    return [" ".join(shlex.split(line, comments=True)) for line in lines]

@@ -25,6 +25,7 @@ from aggregator.resources.version import RETRY_REASONS, Phase
 from aggregator.settings import AggregatorSettings
 from datavector.apps.pacs.settings import ArchiveSettings
 from datavector.apps.serving.metrics import METRICS as SERVING_METRICS
+from datavector.data.index.manifest import COLUMN_ALIASES
 from devcluster.pages import section
 from tests.charts.check_values import CHARTS, WITH_VALUES, fields, sentences
 from tests.docs.documented_commands import CODE_BLOCK, EXTRAS, OLD_EXTRAS, find_commands, missing_extras, parse_command
@@ -37,8 +38,9 @@ DOCS = ROOT / "docs"
 REFERENCE = DOCS / "reference.md"
 RESOURCES = DOCS / "resources.md"
 OLD_NAMES = DOCS / "old-names.md"
+FORMATS = ROOT / "tests/released/README.md"
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted(DOCS.glob("*.md")), *sorted(ROOT.glob("*/README.md"))]
-PAGES += sorted((ROOT / "charts").glob("*/README.md"))
+PAGES += [*sorted((ROOT / "charts").glob("*/README.md")), FORMATS]
 CURRENT_PAGES = [page for page in PAGES if page.name != "CHANGELOG.md"]  # the changelog also names removed things
 
 SETTINGS: tuple[type[Schema], ...] = AgentSettings, AggregatorSettings, ArchiveSettings, PolicySpec
@@ -107,7 +109,7 @@ def test_installation_page_lists_every_extra():
 def test_readme_commands_need_no_activated_environment():
     """`make demo` neither activates `.venv` nor installs pip into it."""
     programs = re.findall(r"^\$ (\S+)", (ROOT / "README.md").read_text(), re.MULTILINE)
-    assert set(programs) == {"make", "kubectl"}
+    assert set(programs) == {"git", "make", "kubectl", ".venv/bin/datavector"}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=page_id)
@@ -146,8 +148,9 @@ def test_pages_and_anchors_that_released_versions_name_still_exist():
     assert [(page, anchor) for page, anchor in links if anchor not in {"", *anchors(ROOT / page)}] == []
 
 
-def test_paths_in_development_page_exist():
-    text = (DOCS / "development.md").read_text()
+@pytest.mark.parametrize("page", [DOCS / "development.md", FORMATS], ids=page_id)
+def test_paths_in_contributors_page_exist(page: Path):
+    text = page.read_text()
     paths = re.findall(rf"`((?:{'|'.join(SOURCE_FOLDERS)}|docs|examples|tests)/[a-z_][\w./]*)`", text)
     assert paths
     assert [path for path in paths if not (ROOT / path).exists()] == []
@@ -232,6 +235,7 @@ def test_documented_settings_exist(page: Path):
     known |= set(field_paths(PolicySpec))  # with its groups, such as gate.demands
     known |= {name for chart in WITH_VALUES for name in sentences((CHARTS / chart / "values.yaml").read_text())}
     known |= {".".join(path.relative_to(ROOT).with_suffix("").parts) for path in ROOT.glob("bench/**/*")}
+    known |= {f"data.columns.{name}" for names in COLUMN_ALIASES.values() for name in names}
     if page == RESOURCES:
         known |= {path.partition(".")[2] for kind in SHORT_NAMES for path in field_paths(kind)}
     assert documented - known == set()
@@ -244,7 +248,7 @@ def without_old_names(page: Path) -> str:
 def test_manual_and_examples_use_no_old_name():
     names = {old for _, old, _ in old_name_rows() if re.search("[-._]", old)} - {"--values", "--mirror"}  # other tools'
     pattern = rf"(?<![\w-])(?:{'|'.join(map(re.escape, names))}|\[visits\]|(?<!v1)/predict)(?![a-z-])"
-    pages = {*CURRENT_PAGES, *ROOT.glob("examples/*.*")} - {DOCS / "development.md", ROOT / "bench/README.md"}
+    pages = {*CURRENT_PAGES, *ROOT.glob("examples/*.*")} - {DOCS / "development.md", FORMATS, ROOT / "bench/README.md"}
     assert [(page.name, name) for page in pages for name in re.findall(pattern, without_old_names(page))] == []
 
 

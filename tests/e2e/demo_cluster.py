@@ -12,7 +12,7 @@ from devcluster.client import Cluster
 from devcluster.cluster_demo import guide, workspace
 from devcluster.local.node import RUN
 from devcluster.local.node_lock import demo_owner
-from devcluster.pages import Terminal, not_printed, page, section
+from devcluster.pages import Terminal, not_printed, page, section, steps
 from tests.e2e.conftest import LOGS, save_logs
 
 
@@ -32,8 +32,10 @@ def test_demo_cluster_prints_what_the_guide_shows_and_is_removed(tmp_path, monke
         if os.environ.get("CLUSTER") == "here":
             assert "remove it first" in make("e2e").stdout
         terminal = Terminal(workspace.FOLDER, workspace.environment(), tmp_path / "transcript.txt")
-        for heading in ("Describe the policy", "Withdraw a hospital"):
-            terminal.follow(section(text, heading))
+        terminal.follow(section(text, "Describe the policy"))
+        _, withdraw = next(steps(section(page("docs/erasure.md", {"north": "south"}), "In Docker or Kubernetes")))
+        withdrawal = terminal.type(withdraw)
+        terminal.follow(section(text, "Withdraw a hospital"))
     except AssertionError:
         if workspace.KUBECONFIG.exists():
             cluster = Cluster(workspace.KUBECONFIG, tmp_path, kubectl=str(workspace.PROGRAMS / "kubectl"))
@@ -44,6 +46,8 @@ def test_demo_cluster_prints_what_the_guide_shows_and_is_removed(tmp_path, monke
 
     printed = demo.stdout + terminal.transcript.read_text()
     assert not_printed(text, printed) == [], printed
+    assert "this permanently withdraws: south-" in withdrawal
+    assert "are told at their next contact to stop using it" in withdrawal
     prediction = json.loads(re.search(r'^\{"status".*', printed, re.MULTILINE)[0])
     assert prediction["model"]["version"] == re.search(r"Served Version: +(\S+)", printed)[1]
     assert removal.returncode == 0, removal.stdout

@@ -99,7 +99,8 @@ def test_installed_agent_trains_and_uploads_vector(
 def test_merge_job_builds_release_that_hospital_fetches(hospital: Terminal, aggregator: Space):
     version = aggregator.get("mergepolicies/brain-mri")["status"]["latestVersion"]
     aggregator.wait(f"modelversions/{version}", "condition=Ready")
-    fetch, copy_out = (line for line in page("docs/validation.md").splitlines() if re.search(" /state[/ ]model", line))
+    lines = page("docs/personalised-model.md").splitlines()
+    fetch, copy_out = (line for line in lines if re.search(" /state[/ ]model", line))
     fetched = hospital.type(fetch)
     assert version in fetched
     assert "FAIL" not in fetched
@@ -275,7 +276,7 @@ def test_emptied_volume_serves_again_from_a_backup_taken_during_a_merge(platform
 def test_restore_after_a_mistyped_target_holds_back_the_model_of_a_denied_hospital(
     platform: Terminal, aggregator: Space
 ):
-    doc = page("docs/kubernetes.md", {"south": "north"}) + page("docs/withdrawal.md", {"=east": "=north"})
+    doc = page("docs/kubernetes.md", {"south": "north"}) + page("docs/erasure.md", {"=east": "=north"})
     served = aggregator.get(POLICY)["status"]["servedVersion"]
     back_up(aggregator, "before-withdrawal")
     platform.type(blocks(section(doc, "Deny list"))[0][1])
@@ -312,7 +313,7 @@ def test_hospital_withdraws_rejoins_upgrades_and_uninstalls(
 ):
     names = [vector["metadata"]["name"] for vector in aggregator.items("datavectors")]
     version = json.loads(output_of(platform.follow(serving_section), "/predict"))["model"]["version"]
-    printed = hospital.follow(page("docs/withdrawal.md"))
+    printed = hospital.follow(section(page("docs/erasure.md"), "In Docker or Kubernetes"))
     predict_command = next(line for _, line in steps(serving_section) if "/predict" in line)
     aggregator.until(lambda: f'"version":"{version}"' not in platform.type(predict_command))
     assert f"withdrawn: {', '.join(names)}" in output_of(printed, "datavector withdraw")

@@ -119,7 +119,7 @@ def shell_blocks(doc, heading):
 def sign_releases_again(shell, aggregator):
     """Run the cluster's commands of a CA rotation, with the same CA."""
     names = {"-n datavector": f"-n {NAMESPACE}", "POLICY": "trial", "certs/new-ca.crt": "certs/ca.crt"}
-    doc = page("docs/rotate-the-ca.md", names)
+    doc = page("docs/certificates.md", names)
     shell.type(*shell_blocks(doc, "4. The team signs the releases again"))
     aggregator.kubectl("rollout", "status", "deployment/aggregator-operator")
     aggregator.until(lambda: "model.sig" in in_receiver(aggregator, "ls /store/releases/trial/"))
@@ -131,7 +131,7 @@ def sign_releases_again(shell, aggregator):
 def restore_agent(shell, east):
     read_ledger = partial(east.kubectl, "exec", "deployment/east", "--", "cat", "/state/ledger.jsonl")
     ledger, volume = read_ledger(), east.get("pvc/east-state")["metadata"]["uid"]
-    for commands in shell_blocks(page("docs/back-up-the-agent.md", {"north": "east"}), "In Kubernetes"):
+    for commands in shell_blocks(page("docs/hospital.md", {"north": "east"}), "In Kubernetes"):
         shell.type(commands)
     assert east.get("pvc/east-state")["metadata"]["uid"] != volume
     assert read_ledger().startswith(ledger)

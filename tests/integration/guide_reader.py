@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
+from typing import Self
 
 from devcluster.pages import blocks, typed
 from tests.integration.processes import ENVIRONMENT, Process, until
@@ -19,7 +20,10 @@ IN_BACKGROUND = re.compile(r"datavector (.+) > (\S+) 2>&1 &")
 
 
 class GuideReader:
-    """A terminal with the environment activated. It types `console` blocks, and leaves out `sh` blocks."""
+    """A terminal with the environment activated. It types `console` blocks, and leaves out `sh` blocks.
+
+    Its background jobs run until the end of its `with` block.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -27,17 +31,22 @@ class GuideReader:
         self._last_job: Process | None = None
         self._numbers = count()
 
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._jobs.close()
+
     def follow(self, guide: str) -> Iterator[tuple[str, str]]:
         """Yield each sample, which is a `text` block, and what the commands before it have really printed."""
         printed = ""
-        with self._jobs:
-            for language, text in blocks(guide):
-                if language == "console":
-                    printed = "".join(map(self.type, typed(text)))
-                elif language == "text":
-                    yield text, printed
-                elif name := FILE_NAME.match(text):
-                    (self.folder / name[1]).write_text(text)
+        for language, text in blocks(guide):
+            if language == "console":
+                printed = "".join(map(self.type, typed(text)))
+            elif language == "text":
+                yield text, printed
+            elif name := FILE_NAME.match(text):
+                (self.folder / name[1]).write_text(text)
 
     def type(self, line: str) -> str:
         if match := REPEATED.fullmatch(line):
@@ -54,8 +63,6 @@ class GuideReader:
             return self._start(line.removeprefix("datavector "), f".{next(self._numbers)}.log").succeed()
         elif line.startswith("cd "):
             self.folder = (self.folder / line.removeprefix("cd ")).resolve()
-        elif line in ("kill $!", "kill $(jobs -p)"):
-            self._jobs.close()
         elif line != ". .venv/bin/activate":
             return self._run_shell(line)
         return ""

@@ -1,7 +1,7 @@
 """The guides' commands work, and print what the guides show.
 
-They follow the real demo, but a guide that creates a base model gets a tiny one. So numbers may differ, and so may the
-words that depend on them, such as a predicted class.
+They use the real demo's files, but a guide that creates a base model gets a tiny one. So numbers may differ, and so
+may the words that depend on them, such as a predicted class.
 """
 
 import re
@@ -13,33 +13,19 @@ from datavector.apps.demo.images.lesions import LABELS
 from datavector.backbones.factory import DEFAULT
 from datavector.base_creation.pretrained import find_weights
 from datavector.errors import BaseModelError
-from devcluster.pages import blocks, page, without_numbers
+from devcluster.pages import blocks, page, section, without_numbers
 from devcluster.ports import free_port
 from tests.conftest import build_shared
 from tests.datavector.training.dinov2 import ARCHITECTURE
 from tests.files.lesions import synthesise
+from tests.integration.conftest import POLICY
 from tests.integration.guide_reader import GuideReader
 from tests.integration.processes import Process
 
 pytestmark = pytest.mark.timeout(2400)  # a test may first wait for the demo
 
 TINY = f"--architecture {ARCHITECTURE} --size"
-FINAL_MODEL = r"\(generation 1\) │ final +│ north.*\n.*south: (?s:.*)have retrained\n"
-# By guide, what the test replaces.
-GUIDES = {
-    "simulate-your-images": {
-        "--size": TINY,
-        "Refused images          1 of 80   0 of 80   0 of 80   0 of 80\n": "",  # the tiny network gets no detector
-    },
-    "compare-your-data": {"../sites/aggregator/store": "../unchanged/aggregator/store"},
-    "deploy-a-model": {"../sites/aggregator": "../unchanged/aggregator", " ../certs": " ../unchanged/certs"},
-    "join-as-a-hospital": {},
-    "run-the-aggregator": {
-        "--size": TINY,
-        'one row shows "generation 1", "final" and percentages': f'it says "{FINAL_MODEL}"',
-    },
-    "use-a-model": {"  Not ruled out: keratosis.\n": ""},  # another processor's model may rule it out
-}
+AGENT_PAGE = "docs/install-the-agent.md"
 CLASS = "|".join([*LABELS, r"kl\d"])
 OUTCOMES = (
     r"(?:Whether j|J)oining (?:helps|has|does|gives).*",
@@ -62,8 +48,8 @@ def outdated_lines(sample: str, printed: str) -> list[str]:
     return [line for line in sample.splitlines() if line != "..." and shape(line) not in printed_shape]
 
 
-def assert_samples_are_printed(guide: str, folder) -> None:
-    samples = [*GuideReader(folder).follow(guide)]
+def assert_samples_are_printed(guide: str, reader: GuideReader) -> None:
+    samples = [*reader.follow(guide)]
     assert samples
     outdated = [
         f"{lines} not in\n{printed}" for sample, printed in samples if (lines := outdated_lines(sample, printed))
@@ -73,7 +59,7 @@ def assert_samples_are_printed(guide: str, folder) -> None:
 
 @pytest.fixture(scope="module")
 def clone():
-    """A folder in which the demo has run. The guides share it; only the hospital's changes the demo's store."""
+    """A folder in which the demo has run. The tests share it, and so copy what they change."""
     try:
         find_weights(DEFAULT, None)
     except BaseModelError as error:
@@ -87,9 +73,26 @@ def run_demo(folder) -> None:
         demo.succeed()
     finally:
         demo.terminate()  # it stops its child processes
-    output = folder / "demo-out"
-    for part in (output / "sites/aggregator", output / "certs"):  # the hospital's guide may change them at any time
-        shutil.copytree(part, output / "unchanged" / part.name, symlinks=True)
+
+
+@pytest.fixture
+def reader(tmp_path):
+    with GuideReader(tmp_path) as reader:
+        yield reader
+
+
+def copy_manifest(source, folder) -> None:
+    """Write a manifest of the demo as `images.csv`, with the column names of the manual and absolute paths."""
+    header, *rows = source.read_text().splitlines()
+    lines = [header.replace("group", "patient"), *(f"{source.parent}/{row}" for row in rows)]
+    (folder / "images.csv").write_text("\n".join(lines))
+
+
+def start_agent(reader: GuideReader, hospital: str, address: str) -> None:
+    """Follow "As a process", with a short training."""
+    replacements = {"north": hospital, "merge.example.org:8443": address, "\n[tls]": "training = {epochs = 3}\n[tls]"}
+    steps, _ = section(page(AGENT_PAGE, replacements), "As a process").split("\n### ")
+    assert [*reader.follow(steps)] == []
 
 
 def test_sample_may_differ_in_figures_but_not_in_wording():
@@ -98,26 +101,134 @@ def test_sample_may_differ_in_figures_but_not_in_wording():
 
 
 def test_demo_prints_the_samples_of_the_quickstart(clone):
-    samples = "".join(text for language, text in blocks(page("docs/quickstart.md")) if language == "text")
+    before_predict, _ = page("docs/quickstart.md").split("\n## Predict\n")
+    samples = "".join(text for language, text in blocks(before_predict) if language == "text")
     assert samples
     assert outdated_lines(samples, (clone / "demo.log").read_text()) == []
 
 
-@pytest.mark.parametrize("name", GUIDES)
-def test_guide_prints_its_samples(name, clone):
-    guide = page(f"docs/{name}.md", GUIDES[name])
-    for port in (8000, 8443, 9090):
-        guide = re.sub(rf"(?<=[: ]){port}\b", str(free_port()), guide)
-    assert_samples_are_printed(guide, clone)
+def test_quickstart_predicts_with_the_demos_release(clone):
+    replacements = {"  Not ruled out: keratosis.\n": ""}  # another processor's model may rule it out
+    _, guide = page("docs/quickstart.md", replacements).split("\n## Predict\n")
+    assert_samples_are_printed(guide, GuideReader(clone))
 
 
-def test_tutorial_prints_its_samples(tmp_path):
+def test_simulation_prints_its_samples(clone, reader):
+    copy_manifest(clone / "demo-out/images/manifest.csv", reader.folder)
+    manifest = reader.folder / "images.csv"
+    _, rows = manifest.read_text().replace(",hospital-5,", ",,").split("\n", 1)
+    manifest.write_text(f"image_id,dx,split,clinic,lesion_id\n{rows}")
+    replacements = {
+        "--size": TINY,
+        "Refused images          1 of 80   0 of 80   0 of 80   0 of 80\n": "",  # the tiny network gets no detector
+    }
+    assert_samples_are_printed(page("docs/simulation.md", replacements), reader)
+
+
+def test_reduced_recipe_for_the_public_data_set_ends_with_a_verdict(reader):
     """Synthetic images stand in for the download. As there, a class is rare, and test images name no hospital."""
-    folder = tmp_path / "out/data/knee"
+    folder = reader.folder / "out/data/knee"
     synthesise(folder, hospitals=2, images=200, test_images=50, size=42)
     manifest = folder / "manifest.csv"
     rows = re.sub(r",test,\w+,", ",test,,", manifest.read_text()).splitlines()
     surplus = [row for row in rows if ",vascular,train," in row][6:]
     manifest.write_text("\n".join(row for row in rows if row not in surplus))
-    replacements = {"--size": TINY, "$ python -m bench.datasets out/data knee\n": ""}
-    assert_samples_are_printed(page("docs/tutorial.md", replacements), tmp_path)
+    guide = section(page("docs/simulation.md"), "Public data sets")
+    (command,) = re.findall(r"(?m)^datavector simulate .+", guide)
+    (reduced_recipe,) = re.findall(r"`--size (.+?)`", guide)
+
+    printed = reader.type(command.replace("--size 126", f"{TINY} {reduced_recipe}"))
+
+    expected = (
+        "800 test images of 400 patients. In %, with 95% confidence intervals:",
+        "Model   Accuracy   Balanced accuracy   AUROC   Uploads   MB per hospital",
+        "north alone   30.4 (27.2 to 33.9)   33.6 (27.9 to 39.3)   67.1 (64.1 to 69.9)   0   0.0",
+        "Merged, generation 0   39.0 (35.2 to 42.7)   41.7 (36.0 to 46.9)   70.0 (67.5 to 72.3)   1   14.2",
+        "Verdict on 'Merged, generation 0', in points of AUROC on all test images, with paired 95% intervals:",
+        "- At home, and at other hospitals: cannot be answered, as the test images name no hospital.",
+        "- Overall: it is better than the best single hospital (west alone): +0.8 (+0.3 to +2.8).",
+    )
+    assert outdated_lines("\n".join(expected), printed) == [], printed
+
+
+def test_data_check_prints_its_samples(clone, reader):
+    copy_manifest(clone / "demo-out/sites/north/manifest.csv", reader.folder)
+    shutil.copy(clone / "demo-out/classes.txt", reader.folder)
+    text = page("docs/data.md")
+    guide = section(text, "Checking the data") + section(text, "Compare the hospitals' data")
+    assert_samples_are_printed(guide, reader)
+
+
+def test_hospital_requests_a_certificate_and_delivers_its_vector(new_consortium, reader):
+    aggregator = new_consortium.aggregator(POLICY)
+    images = sorted((new_consortium.data / "north").glob("*/*.png"))
+    rows = [f"{path},{path.parent.name},p{number}" for number, path in enumerate(images)]
+    (reader.folder / "images.csv").write_text("\n".join(["file,label,patient", *rows]))
+    shutil.copytree(new_consortium.certificates, reader.folder / "team")
+
+    assert [*reader.follow(section(page(AGENT_PAGE, {"north": "central"}), "Certificate"))] == []
+    reader.type("datavector certs sign certs/central.csr --hospital central --ca-dir team")
+    reader.type("cp team/central.crt team/ca.crt certs")
+    start_agent(reader, "central", aggregator.address)
+
+    assert "delivered: central-" in (reader.folder / "agent.log").read_text()
+    assert re.search(r"sent +vector", reader.type("datavector agent ledger --config agent.toml"))
+    assert "withdrawn: central-" in reader.type("datavector withdraw --config agent.toml --yes")
+
+
+def test_standalone_aggregator_and_two_agents_reach_the_final_model(clone, reader):
+    demo = clone / "demo-out"
+    for image in demo.glob("images/train/*/hospital-5-*"):
+        folder = reader.folder / "reference" / image.parent.name
+        folder.mkdir(parents=True, exist_ok=True)
+        shutil.copy(image, folder)
+    port = free_port()
+    replacements = {"--name lesions": f"--name lesions {TINY} 56", ":8443": f":{port}"}
+    guide = section(page("docs/install-the-aggregator.md", replacements), "Standalone")
+    setup, waiting = guide.split("\n### Wait for the final model\n")
+
+    assert [*reader.follow(setup)] == []
+    for hospital in ("north", "south"):
+        reader.type(f"cd {hospital}")
+        copy_manifest(demo / "sites" / hospital / "manifest.csv", reader.folder)
+        start_agent(reader, hospital, f"localhost:{port}")
+        reader.type("cd ..")
+    assert_samples_are_printed(waiting, reader)
+
+    status = reader.type("datavector status --store store")
+    assert re.search(r"north, south \(generation 1\) │ final", status), status
+    assert "store is saved as of" in reader.type("datavector backup --store store --to backup")
+
+
+def test_hospital_evaluates_a_release_and_serves_its_personalised_model_until_a_revocation(clone, reader):
+    parts = " ".join(f"{clone}/demo-out/{name}" for name in ("base", "certs", "images"))
+    sites = " ".join(f"{clone}/demo-out/sites/{name}" for name in ("aggregator", "north", "south"))
+    address, server, metrics_port = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}", free_port()
+    for line in (
+        f"mkdir sites && cp -a {parts} . && cp -a {sites} sites && cp -a certs sites/north",
+        f"""sed -i.old 's/^aggregator = .*/aggregator = "{address}"/' sites/*/agent.toml""",
+        "cd sites/north",
+        "cp ../../images/test/melanoma/east-00033.jpg image.jpg",
+        f"datavector aggregator --config ../aggregator/aggregator.toml --set listen={address} > aggregator.log 2>&1 &",
+        'cat aggregator.log  # repeat until it says "listening on"',
+    ):
+        reader.type(line)
+    assert_samples_are_printed(section(page("docs/personalised-model.md"), "Evaluate a release"), reader)
+
+    reader.type("datavector agent --config agent.toml --set personalised_model=true > agent.log 2>&1 &")
+    replacements = {
+        "127.0.0.1:8000": server,
+        "> serve.log": f"--listen {server} --metrics-port {metrics_port} > serve.log",
+    }
+    assert_samples_are_printed(section(page(AGENT_PAGE, replacements), "Serve a personalised model"), reader)
+
+    predict = f"curl --silent --data-binary @image.jpg http://{server}/api/v1/predict"
+    reader.type(f"for _ in $(seq 20); do {predict}; done")  # the counts move in steps of 20
+    metrics = reader.type(f"curl --silent http://127.0.0.1:{metrics_port}/metrics")
+    assert re.search(r'serving_results_total\{model="demo",route="http",status="classified".+ 20\.0', metrics)
+    assert 'serving_decisions_total{class="melanoma",decision="positive",model="demo"' in metrics
+
+    reader.type("datavector withdraw --config ../south/agent.toml --yes")
+    log = reader.type('cat serve.log  # repeat until it says "is gone"')
+    assert "is gone from state/personalised, and is no longer served" in log
+    assert "was revoked, and demo has no other version" in reader.type(predict)

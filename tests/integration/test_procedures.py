@@ -31,31 +31,28 @@ def type_all(text: str, folder) -> str:
 
 
 def test_erasure_guide_revokes_the_model_and_replaces_the_own_one(consortium):
-    """The tiny consortium is laid out like the demo. Its lists of vectors and versions have one name each."""
-    demo = consortium.folder / "demo-out"
-    sites = demo / "sites"
-    (demo / "images").mkdir(parents=True)
-    for name in ("aggregator", "north"):
-        shutil.move(consortium.folder / name, sites / name)
-    base = shutil.copytree(consortium.base, demo / "base")
-    certificates = shutil.copytree(consortium.certificates, demo / "certs")
-    like_demo = replace(consortium, folder=sites, base=base, certificates=certificates)
-    aggregator = like_demo.aggregator(POLICY)  # which writes its settings
+    """The tiny consortium's lists of vectors and versions have one name each."""
+    north = consortium.folder / "north"
+    aggregator = consortium.aggregator(POLICY)
     revoked = aggregator.wait_for("Ready", *HOSPITALS).name
-    aggregator.process.terminate()
+    own_model = [north / "state/vector.safetensors", north / "state/training/tuned.safetensors"]
+    earlier_digests = set(map(sha256_file, own_model))
     images = sorted((consortium.data / "north").glob("*/*.png"))
     rows = [f"{path},north-train-{number},{path.parent.name}\n" for number, path in enumerate(images)]
-    (sites / "north/manifest.csv").write_text("".join(["file,patient,label\n", *rows]))
-    changes = {"data": {"path": "manifest.csv"}, "training": TRAINING | {"seed": 0}, "visits": NO_EVALUATION}
-    like_demo.config("north", aggregator.address, **changes)
-    guide = re.sub(r", (demo|north)-[0-9a-f]{10}", "", page("docs/erasure.md", {":8443": f":{free_port()}"}))
+    del rows[7]  # the patient who demands erasure
+    (north / "manifest.csv").write_text("".join(["file,patient,label\n", *rows]))
+    changes = {"data": {"path": "manifest.csv"}, "visits": NO_EVALUATION}
+    guide = re.sub(r", (demo|north)-[0-9a-f]{10}", "", page("docs/erasure.md"))
+    guide = re.sub(r"demo-(?=[0-9a-f]{10})", "trial-", guide)
+    reader = GuideReader(north)
 
-    assert_samples_are_printed(re.sub(r"demo-(?=[0-9a-f]{10})", "trial-", guide), consortium.folder)
+    consortium.config("north", aggregator.address, **changes)
+    assert_samples_are_printed(section(guide, "Exclude a patient") + section(guide, "Withdraw"), reader)
+    consortium.config("north", aggregator.address, **changes, training=TRAINING | {"seed": 1})
+    assert_samples_are_printed(section(guide, "Rejoin"), reader)
 
-    copy = demo / "erasure/sites"
-    for name in ("north/state/vector.safetensors", "north/state/training/tuned.safetensors"):
-        assert sha256_file(copy / name) != sha256_file(sites / name)
-    assert f"revoked={revoked}" in (copy / "north/aggregator.log").read_text()
+    assert earlier_digests.isdisjoint(map(sha256_file, own_model))
+    assert f"revoked={revoked}" in aggregator.process.output
 
 
 def test_ca_rotation_keeps_the_hospital_connected_and_its_check_refuses_an_old_certificate(consortium):
@@ -74,7 +71,8 @@ def test_ca_rotation_keeps_the_hospital_connected_and_its_check_refuses_an_old_c
     central = replace(consortium, certificates=team / "certs")
     aggregator = central.aggregator(POLICY, port=port)
     replace(consortium, certificates=north / "certs").config("north", aggregator.address)
-    _, create, trust, issue, sign, try_new_ca, check, remove = page("docs/rotate-the-ca.md").split("\n## ")
+    rotation = section(page("docs/certificates.md"), "Rotate the CA")
+    _, create, trust, issue, sign, try_new_ca, check, remove = rotation.split("\n### ")
 
     def follow(step: str, folder) -> str:
         printed = type_all(step, folder)
@@ -100,7 +98,7 @@ def test_ca_rotation_keeps_the_hospital_connected_and_its_check_refuses_an_old_c
     assert CertificateExpiry.read(team / "store").dates["north"] != new_expiry
 
     send("north.crt")
-    assert_samples_are_printed(try_new_ca, north)
+    assert_samples_are_printed(try_new_ca, GuideReader(north))
     assert f"north ({new_expiry:%Y-%m-%d %H:%M}Z)" in follow(check.replace("POLICY", "trial"), team)
     assert CertificateExpiry.read(team / "store").dates["north"] == new_expiry
     follow(remove, team)
@@ -113,7 +111,7 @@ def test_agent_restored_from_the_documented_archive_keeps_its_records(consortium
     entries = state.ledger.entries()
     owner = f"-o {os.getuid()} -g {os.getgid()}"
     replacements = {"sudo ": "", "/srv/datavector/state": str(state.root), "-o 10001 -g 10001": owner}
-    docker = section(page("docs/back-up-the-agent.md", replacements), "With Docker")
+    docker = section(page("docs/hospital.md", replacements), "With Docker")
     assert not state.releases.exists(), "the backup must succeed although a file is absent"
 
     assert "ledger.jsonl" in type_all(section(docker, "Back up"), consortium.folder)
@@ -128,5 +126,5 @@ def test_agent_restored_from_the_documented_archive_keeps_its_records(consortium
 
 
 def test_documented_archives_have_all_backup_files():
-    lists = re.findall(r"--ignore-failed-read \\\n(.+) >", page("docs/back-up-the-agent.md"))
+    lists = re.findall(r"--ignore-failed-read \\\n(.+) >", page("docs/hospital.md"))
     assert [tuple(names.split()) for names in lists] == [BACKUP_FILES] * 2

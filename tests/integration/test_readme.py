@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from agent.settings import AgentSettings, Data
+from agent.settings import AgentSettings, Data, Training
 from aggregator.embedded.policy_file import load_policies
 from aggregator.settings import AggregatorSettings
 from datavector.apps.pacs.settings import ArchiveSettings
@@ -31,6 +31,8 @@ def test_documented_policies_and_config_files_are_valid(page: Path, tmp_path: Pa
             assert "MergePolicy" not in kinds or load_policies(file)
         elif text.startswith(("[data]", "[data.")):  # a part of agent.toml
             assert Data(**{"path": "images"} | tomllib.loads(text)["data"])
+        elif text.startswith("[training]"):
+            assert Training(**tomllib.loads(text)["training"])
         elif text.startswith("labels"):  # about.toml
             assert read_about(file).stated()
         elif language == "toml":

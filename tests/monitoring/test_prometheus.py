@@ -26,7 +26,7 @@ from tests.integration.conftest import POLICY
 from tests.integration.processes import ROOT, Consortium, policy_file, serving, until
 from tests.monitoring.conftest import RULES
 
-PAGE = ROOT / "docs" / "monitoring.md"
+EXAMPLE = ROOT / "examples" / "prometheus.yaml"
 
 
 def test_prometheus_scrapes_aggregator_and_agent_and_evaluates_every_alert(
@@ -171,9 +171,8 @@ def prometheus(
 
 
 def scrape_config(targets: list[dict[str, Any]]) -> dict[str, Any]:
-    """The page's configuration, but with targets labelled as Kubernetes' discovery does it: Debian's build has none."""
-    (documented,) = re.findall(r"^```yaml\n(.*?)^```", PAGE.read_text(), re.DOTALL | re.MULTILINE)
-    configuration: dict[str, Any] = yaml.safe_load(documented)
+    """The example's configuration, but with targets labelled as by Kubernetes' discovery: Debian's build has none."""
+    configuration: dict[str, Any] = yaml.safe_load(EXAMPLE.read_text())
     (job,) = configuration["scrape_configs"]
     assert job.pop("kubernetes_sd_configs") == [{"role": "pod"}]
     job["static_configs"] = targets

@@ -35,6 +35,7 @@ FROZEN_TEXTS = {
     "agent/transport/upload.py": ("already uploaded", "delivered"),
     "aggregator": (
         "another operator, ..., manages the namespace",
+        "ended with a served model",
         "is as it was at",
         "listening on",
         "not served",

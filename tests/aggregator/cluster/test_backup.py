@@ -1,4 +1,4 @@
-"""Manual backup and restore of an aggregator, with the commands exactly as docs/manual-backup.md shows them."""
+"""Manual backup and restore of an aggregator, with the commands of docs/backup-and-restore.md#manual-copies."""
 
 from __future__ import annotations
 
@@ -53,29 +53,25 @@ class ClusterAggregator:
         self.address = self.receiver.wait_for("listening on ").split()[0].replace("127.0.0.1", "localhost")
 
     def run_documented_steps(self, operation: str, files: Path) -> None:
-        """Run the documented commands for `save` or `restore` locally instead of in Pods."""
-        kubectl = f"{self.space.cluster.program} --kubeconfig={self.space.cluster.kubeconfig}"
+        """Run the documented command for `save` or `restore` locally instead of in a Pod.
+
+        The command that starts the three minutes' wait is left out; `embedded/test_restore.py` runs it.
+        """
         replacements = {
-            "kubectl -n datavector exec deployment/aggregator-receiver -- ": "",
-            "kubectl -n datavector exec -i deployment/aggregator-receiver -- ": "",
+            "kubectl -n datavector exec deployment/aggregator-receiver -- tar -cf": "tar -cf",
+            "kubectl -n datavector exec -i store -- ": "",
             "-C /store ": f"-C {self.store.root} ",
-            "kubectl -n datavector ": f"{kubectl} --namespace={self.space.name} ",
         }
         terminal = Terminal(files, {"PATH": "/usr/bin:/bin", "HOME": str(files)}, files / "transcript")
-        for _, line in steps(section(page("docs/manual-backup.md"), "Manual backup and restore")):
-            if (" tar -cf " in line) is (operation != "save"):
-                continue
-            if "scale deployment/aggregator-operator --replicas=0" in line:
-                self.operator.kill()
-            elif "scale deployment/aggregator-operator --replicas=1" in line:
-                self.operator.start()
-            elif "rollout restart deployment/aggregator-receiver" in line:
-                self.receiver.terminate()
-                self.start_receiver()
-            else:
-                for documented, local in replacements.items():
-                    line = line.replace(documented, local)
-                self.space.until(lambda line=line: try_command(terminal, line))
+        (_, save), (_, restore) = steps(section(page("docs/backup-and-restore.md", replacements), "Manual copies"))
+        if operation == "save":
+            self.space.until(lambda: try_command(terminal, save))
+            return
+        self.operator.kill()
+        self.receiver.terminate()
+        terminal.type(restore)
+        self.start_receiver()
+        self.operator.start()
 
     def close(self) -> None:
         self.operator.close()

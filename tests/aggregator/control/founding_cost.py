@@ -1,6 +1,7 @@
 """What the first model costs if its founders start over a week: the real planner, on a virtual clock.
 
-`python -m tests.aggregator.control.founding_cost 4 8 20` prints the table of docs/benchmarks.md.
+`python -m tests.aggregator.control.founding_cost 4 8 20` prints the table of
+bench/README.md#founders-that-start-over-a-week.
 """
 
 from __future__ import annotations

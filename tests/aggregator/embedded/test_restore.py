@@ -226,7 +226,7 @@ def test_documented_rollback_keeps_withdrawal(store, small_base, tmp_path, recon
 
 
 def test_documented_manual_restore_pauses_serving(store, small_base, tmp_path):
-    run_documented_block("manual-backup.md", "touch store/restored", tmp_path)
+    run_documented_block("backup-and-restore.md", "touch store/restored", tmp_path)
     assert not is_served(store)
     start(store, small_base)
     assert not is_served(store)

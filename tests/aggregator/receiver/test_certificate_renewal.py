@@ -128,7 +128,7 @@ def test_hospitals_of_both_cas_are_accepted_during_ca_rotation(receiver, mount, 
 
 
 def test_ca_is_rotated_in_its_own_folder(receiver, mount, old_ca, new_ca, ca_bundle):
-    """The hospital connects after each step of docs/rotate-the-ca.md that concerns TLS."""
+    """The hospital connects after each step of docs/certificates.md#rotate-the-ca that concerns TLS."""
     for step in (
         lambda: shutil.copy(ca_bundle / "ca.crt", old_ca),
         lambda: shutil.copy(new_ca / "ca.key", old_ca),
