@@ -28,7 +28,7 @@ def run_baselines(
     folder: Path,
     device: torch.device,
 ) -> dict[str, FloatArray]:
-    """Compute the logits of the local model and of the base model, by model name.
+    """Compute the logits of the own model and of the base model, by model name.
 
     Args:
         vector: file of the hospital's weight delta from the base model; None if it has not trained.

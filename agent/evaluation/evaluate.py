@@ -1,6 +1,6 @@
 """`datavector evaluate`: evaluates a release on the hospital's images, without contacting the aggregator.
 
-The release is compared with the base model and with the local model.
+The release is compared with the base model and with the own model.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def evaluate(
     ca: Trust | None,
     predictions: bool = True,
 ) -> Comparison:
-    """Evaluate a release, compare it with the local model if there is one, print the results and write the HTML page.
+    """Evaluate a release, compare it with the own model if there is one, print the results and write the HTML page.
 
     Args:
         settings: provide the data, and the state folder with the hospital's vector and base model, if any.
@@ -163,7 +163,7 @@ def _write_predictions(comparison: Comparison, hospital: str, path: Path) -> Non
 def _add_baselines(
     comparison: Comparison, base: BaseModelFolder, state: StateFolder, device: torch.device, scratch: Path
 ) -> Comparison:
-    """Add the logits of the base model and, if the hospital has fine-tuned it, of the local model."""
+    """Add the logits of the base model and, if the hospital has fine-tuned it, of the own model."""
     vector = None
     training_counts = []
     # The announcement is the metadata that was uploaded with the vector, including its class counts.

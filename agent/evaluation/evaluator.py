@@ -97,7 +97,7 @@ class ReleaseEvaluator:
         announced: the number of training images per class, as uploaded with the vector; 0 for a suppressed class.
         load_images: returns the decoded images of a split.
         held_out: name of the split to evaluate on: "test", or "val" if there is no test split.
-        page: path of the local HTML report, which compares the release with the local model.
+        page: path of the local HTML report, which compares the release with the own model.
         records: all images of the hospital, with their splits.
         has_complete_history: False if held-out patients may have been trained on before the agent began to record its
             training patients.

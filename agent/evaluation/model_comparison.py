@@ -1,6 +1,6 @@
-"""Comparison of a release with the local model and the base model, on the hospital's patients. Nothing is uploaded.
+"""Comparison of a release with the own model and the base model, on the hospital's patients. Nothing is uploaded.
 
-The local model is the hospital's own fine-tuned copy of the base model.
+The own model is the hospital's own fine-tuned copy of the base model.
 
 `datavector evaluate` writes the HTML page, and so does the agent whenever it has evaluated a release. The template is
 `comparison.html`.
@@ -108,7 +108,7 @@ class ErrorExample(NamedTuple):
 class Comparison:
     """The predictions of several models on the same images, or cases if the labels are case-level.
 
-    The local model has outputs for all classes, including those that the hospital never trained. These are masked,
+    The own model has outputs for all classes, including those that the hospital never trained. These are masked,
     and the two models are compared on the patients of the remaining classes.
 
     Attributes:
@@ -117,7 +117,7 @@ class Comparison:
         logits: by model name, the release first; shape (images, classes).
         prevalence: class counts of all the hospital's patients, including the evaluated ones.
         note: a warning about why the results may be optimistic.
-        training_counts: the local model's training images per class, as reported to the aggregator: 0 for a class
+        training_counts: the own model's training images per class, as reported to the aggregator: 0 for a class
             with too few patients to disclose. Empty, or all 0, if unknown.
         points: the release's operating points (decision thresholds) by class; None if they are not known yet.
         is_ood: per image, whether the release abstains; None if it has no out-of-distribution detector. A patient
@@ -189,7 +189,7 @@ class Comparison:
 
     @property
     def compared_models(self) -> list[str]:
-        """The names of the release and, if they exist, of its local head and the local model."""
+        """The names of the release and, if they exist, of its local head and the own model."""
         return [name for name in (RELEASE, LOCAL_HEAD, OWN_MODEL) if name in self.logits]
 
     @property
@@ -364,7 +364,7 @@ class Comparison:
     def scores(self) -> list[tuple[str, Mapping[str, Any]]]:
         """Return each model's title and metrics (balanced accuracy, AUROC), with the keys of `release.json`.
 
-        If the local model lacks classes, it is scored on its own classes, preceded by the release on the same ones.
+        If the own model lacks classes, it is scored on its own classes, preceded by the release on the same ones.
         """
         rows = []
         for name in self.logits:
@@ -387,7 +387,7 @@ class Comparison:
         return f"Here {finding}. Check that no labels are swapped; if they are right, do not use the model here."
 
     def untrained_classes(self) -> list[str]:
-        """List the classes or findings that the local model was not trained on."""
+        """List the classes or findings that the own model was not trained on."""
         is_trained = self._held_out.own_classes[self.classes.output_slice]
         return [label for label, trained in zip(self.classes.output_names, is_trained, strict=True) if not trained]
 
@@ -403,12 +403,12 @@ class Comparison:
         return rows
 
     def gain(self) -> Gain | None:
-        """Compute the release's gain in balanced accuracy over the local model, on the local model's classes.
+        """Compute the release's gain in balanced accuracy over the own model, on the own model's classes.
 
         No command serves a release that is restricted like this, so it is only a stored figure, and no verdict.
 
         Returns:
-            The paired difference and the half-width of its 95% confidence interval; None without a local model.
+            The paired difference and the half-width of its 95% confidence interval; None without an own model.
         """
         if OWN_MODEL not in self.logits:
             return None
@@ -574,14 +574,14 @@ class Comparison:
             yield self.classes[index], patients.labels[is_labelled] == index, probabilities[is_labelled, index]
 
     def model_logits(self, name: str) -> FloatArray:
-        """Return a model's logits, for the local model with its untrained classes masked."""
+        """Return a model's logits, for the own model with its untrained classes masked."""
         return self._mask_untrained(self.logits[name]) if name == OWN_MODEL else self.logits[name]
 
     def _mask_untrained(self, logits: FloatArray) -> FloatArray:
         return np.where(self._held_out.own_classes, logits, MASKED_LOGIT)
 
     def _restrict_to_trained(self) -> Comparison:
-        """Restrict the labels, and the predictions of release and local model, to the local model's classes."""
+        """Restrict the labels, and the predictions of release and own model, to the own model's classes."""
         labels = torch.from_numpy(keep_classes(self._labels, self._held_out.own_classes))
         logits = {name: self._mask_untrained(self.logits[name]) for name in (RELEASE, OWN_MODEL)}
         return replace(self, images=replace(self.images, labels=labels), logits=logits)

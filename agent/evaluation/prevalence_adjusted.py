@@ -1,4 +1,4 @@
-"""Prevalence-adjusted accuracy on the hospital's patients, and paired comparisons of the release with the local model.
+"""Prevalence-adjusted accuracy on the hospital's patients, and paired comparisons of the release with the own model.
 
 The models assume a uniform class prior. Adding half the log of the hospital's class counts to their logits adjusts them
 to the hospital; `Prevalence.weights` explains why only half.
@@ -24,7 +24,7 @@ LOCAL_HEAD = "the release with your local head"
 BASE = "the base model"
 
 Gain = tuple[float, float]
-"""The release's advantage over the local model, and the half-width of its 95% confidence interval."""
+"""The release's advantage over the own model, and the half-width of its 95% confidence interval."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -36,7 +36,7 @@ class AdjustedAccuracy:
 
     Attributes:
         labels: the class of each sample.
-        is_compared: per sample, False for findings that the local model was not trained on.
+        is_compared: per sample, False for findings that the own model was not trained on.
         is_correct: by model name, shape (2, samples): row 0 is unadjusted, row 1 prevalence-adjusted.
     """
 
@@ -63,7 +63,7 @@ class AdjustedAccuracy:
             patient_ids: per image.
             logits: by model name.
             prevalence: class counts of all the hospital's patients, including the evaluated ones.
-            is_trained: per class, whether the local model was trained on it.
+            is_trained: per class, whether the own model was trained on it.
             odds_factors: those of the evaluated model, which the adjustment divides out.
         """
         patients = PatientIndex.from_labels(labels, patient_ids)

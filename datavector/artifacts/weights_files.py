@@ -29,7 +29,7 @@ def replace_tensors(weights: Path, base: BaseModelFolder, tensors: Mapping[str, 
 
 
 def read_local_weights(base: BaseModelFolder, vector: Path) -> Iterator[tuple[str, FloatArray]]:
-    """Yield the trainable tensors of a hospital's local model: the weights that it started from plus its vector.
+    """Yield the trainable tensors of a hospital's own model: the weights that it started from plus its vector.
 
     The layers that were kept out of the vector are put back.
     """

@@ -1,4 +1,4 @@
-"""BatchNorm statistics of a merged model, pooled from those of the hospitals' local models.
+"""BatchNorm statistics of a merged model, pooled from those of the hospitals' own models.
 
 A vector includes the change of the running statistics. Recomputing them on the merged model's activations (REPAIR,
 arXiv 2211.08403) would need another round trip to every hospital, and gains nothing once the shared base model has been
@@ -45,7 +45,7 @@ def pool_batchnorm_statistics(base: BaseModelFolder, vectors: Sequence[Path]) ->
         deltas = [stack.enter_context(open_vector(path, base)) for path in vectors]
 
         def read_local_values(name: str) -> DoubleArray:
-            """Read one statistic of every hospital's local model: `(num_vectors, num_channels)`."""
+            """Read one statistic of every hospital's own model: `(num_vectors, num_channels)`."""
             return start.read(name).astype(np.float64) + np.stack([delta.read(name) for delta in deltas])
 
         for layer in base.batchnorm_layers:

@@ -33,7 +33,7 @@ def compare_models(
     vectors: Mapping[str, Path],
     merged_models: Mapping[str, Path],
 ) -> SimulationResult:
-    """Evaluate the base model, each hospital's local model, the merged models and zero vectors on the test set.
+    """Evaluate the base model, each hospital's own model, the merged models and zero vectors on the test set.
 
     Args:
         images: the zero vectors are those of its hospitals.
