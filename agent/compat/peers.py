@@ -1,11 +1,13 @@
 """What older aggregators do not say or cannot do, and what older agents have sent or cannot read."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from google.protobuf.json_format import MessageToDict
 
-from agent.transport.connection import Connection
 from agent.transport.disclosure_ledger import Ledger
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
@@ -13,6 +15,9 @@ from datavector.artifacts.vector import vector_sha256
 from datavector.errors import NotFound, OtherVersion
 from datavector.wire.names import POLL, PollRequest, PollResponse
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
+
+if TYPE_CHECKING:  # `check` and `evaluate` need no gRPC
+    from agent.transport.connection import Connection
 
 
 def names_last_vector(policy: PolicyInfo) -> bool:
