@@ -13,8 +13,8 @@ from pathlib import Path
 from bench.accuracy import ALONE, Column, score
 from bench.common.cli import create_parser
 from datavector.apps.simulation.experiment import POOLED_TRAINING, merged_name
-from datavector.apps.simulation.report.bootstrap import AUROC_WITHIN
 from datavector.apps.simulation.report.results import format_difference
+from datavector.evaluation.bootstrap import AUROC_WITHIN
 
 RECIPE = "126px-12-epochs-200-steps"
 MERGED = merged_name(1)

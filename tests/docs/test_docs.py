@@ -282,11 +282,9 @@ def condition_names(module_name: str) -> Iterator[str]:
     for node in ast.walk(ast.parse(Path(module.__file__).read_text())):
         match node:
             case ast.Tuple(elts=[ast.Constant("True" | "False"), reason, _]):
-                expressions.append(reason)
+                expressions += [reason.body, reason.orelse] if isinstance(reason, ast.IfExp) else [reason]
             case ast.Call(func=ast.Name("ready_conditions" | "not_ready_conditions"), args=[reason, *_]):
                 expressions.append(reason)
-            case ast.Assign(targets=[ast.Name("unavailable_reason")], value=reason):
-                expressions += [reason.body, reason.orelse] if isinstance(reason, ast.IfExp) else [reason]
             case ast.Dict(keys=condition_types):
                 expressions += condition_types
     for expression in expressions:

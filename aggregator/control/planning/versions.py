@@ -186,7 +186,7 @@ def _start_merge_when_due(state: PolicyState, now: datetime) -> list[Action]:
     if has_healthy_build or would_be_interim:
         return []
 
-    # 4. No upload has arrived for quietPeriodSeconds, or maxWaitSeconds have passed.
+    # 4. No upload has arrived for quietPeriodSeconds, or maxWaitSeconds have passed. `merge_due_at` has the exceptions.
     due_at = merge_due_at(state, now)
     if due_at is not None and now < due_at:
         return [WakeAt(due_at)]

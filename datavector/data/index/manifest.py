@@ -594,8 +594,8 @@ def _match_columns(
     if unknown_keys := sorted(
         name for name in options.columns if not any(name in names for names in COLUMN_ALIASES.values())
     ):
-        columns = ", ".join("patient" if name == "group" else name for name in COLUMN_ALIASES)
-        raise UsageError(f"data.columns has no {unknown_keys[0]!r}", remedy=f"map one of {columns}")
+        choices = ", ".join("patient" if name == "group" else name for name in COLUMN_ALIASES)
+        raise UsageError(f"data.columns has no {unknown_keys[0]!r}", remedy=f"map one of {choices}")
     header_names = {normalize_name(name): name for name in reversed(header)}
     # A column that the user has mapped is not used for anything else.
     configured = {normalize_name(name) for name in options.columns.values()}

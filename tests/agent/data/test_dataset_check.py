@@ -262,7 +262,7 @@ def test_multilabel_base_model_implies_multilabel_manifest(tmp_path, capsys):
     with template.open() as file:
         tensors = {spec.name: file.read(spec.name) for spec in template.layout.tensors}
     metadata = {name: getattr(template, name) for name in ("name", "architecture", "input", "head_seed", "pretrained")}
-    base = save_base(tmp_path / "several", classes=classes, tensors=tensors, **metadata)
+    base = save_base(tmp_path / "several", classes=classes, tensors=tensors, recipe=template.recipe, **metadata)
     result = run_check(Data(path=path), TrainSettings(device="cpu", batch_size=4), base=base.path)
     assert result.verdict == "passed with warnings"
     output = capsys.readouterr().out
