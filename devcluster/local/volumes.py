@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import shutil
 import threading
 from pathlib import Path
 from typing import Any
 
 import urllib3
-from kubernetes import client, config, watch
+from kubernetes import client, config
 
-POLL_SECONDS = 0.1
+logger = logging.getLogger(__name__)
+
+POLL_SECONDS = 0.5
+TIMEOUT_SECONDS = 20
 PROVISIONER = "tests.datavector.dev/folder"
 STORAGE_CLASS: dict[str, Any] = {
     "apiVersion": "storage.k8s.io/v1",
@@ -34,22 +38,26 @@ class Volumes:
         self._api = client.CoreV1Api(config.new_client_from_config(str(kubeconfig)))
         self._folder = folder
         self._closing = threading.Event()
-        threading.Thread(target=self._watch, name="volumes", daemon=True).start()
+        threading.Thread(target=self._poll, name="volumes", daemon=True).start()
 
     def close(self) -> None:
         self._closing.set()
 
-    def _watch(self) -> None:
+    def _poll(self) -> None:
+        """List the claims again and again. A watch that has stalled would leave them Pending without a word."""
+        bound = set[str]()
         while not self._closing.wait(POLL_SECONDS):
             try:
-                for event in watch.Watch().stream(self._api.list_persistent_volume_claim_for_all_namespaces):
-                    claim = event["object"]
-                    if event["type"] == "DELETED" and claim.spec.volume_name:
-                        self._release(claim.spec.volume_name)
-                    elif claim.status.phase == "Pending" and claim.spec.storage_class_name == "standard":
+                claims = self._api.list_persistent_volume_claim_for_all_namespaces(_request_timeout=TIMEOUT_SECONDS)
+                for claim in claims.items:
+                    if claim.status.phase == "Pending" and claim.spec.storage_class_name == "standard":
                         self._provision(claim)
-            except (client.ApiException, urllib3.exceptions.HTTPError, OSError):
-                continue  # the watch restarts; existing volumes are left unchanged
+                still_bound = {claim.spec.volume_name for claim in claims.items if claim.spec.volume_name}
+                for name in bound - still_bound:
+                    self._release(name)
+                bound = still_bound
+            except (client.ApiException, urllib3.exceptions.HTTPError, OSError) as error:
+                logger.warning("provisioning volumes has failed, and is tried again: %s", error)
 
     def _provision(self, claim: Any) -> None:
         name = f"pvc-{claim.metadata.uid}"
@@ -71,7 +79,7 @@ class Volumes:
         )
         body = client.V1PersistentVolume(metadata=client.V1ObjectMeta(name=name), spec=spec)
         try:
-            self._api.create_persistent_volume(body)
+            self._api.create_persistent_volume(body, _request_timeout=TIMEOUT_SECONDS)
         except client.ApiException as error:
             if error.status != 409:  # the volume already exists
                 raise
@@ -79,5 +87,5 @@ class Volumes:
     def _release(self, name: str) -> None:
         if (self._folder / name).is_dir():
             with contextlib.suppress(client.ApiException):  # it is gone already
-                self._api.delete_persistent_volume(name)
+                self._api.delete_persistent_volume(name, _request_timeout=TIMEOUT_SECONDS)
             shutil.rmtree(self._folder / name, ignore_errors=True)
