@@ -17,6 +17,7 @@ from aggregator.cluster.metrics import OperatorMetrics
 from aggregator.receiver.metrics import Metrics
 from datavector.apps.serving.metrics import METRICS as SERVING
 from tests.charts.rendering import AGENT, NAMESPACE, find, render
+from tests.docs.test_docs import anchors
 from tests.monitoring.conftest import RULES
 
 ROOT = RULES.parent.parent.parent
@@ -78,7 +79,7 @@ def test_every_alert_has_severity_description_and_valid_runbook_link(alert: dict
     assert alert["labels"]["severity"] in ("critical", "warning")
     assert set(alert["annotations"]) == {"summary", "description", "runbook"}
     page, _, section = alert["annotations"]["runbook"].partition("#")
-    assert section in sections(ROOT / page)
+    assert section in anchors(ROOT / page)
 
 
 @pytest.mark.parametrize("alert", ALERTS, ids=NAMES)
@@ -107,12 +108,6 @@ def exported(*registries: CollectorRegistry) -> set[str]:
         for registry in registries
         for family in registry.collect()
     }
-
-
-def sections(page: Path) -> set[str]:
-    """The anchors of a page's headings."""
-    headings = re.findall(r"^#+ (.+)$", page.read_text(), re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 def run(*command: str | Path) -> None:
