@@ -48,11 +48,12 @@ class Volumes:
         bound = set[str]()
         while not self._closing.wait(POLL_SECONDS):
             try:
-                claims = self._api.list_persistent_volume_claim_for_all_namespaces(_request_timeout=TIMEOUT_SECONDS)
-                for claim in claims.items:
+                listing = self._api.list_persistent_volume_claim_for_all_namespaces(_request_timeout=TIMEOUT_SECONDS)
+                claims: list[Any] = listing.items
+                for claim in claims:
                     if claim.status.phase == "Pending" and claim.spec.storage_class_name == "standard":
                         self._provision(claim)
-                still_bound = {claim.spec.volume_name for claim in claims.items if claim.spec.volume_name}
+                still_bound = {claim.spec.volume_name for claim in claims if claim.spec.volume_name}
                 for name in bound - still_bound:
                     self._release(name)
                 bound = still_bound
