@@ -141,7 +141,9 @@ class Witness:
         # An edit can end a training whose new images must wait by now. They leave the roster, so their work goes too.
         has_other_seed = review.roster.settings not in ("", guard.vector_settings_digest(consent_guard._settings))
         is_edit = bool(review.relabelled) or has_other_seed
-        postpones_images = is_edit and listed.records == review.history.last_samples(review.current)
+        # So can a kill before the training has begun.
+        is_drawn_again = not has_training and len(listed) < len(review.current)
+        postpones_images = (is_edit or is_drawn_again) and listed.records == review.history.last_samples(review.current)
         self._changes_at_check -= postpones_images
         draw_up(consent_guard, review, listed, assigned)
         self._changes_at_check += postpones_images
