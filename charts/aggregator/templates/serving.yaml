@@ -125,7 +125,7 @@ spec:
                 - {{ lower $scheme }}://127.0.0.1:8000
             {{- end }}
             periodSeconds: 5
-            timeoutSeconds: 5
+            timeoutSeconds: 30  # a busy node slows all its servers at once, and must not take them out of the Service
           lifecycle:
             preStop: {sleep: {seconds: 5}}  # until every node has removed this Pod from the Service's endpoints
           resources:
