@@ -63,7 +63,7 @@ class JudgedRows(NamedTuple):
         patient_rows: those that list no image, and only hold a patient's consent, as in an export of REDCap.
         objections: the numbers of the refusals that exclude a patient.
         broken_rules: by the number of each refusal, a rule that it fails.
-        heirs: by the number of each objection that lists no image, how many rows would have inherited its yes.
+        heirs: by the number of each patient's first objection without an image, how many rows would inherit a yes.
     """
 
     all: NumberedRows
@@ -140,8 +140,10 @@ def judge_rows(
     refused = [(number, row) for number, row in rows if number in broken_rules]
     consents = [(number, row) for number, row in patient_rows.items() if number not in broken_rules]
     unanswered = Counter(cell_text(row, columns["group"]) for number, row in refused if number not in objections)
-    objectors = {number: cell_text(patient_rows[number], columns["group"]) for number in objections & {*patient_rows}}
-    heirs = {number: unanswered[patient] for number, patient in objectors.items()}
+    first_objections = dict[str, int]()
+    for number in sorted(objections & {*patient_rows}):
+        first_objections.setdefault(cell_text(patient_rows[number], columns["group"]), number)
+    heirs = {number: unanswered[patient] for patient, number in first_objections.items()}
     return JudgedRows(rows, accepted, refused, consents, objections, broken_rules, heirs)
 
 

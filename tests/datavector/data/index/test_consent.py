@@ -234,12 +234,13 @@ def test_objection_excludes_the_images_without_an_id_in_the_patients_case(read):
     assert kept(read(*rows, header=f"{HEADER},study", others="{0}.png,y,{0},yes,{0}", classes=CASES)) == ""
 
 
-def test_rows_that_would_inherit_a_yes_count_towards_the_fifth(read):
+@pytest.mark.parametrize("refusals", [1, 3])
+def test_rows_that_would_inherit_a_yes_count_towards_the_fifth(read, refusals):
     with pytest.raises(DataError, match=r"row 2: .* 5 images .*over a fifth"):
-        read(",,unknown,no", *(f"{file},x,unknown," for file in FILES))
+        read(*[",,unknown,no"] * refusals, *(f"{file},x,unknown," for file in FILES))
 
 
 def test_refusal_without_a_file_that_matches_nobody_is_named(read):
-    dataset = read(",,Q1,no", ",,P2,no", ",,P3,no", "a.png,x,P1,yes", "b.png,x,P2,yes", "c.png,x,P3,")
+    dataset = read(",,Q1,no", ",,P2,no", ",,P2,no", ",,P3,no", "a.png,x,P1,yes", "b.png,x,P2,yes", "c.png,x,P3,")
     assert kept(dataset) == "a"
     assert any("excludes no further image: row 2." in note for note in dataset.notes)
