@@ -57,7 +57,7 @@ from datavector.wire.v1.exchange_pb2 import VectorInfo
 
 CHOSEN_ON_TEST_SPLIT = (
     "This model's thresholds were chosen on its hospital's test split, and look too good on those patients. "
-    "The report.html in its folder has cross-validated figures."
+    "The report.html in its folder has cross-validated decisions."
 )
 
 
