@@ -91,7 +91,7 @@ class Comparison:
         errors = {}
         for name, test in self.tests.items():
             overview = Overview.of(test, predictions_of(test, CrossValidation.run(test)))
-            control = overview.test.row("", CrossValidation.run(_without_factors(test)).logits)
+            control = overview.test.row("", Choice.fit(_without_factors(test)).logits(test))
             errors[name] = [overview.test.predictions, *(row.errors for row in (*overview.rows, control))]
         errors["All"] = np.sum([*errors.values()], axis=0).tolist()
         rows = {name: [*map(str, row)] for name, row in errors.items()}
@@ -146,8 +146,11 @@ class Comparison:
     def print_changed_decisions(self) -> None:
         """Count the decisions at home that the odds factors change. No image counts as refused."""
         changes = defaultdict[str, Counter[bool]](Counter)
-        for _, fitted_on, fold in self._folds():
-            choices = map(Choice.fit, (_without_factors(fitted_on), fitted_on))
+        for name, fitted_on, fold in self._folds():
+            choices = (
+                Choice.fit(_without_factors(self.tests[name])).with_thresholds_from(_without_factors(fitted_on)),
+                Choice.fit(self.tests[name]).with_thresholds_from(fitted_on),
+            )
             without, with_factors = (find_transitions(_without_factors(fold), choice) for choice in choices)
             for (label, old), (_, new) in zip(without, with_factors, strict=True):
                 kind = "Trained" if fold.is_trained[fold.classes.index(label)] else "Untrained"
