@@ -119,3 +119,6 @@ def test_data_set_with_the_same_test_images_is_subtracted(tmp_path, monkeypatch,
     monkeypatch.setattr(sys, "argv", ["bench", *map(str, arguments)])
     accuracy.main()
     assert "+50.0" in capsys.readouterr().out.partition("Minus guessing")[2]
+    (tmp_path / "guessing/manifest.csv").write_text("\n".join(["file,label,split,hospital", *reversed(rows)]))
+    with pytest.raises(SystemExit, match="different test images"):
+        accuracy.main()
