@@ -96,6 +96,11 @@ def test_upgrade_erases_nobody_by_mistake(recorded: Deployment, tmp_path_factory
     preflight = ("agent", "--preflight")
     run(ROOT, "filter.modality=XC", "consent.modality=XC", command=preflight).succeed()
     assert "excludes 0 images, and admits 1" in run(ROOT, "select.modality=XC", command=preflight).succeed()
+    new = shutil.copy(next(recorded.folder.glob("data/south/nevus/*.png")), folder / "nevus/new.png")
+    override = rows.pop()
+    rows += [f"{new},nevus,new,{modality},yes" for modality in ("XC", "US")]  # an image that was never used
+    assert "overrides row" in run(ROOT, "filter.modality=XC", command=preflight).succeed()
+    rows[-2:] = [override]
     shutil.copytree(state.root, recorded.folder / "stopped")
     output = run(ROOT, "select.modality=XC").succeed()
     assert "erased from the state folder: 1 image" in output
