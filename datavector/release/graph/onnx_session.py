@@ -55,6 +55,7 @@ class Runtime:
     """Runs a model on the GPU if there is one, and switches to the CPU for good if the GPU fails. Threads may share it.
 
     No result of a GPU is used before it has matched the release's probes, or else the CPU on a first batch.
+    Later, one that is not finite is compared with the CPU's: NaN reaches no threshold, and would count as negative.
 
     Args:
         read_probes: called only if there is a GPU to test. It may raise any error if the probes are unusable.
@@ -123,7 +124,8 @@ class Runtime:
         is_on_cpu = session is self._cpu_session
         try:
             outputs = list(session.run(None, inputs))
-            return outputs if is_on_cpu or self._is_gpu_proven else self._compare_with_cpu(inputs, outputs)
+            is_trusted = is_on_cpu or (self._is_gpu_proven and _are_finite(outputs))
+            return outputs if is_trusted else self._compare_with_cpu(inputs, outputs)
         except Exception as error:
             if is_on_cpu:
                 raise
@@ -167,7 +169,7 @@ class Runtime:
         with self._lock:
             outputs = self._run_on_cpu(inputs)
             # A client's NaN must neither prove the GPU nor fail it. Another thread may have failed it meanwhile.
-            is_comparable = all(output.size and np.isfinite(output).all() for output in outputs)
+            is_comparable = all(output.size for output in outputs) and _are_finite(outputs)
             if is_comparable and not self.gpu_failure:
                 require_parity(compare_outputs(outputs, gpu_outputs))
                 self._is_gpu_proven = True
@@ -218,6 +220,10 @@ def open_model(model: Path | bytes, *, optimised: bool = True) -> onnxruntime.In
 def onnx_logits(session: onnxruntime.InferenceSession, batches: Sequence[ImageArray]) -> list[Logits]:
     """The logits of ONNX Runtime: one array of shape (images, classes) for each batch of images of one shape."""
     return [session.run(["logits"], {"images": images})[0] for images in batches]
+
+
+def _are_finite(outputs: Sequence[Any]) -> bool:
+    return all(np.isfinite(output).all() for output in outputs)
 
 
 def _check_probes(session: onnxruntime.InferenceSession, probes: Probes) -> None:

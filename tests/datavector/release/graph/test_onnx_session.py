@@ -170,25 +170,27 @@ def test_predict_always_logs_the_provider(gpu: Gpu, tiny_release: Path, image: P
     assert run_predict(tiny_release, image)[1].endswith(provider)
 
 
-async def test_serve_falls_back_to_cpu_if_gpu_fails_between_requests(gpu: Gpu, tiny_release: Path, image: Path, caplog):
+@pytest.mark.parametrize("stage", ["inference", "NaN"])
+async def test_serve_falls_back_to_cpu_if_gpu_fails_between_requests(gpu, tiny_release, image: Path, caplog, stage):
     caplog.set_level("INFO", "datavector")
     models, content = ModelPool(), image.read_bytes()  # noqa: ASYNC240
     await ReleaseWatcher(tiny_release, None).poll(models)
     expected = await models.classify(content)
-    gpu.fails_at = "inference"
+    gpu.fails_at = stage
     assert [await models.classify(content), await models.classify(content)] == [expected, expected]
     log = caplog.text
     assert (log.count(CUDA), log.count(CPU)) == (1, 1)
 
 
-async def test_server_whose_required_gpu_fails_asks_for_a_restart(gpu: Gpu, tiny_release: Path, monkeypatch):
+@pytest.mark.parametrize("stage", ["inference", "NaN"])
+async def test_server_whose_required_gpu_fails_asks_for_a_restart(gpu: Gpu, tiny_release: Path, monkeypatch, stage):
     monkeypatch.setenv("DATAVECTOR_REQUIRE_GPU", "1")
     models = ModelPool()
     await ReleaseWatcher(tiny_release, None).poll(models)
     with pytest.raises(UsageError):
         await models.find().infer(np.zeros((1, 9, 9, 7), np.uint8))
     assert (models.live, models.ready) == (True, True), "a client cannot cause a restart"
-    gpu.fails_at = "inference"
+    gpu.fails_at = stage
     for _ in range(2):
         with pytest.raises(NotReady, match="GPU has failed"):
             await models.find().infer(np.zeros((1, 9, 9, 3), np.uint8))
