@@ -154,7 +154,7 @@ def evaluate_release(
     names: Annotated[
         bool, typer.Option("--show-filenames", help="Show file names, which may contain patient names.")
     ] = False,
-    config: Annotated[Path | None, typer.Option(help="The agent's TOML file, for `data` and `state`.")] = None,
+    config: Annotated[Path | None, typer.Option(help="The agent's TOML file: `data`, `state`, `tls.ca`.")] = None,
     ca: CaOption = None,
     signer: SignerOption = None,
     unsigned: UnsignedOption = False,
@@ -167,6 +167,8 @@ def evaluate_release(
     settings = _settings(config, PLACEHOLDER_CONNECTION | {name: value for name, value in overrides.items() if value})
     from agent.evaluation.evaluate import evaluate
     from agent.state_folder import StateFolder
+    from datavector.config import read_tls_path
+    from datavector.release import SIGNATURE_FILE
     from datavector.release.current_link import find_release
     from datavector.release.signature import is_signed_by_agent
     from datavector.utils.names import show_file_paths
@@ -178,6 +180,8 @@ def evaluate_release(
     columns = [name.strip() for name in by.split(",") if name.strip()]
     if config and not signer and is_signed_by_agent(release):
         signer = StateFolder(settings.state).signer_certificate
+    if config and not ca and (release / SIGNATURE_FILE).is_file():  # an unsigned release only gets a warning
+        ca = read_tls_path(config, "ca")
     trust = resolve_trust(release, ca, signer, unsigned)
     evaluate(release, settings, by=columns, use_all=use_all, page=report, ca=trust, predictions=predictions)
 
