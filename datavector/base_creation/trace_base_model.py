@@ -27,8 +27,8 @@ from datavector.backbones.factory import log_mean_exp_pool, preprocess
 from datavector.errors import ReleaseError
 from datavector.head.case_pooling import SHARPNESS
 from datavector.labels import UNNAMED_CLASSES, Classes
-from datavector.release import IMAGE_PROBABILITIES, IMAGE_WEIGHTS
-from datavector.release.graph.onnx_graph import MAX_PROTOBUF_BYTES, PIXELS, WEIGHT_PREFIX
+from datavector.release import IMAGE_PROBABILITIES, IMAGE_WEIGHTS, PIXELS
+from datavector.release.graph.onnx_graph import MAX_PROTOBUF_BYTES, WEIGHT_PREFIX
 from datavector.release.graph.onnx_session import onnx_logits, open_model
 from datavector.release.graph.parity_probes import ImageArray, Logits, compare_logits, generate_probes
 from datavector.utils.fs import atomic_write

@@ -8,13 +8,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
-from PIL import Image
 
 from datavector.artifacts.base_model import Input
-from datavector.artifacts.safetensors_io import FloatArray
-from datavector.data.decode import read_images
-from datavector.data.io.resize import downscale_values, to_graph_input, to_network_input
+from datavector.data.io.resize import to_graph_input
 from datavector.data.notes import Note
+from datavector.data.preprocess import read_pixels
 from datavector.data.records import ImageRef
 from datavector.errors import UnreadableData
 from datavector.utils.console import format_count
@@ -24,8 +22,8 @@ class Case(NamedTuple):
     """The decoded images of a case. The field names are a released interface.
 
     Attributes:
-        images: the input of the ONNX graph: all images, downscaled.
-        seen: the same images as the network sees them, for display: uint8, shape (images, 3, size, size).
+        images: all images as one input of the ONNX graph, for clients that run it themselves; see `to_graph_input`.
+        seen: the same images as the network sees them: uint8, shape (images, 3, size, size).
         pictures: the file and frame number of each image.
         left_out: notes (strings) on the images that were skipped.
     """
@@ -45,26 +43,18 @@ def load_case(image_refs: Sequence[ImageRef], notes: Sequence[Note], input: Inpu
     network_inputs = list[NDArray[np.uint8]]()
     decoded_refs = list[ImageRef]()
     errors = list[UnreadableData]()
-    measured_images = list[FloatArray]()  # only for graphs that compute a percentile window themselves
-    for image_ref, image in zip(image_refs, read_images(image_refs, input), strict=True):
-        if isinstance(image, UnreadableData):
-            errors.append(image)
-            continue
-        if input.percentiles and not isinstance(image, Image.Image):
-            # Copy the values, because `to_network_input` overwrites them below.
-            measured_images.append(
-                downscale_values(image.copy(), input, measured_images[0].shape if measured_images else None)
-            )
-        network_inputs.append(to_network_input(image, input))
-        decoded_refs.append(image_ref)
+    for image_ref, pixels in zip(image_refs, read_pixels(image_refs, input), strict=True):
+        if isinstance(pixels, UnreadableData):
+            errors.append(pixels)
+        else:
+            network_inputs.append(pixels)
+            decoded_refs.append(image_ref)
     if not network_inputs:
         raise errors[0]
     if errors:
         notes = [*notes, _note_unreadable(errors)]
     batch = np.stack(network_inputs)
-    return Case(
-        np.stack(measured_images) if measured_images else to_graph_input(batch, input), batch, decoded_refs, notes
-    )
+    return Case(to_graph_input(batch, input), batch, decoded_refs, notes)
 
 
 def _note_unreadable(errors: Sequence[UnreadableData]) -> Note:

@@ -18,7 +18,6 @@ from datavector.data.index.loader import read_records
 from datavector.data.index.strict_manifest import read_strict_manifest
 from datavector.data.input_errors import DecodeFailure
 from datavector.data.input_warning import InputWarning, warn_of_unreadable
-from datavector.data.io.resize import MAX_OVERSAMPLING
 from datavector.data.notes import Note
 from datavector.data.records import (
     ImageId,
@@ -204,10 +203,6 @@ class ImageDataset:
         """Return the warnings for a prediction on what `load_case` has returned."""
         unreadable_count = len(self.image_refs) - len(case.pictures)
         return self.inspection.warnings(path for path, _ in case.pictures) + warn_of_unreadable(unreadable_count)
-
-    def max_side(self, input: Input) -> int:
-        """Return the maximum width or height, in pixels, of the images that `load_case` returns."""
-        return MAX_OVERSAMPLING * input.size if input.percentiles else input.size
 
     def max_pixel_count(self, input: Input) -> int:
         """Return the pixel count of the largest image, without decoding. A compressed volume counts as one image."""

@@ -14,17 +14,16 @@ import torch
 from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import Input
-from datavector.data.decode import MAX_IMAGE_PIXELS, read_images
+from datavector.data.decode import MAX_IMAGE_PIXELS
 from datavector.data.input_errors import DecodeFailure
-from datavector.data.io.resize import to_network_input
 from datavector.data.mapped_tensor import stack_on_disk
+from datavector.data.preprocess import read_pixels
 from datavector.data.records import ImageRef
 from datavector.errors import UnreadableData
 from datavector.utils.console import ProgressCallback
 from datavector.utils.cpu_memory import available_cores
 
 DECODE_BATCH_SIZE = 256  # images in memory at once while a file is written
-MIN_JPEG_OVERSAMPLING = 4  # a large JPEG is downscaled while decoding, to no less than this times the input size
 
 Failures = list[tuple[int, DecodeFailure]]
 """The indices of the images that failed to decode, with the reasons."""
@@ -67,8 +66,7 @@ def iter_decoded(image_refs: Sequence[ImageRef], input: Input) -> Iterator[NDArr
 
     def load(file_refs: Sequence[ImageRef]) -> list[NDArray[np.uint8] | UnreadableData]:
         with budget.reservation() as reserve:
-            images = read_images(file_refs, input, reserve=reserve, min_side=MIN_JPEG_OVERSAMPLING * input.size)
-            return [image if isinstance(image, UnreadableData) else to_network_input(image, input) for image in images]
+            return [*read_pixels(file_refs, input, reserve=reserve)]
 
     pending = iter(image_refs)
     with ThreadPoolExecutor(available_cores()) as pool:

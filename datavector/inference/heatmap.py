@@ -13,9 +13,9 @@ from PIL import Image
 
 from datavector.artifacts.base_model import ResizeMode
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.data import DisplayImage, to_graph_input
+from datavector.data import DisplayImage
 from datavector.errors import UsageError
-from datavector.inference.predict import Model
+from datavector.inference.predict import Batch, Model
 from datavector.inference.result_types import Classified
 from datavector.release import IMAGE_PROBABILITIES
 
@@ -88,12 +88,12 @@ def _window_masks(size: int) -> FloatArray:
     return np.array([Image.fromarray(mask).resize((size, size), Image.Resampling.BILINEAR) for mask in masks])
 
 
-def occluded_batches(model: Model, square: NDArray[np.uint8]) -> Iterator[NDArray[Any]]:
+def occluded_batches(model: Model, square: NDArray[np.uint8]) -> Iterator[Batch]:
     """Yield `occlude`'s images as inputs of a release."""
-    images = to_graph_input(occlude(square), model.input)
+    images = occlude(square)
     batch_size = min(BATCH_SIZE, model.max_images) if model.classes.is_case_level else BATCH_SIZE
     for start in range(0, len(images), batch_size):
-        yield images[start : start + batch_size]
+        yield model.batch_from_pixels(images[start : start + batch_size])
 
 
 def heatmap_from_outputs(model: Model, outputs: Sequence[Mapping[str, FloatArray]], index: int) -> Heatmap:
@@ -104,7 +104,7 @@ def heatmap_from_outputs(model: Model, outputs: Sequence[Mapping[str, FloatArray
 
 
 def compute_heatmap(model: Model, square: NDArray[np.uint8], index: int) -> Heatmap:
-    return heatmap_from_outputs(model, [*map(model.run, occluded_batches(model, square))], index)
+    return heatmap_from_outputs(model, [model.run(*batch) for batch in occluded_batches(model, square)], index)
 
 
 def require_label(model: Model, label: str) -> None:

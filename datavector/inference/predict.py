@@ -23,7 +23,14 @@ from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import Input
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.data import ImageDataset, StudyInspection, group_paths_by_case, inspect_files
+from datavector.data import (
+    ImageDataset,
+    StudyInspection,
+    group_paths_by_case,
+    inspect_files,
+    read_image_pixels,
+    to_graph_input,
+)
 from datavector.data.decode import decode
 from datavector.errors import DataVectorError, ReleaseError, UsageError
 from datavector.evaluation.roc import apply_calibration
@@ -44,16 +51,19 @@ from datavector.release import (
     FINDING_THRESHOLD,
     IMAGE_PROBABILITIES,
     IMAGE_WEIGHTS,
+    IMAGES,
     LOCAL_PROBABILITIES,
     MODEL_FILE,
     OOD_OUTPUT_DECLARATION,
     OOD_SCORE,
+    PIXELS,
     PROBES_FILE,
     local_model_path,
 )
 from datavector.release.formatting import model_warning
 from datavector.release.graph.onnx_session import Runtime, log_fallback
-from datavector.release.graph.parity_probes import Probes, load_probes
+from datavector.release.graph.parity_probes import load_probes
+from datavector.release.graph.split import split_at_pixels
 from datavector.release.lineage import (
     calibrations,
     critical_class,
@@ -71,6 +81,19 @@ _FORMAT_2_INPUT = Input(size=1, mean=(0, 0, 0), std=(1, 1, 1))
 
 Thresholds = Mapping[str, Mapping[str, float]]
 Value = TypeVar("Value")
+
+
+class Batch(NamedTuple):
+    """Images of one shape, and the tensor at which they enter the graph: IMAGES, or PIXELS behind its resizing."""
+
+    images: NDArray[Any]
+    tensor: str = IMAGES
+
+    @property
+    def image_size(self) -> tuple[int, int]:
+        """The height and width of each image."""
+        height, width = self.images.shape[2:] if self.tensor == PIXELS else self.images.shape[1:3]
+        return height, width
 
 
 @dataclass(frozen=True)
@@ -124,14 +147,16 @@ class Model:
         """
         signed_digests = None if ca is None else read_signature(release, ca)
         release_metadata = _read_metadata(release, signed_digests)  # refuses a newer format
-        model = release / MODEL_FILE if signed_digests is None else _read_signed(release, MODEL_FILE, signed_digests)
+        model = _read_file(release, MODEL_FILE, signed_digests)
         if release_metadata and release_metadata.has_ood_score:
             # Protobuf merges concatenated messages, so this adds the OOD score to the graph's outputs.
-            model = (model.read_bytes() if isinstance(model, Path) else model) + OOD_OUTPUT_DECLARATION
+            model += OOD_OUTPUT_DECLARATION
+        resizing, model = split_at_pixels(_with_local_head(model, local_head or local_model_path(release)))
         runtime = Runtime(
-            _with_local_head(model, local_head or local_model_path(release)),
+            model,
+            resizing=resizing,
             use_gpu=use_gpu,
-            read_probes=lambda: _read_probes(release, signed_digests),
+            read_probes=lambda: load_probes(io.BytesIO(_read_file(release, PROBES_FILE, signed_digests))),
             on_fallback=on_fallback,
         )
         model_meta = runtime.session.get_modelmeta()
@@ -201,13 +226,25 @@ class Model:
         """The output names. The OOD score is absent if the release has no detector."""
         return [output.name for output in self.session.get_outputs()]
 
-    def run(self, images: NDArray[Any]) -> dict[str, FloatArray]:
-        """Run a batch of equally sized images, and return the outputs by name.
+    def batch_from_pixels(self, pixels: NDArray[np.uint8]) -> Batch:
+        """Return the batch for images that are preprocessed as in training, shape (images, 3, size, size)."""
+        if self.runtime.resizing is None:  # datavector-release/2; its graph leaves images of the input size as they are
+            return Batch(to_graph_input(pixels, self.input))
+        return Batch(pixels.astype(np.float32), PIXELS)
+
+    def batch_from_file(self, path: Path, frame: int = 0) -> Batch:
+        """Return the batch for one image of a file, or raise UnreadableData."""
+        if self.runtime.resizing is None:  # datavector-release/2
+            return Batch(decode(path, self.input, frame)[None])
+        return self.batch_from_pixels(read_image_pixels(path, frame, self.input)[None])
+
+    def run(self, images: NDArray[Any], tensor: str = IMAGES) -> dict[str, FloatArray]:
+        """Run a `Batch`, and return the outputs by name.
 
         Outputs have one row per image. For a case-level model the batch is one case, and `logits` and `probabilities`
         have a single row.
         """
-        return dict(zip(self.outputs, self.runtime.run({"images": images}), strict=True))
+        return dict(zip(self.outputs, self.runtime.run({tensor: images}), strict=True))
 
     def to_prediction(
         self, outputs: Mapping[str, FloatArray], image_names: Sequence[tuple[str, int]] = ()
@@ -362,7 +399,7 @@ def _read_metadata(release: Path, signed_digests: Mapping[str, str] | None) -> _
     if not (release / DESCRIPTION_FILE).is_file() and DESCRIPTION_FILE not in (signed_digests or {}):
         return None
     if signed_digests is not None:
-        _read_signed(release, DESCRIPTION_FILE, signed_digests)
+        _read_file(release, DESCRIPTION_FILE, signed_digests)
     try:
         description = read_description(release)
         return _InferenceMetadata(
@@ -381,34 +418,30 @@ def _read_metadata(release: Path, signed_digests: Mapping[str, str] | None) -> _
         ) from error
 
 
-def _with_local_head(model: Path | bytes, path: Path) -> Path | bytes:
+def _with_local_head(model: bytes, path: Path) -> bytes:
     """Add a local head to a model. If it is unusable, warn, so that the release is still served."""
     if not path.is_file():
         return model
     from datavector.inference.local_head import LocalHead  # imports onnx
 
     try:
-        return LocalHead.read(path).add_to(model.read_bytes() if isinstance(model, Path) else model)
+        return LocalHead.read(path).add_to(model)
     except (ReleaseError, OSError) as error:
         print(f"warning: {path.name} is not used: {error}", file=sys.stderr)
         return model
 
 
-def _read_probes(release: Path, signed_digests: Mapping[str, str] | None) -> Probes:
-    if signed_digests is None:
-        return load_probes(release / PROBES_FILE)
-    return load_probes(io.BytesIO(_read_signed(release, PROBES_FILE, signed_digests)))
-
-
-def _read_signed(release: Path, name: str, signed_digests: Mapping[str, str]) -> bytes:
-    """Read a file and check its signed digest. Reading only once ensures that the checked bytes are the ones used."""
+def _read_file(release: Path, name: str, signed_digests: Mapping[str, str] | None) -> bytes:
+    """Read a file, and check any signed digest. Reading only once ensures that the checked bytes are the ones used."""
     try:
         content = (release / name).read_bytes()
     except OSError as error:
+        if signed_digests is None and not (release / name).exists():
+            raise ReleaseError(f"{release / name} does not exist", remedy="give the folder of a release") from error
         raise ReleaseError(
             f"{release / name} cannot be read ({error.strerror})", remedy="fetch the release again"
         ) from error
-    if hashlib.sha256(content).hexdigest() != signed_digests.get(name):
+    if signed_digests is not None and hashlib.sha256(content).hexdigest() != signed_digests.get(name):
         raise ReleaseError(
             f"{release / name} was altered after it was signed",
             remedy="do not use this release; fetch it again, and inform the aggregator's operator",
@@ -418,7 +451,7 @@ def _read_signed(release: Path, name: str, signed_digests: Mapping[str, str]) ->
 
 def _classify(model: Model, image: Path, inspection: StudyInspection) -> RawPrediction | FailedPrediction:
     def classify() -> RawPrediction:
-        prediction = model.to_prediction(model.run(decode(image, model.input)[None]))
+        prediction = model.to_prediction(model.run(*model.batch_from_file(image)))
         return with_warnings(prediction, inspection.warnings([image]))
 
     return _catch_errors(image, classify)
@@ -429,7 +462,7 @@ def _classify_case(model: Model, paths: Sequence[Path], series: str) -> RawPredi
         dataset = ImageDataset.from_case_files(paths, model.classes, series)
         case = dataset.load_case(model.input)
         names = [(str(path), frame) for path, frame in case.pictures]
-        prediction = model.to_prediction(model.run(case.images), names)
+        prediction = model.to_prediction(model.run(*model.batch_from_pixels(case.seen)), names)
         return {**with_warnings(prediction, dataset.input_warnings(case)), "left_out": case.left_out}
 
     return _catch_errors(paths[0], classify)

@@ -23,6 +23,9 @@ CURRENT_LINK = "current"  # the symlink to the newest release, maintained by `da
 CONFIRMATION_FILE = ".datavector-watch"
 SIGNATURE_FILE = "model.sig"  # covers every other file; only if the aggregator signs its releases
 
+IMAGES = "images"  # the graph's input: decoded images of any size
+PIXELS = "pixels"  # a tensor inside the graph, behind its resizing: float32 from 0 to 255, (batch, 3, size, size)
+
 # The names of the extra outputs of a case-level model, which gives one prediction for a set of images (a case): each
 # image's own probabilities, and its pooling weight for each class. Clients rely on these names.
 IMAGE_PROBABILITIES = "picture_probabilities"

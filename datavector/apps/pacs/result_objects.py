@@ -50,10 +50,9 @@ from datavector.artifacts.base_model import Input
 from datavector.data import (
     DATAVECTOR_MANUFACTURER,
     PARTIAL_STUDY_CODES,
-    ImageDataset,
-    ImageRecord,
     ImageRef,
     file_error,
+    read_image_pixels,
 )
 from datavector.errors import DataErrorCode
 from datavector.inference.prediction_types import RawPrediction
@@ -313,11 +312,7 @@ def _build_page(
             scores = sample.prediction["probabilities"]
             if not sample.prediction["is_ood"]:
                 path, frame = sample.decisive_image(max(scores, key=scores.__getitem__))
-            thumbnail = (
-                ImageDataset([ImageRecord(path, (), frame=frame)])
-                .load_case(replace(input, size=THUMBNAIL_SIZE))
-                .seen[0]
-            )
+            thumbnail = read_image_pixels(path, frame, replace(input, size=THUMBNAIL_SIZE))
         position = _describe_position(headers[path], frame)
         blocks.append(Block(sample.prediction, thumbnail, position, sample.headline, sample.decisions))
     model = samples[0].prediction["version"]

@@ -10,7 +10,9 @@ from datavector.utils.prometheus import certificate_expiry_gauge
 # Dashboards rely on the metric names, so older words remain in them: "answers" are responses, and a "look" is a poll.
 METRICS = CollectorRegistry()
 RESPONSES = Counter("datavector_serving_answers", "HTTP responses, by status code.", ["code"], registry=METRICS)
-IMAGES = Counter("datavector_serving_images", "Images that a model has processed.", ["model"], registry=METRICS)
+PROCESSED_IMAGES = Counter(
+    "datavector_serving_images", "Images that a model has processed.", ["model"], registry=METRICS
+)
 MODEL_SECONDS = Histogram(
     "datavector_serving_model_seconds",
     "Inference time per batch.",

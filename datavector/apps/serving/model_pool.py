@@ -26,20 +26,19 @@ from datavector.apps.serving.memory_budget import (
     in_thread,
     max_batch_size,
 )
-from datavector.apps.serving.metrics import IMAGES, MODEL_SECONDS, PREDICTIONS
+from datavector.apps.serving.metrics import MODEL_SECONDS, PREDICTIONS, PROCESSED_IMAGES
 from datavector.apps.serving.prediction_metrics import Route
 from datavector.apps.serving.request_files import UploadedFile, as_file, as_files, unpack
-from datavector.artifacts.base_model import Input
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DisplayImage, ImageDataset, ImageRecord, InputWarning, Note, inspect_files
-from datavector.data.decode import decode, stored_size
+from datavector.data.decode import stored_size
 from datavector.errors import DataError, DataErrorCode, NotFound, NotReady, UnreadableData, UsageError
 from datavector.inference.outcome import ResultOutcome, read_outcomes, study_outcome
-from datavector.inference.predict import Model, adjust_for_prevalence
+from datavector.inference.predict import Batch, Model, adjust_for_prevalence
 from datavector.inference.prediction_types import RawPrediction, with_warnings
 from datavector.inference.prevalence import Prevalence
 from datavector.labels import Classes
-from datavector.release import IMAGE_WEIGHTS
+from datavector.release import IMAGE_WEIGHTS, IMAGES
 from datavector.release.graph.gpu_check import is_allocation_failure
 from datavector.utils.console import format_count
 from datavector.utils.cpu_memory import available_cores
@@ -107,7 +106,7 @@ class ServedModel:
     model: Model
     prevalence: Prevalence | None = None
     end_reason: str = ""
-    _waiting: deque[tuple[NDArray[Any], asyncio.Future[Outputs]]] = field(default_factory=deque)
+    _waiting: deque[tuple[Batch, asyncio.Future[Outputs]]] = field(default_factory=deque)
     _batch_task: asyncio.Task[None] | None = None
 
     @property
@@ -118,15 +117,15 @@ class ServedModel:
         """Count the results of one request in the metrics."""
         PREDICTIONS.count(self.version, route, read_outcomes(self.model, outputs))
 
-    async def infer(self, images: NDArray[Any]) -> Outputs:
-        """Queue images of one shape for the next batch, and return the model's outputs for them.
+    async def infer(self, images: NDArray[Any], tensor: str = IMAGES) -> Outputs:
+        """Queue a request's `Batch`, and return the model's outputs for it.
 
         Raises:
             NotReady: the model was unloaded in the meantime.
             UsageError: ONNX Runtime rejects the images.
         """
         future = asyncio.get_running_loop().create_future()
-        self._waiting.append((images, future))
+        self._waiting.append((Batch(images, tensor), future))
         if self._batch_task is None or self._batch_task.done():
             self._batch_task = asyncio.create_task(self._run_batches())
         try:
@@ -142,14 +141,15 @@ class ServedModel:
         """Run batches of consecutive requests with the same image shape, until the queue is empty."""
         while self._waiting:
             batch = [self._waiting.popleft()]
-            capacity = self._max_batch_size(batch[0][0]) - len(batch[0][0])
-            while self._waiting and self._waiting[0][0].shape[1:] == batch[0][0].shape[1:]:
-                capacity -= len(self._waiting[0][0])
+            first = batch[0][0]
+            capacity = self._max_batch_size(first) - len(first.images)
+            while self._waiting and _can_join(first, self._waiting[0][0]):
+                capacity -= len(self._waiting[0][0].images)
                 if capacity < 0:
                     break
                 batch.append(self._waiting.popleft())
             try:
-                results = await asyncio.to_thread(self._run, [images for images, _ in batch])
+                results = await asyncio.to_thread(self._run, [request.images for request, _ in batch], first.tensor)
             except Exception as error:  # ONNX Runtime's errors have no narrower base class
                 failure = _explain_failure(error)
                 for _, future in batch:
@@ -160,24 +160,25 @@ class ServedModel:
                 if not future.done():  # else the client has disconnected
                     future.set_result(outputs)
 
-    def _run(self, requests: list[NDArray[Any]]) -> list[Outputs]:
+    def _run(self, requests: list[NDArray[Any]], tensor: str) -> list[Outputs]:
         """Run the model on the images of several requests, and split its outputs by request."""
         images = requests[0] if len(requests) == 1 else np.concatenate(requests)
-        batch_size = self._max_batch_size(images)
+        batch_size = self._max_batch_size(Batch(images, tensor))
         with MODEL_SECONDS.labels(self.name).time():
-            parts = [self.model.run(images[start : start + batch_size]) for start in range(0, len(images), batch_size)]
-        IMAGES.labels(self.name).inc(len(images))
+            starts = range(0, len(images), batch_size)
+            parts = [self.model.run(images[start : start + batch_size], tensor) for start in starts]
+        PROCESSED_IMAGES.labels(self.name).inc(len(images))
         request_ends = np.cumsum([len(part) for part in requests])[:-1]
         split_outputs = {
             name: np.split(np.concatenate([part[name] for part in parts]), request_ends) for name in parts[0]
         }
         return [dict(zip(split_outputs, arrays, strict=True)) for arrays in zip(*split_outputs.values(), strict=True)]
 
-    def _max_batch_size(self, images: NDArray[Any]) -> int:
+    def _max_batch_size(self, batch: Batch) -> int:
         """Return the batch size limit. A case is always exactly one batch."""
         if self.model.classes.is_case_level:
-            return len(images)
-        return max_batch_size(images.shape[1], images.shape[2], self.model.input)
+            return len(batch.images)
+        return max_batch_size(*batch.image_size, self.model.input)
 
 
 class ModelPool:
@@ -288,8 +289,8 @@ class ModelPool:
                 width, height = await in_thread(_size, path, frame)
             async with self._memory.reserve(estimate_bytes(1, height, width, served.model.input)):
                 async with self._decoding:
-                    pixels, warnings = await in_thread(_decode, path, served.model.input, frame)
-                outputs = await served.infer(pixels[None])
+                    batch, warnings = await in_thread(_decode, path, served.model, frame)
+                outputs = await served.infer(*batch)
         served.count(route, outputs)
         return self._add_server_fields(served, with_warnings(served.model.to_prediction(outputs), warnings))
 
@@ -345,7 +346,7 @@ class ModelPool:
                         dataset = replace(
                             dataset, case_notes=[*dataset.case_notes, *await in_thread(_note_non_images, names)]
                         )
-                    side = dataset.max_side(model.input)
+                    side = model.input.size
                     # The files are in memory twice: as uploads, and as in-memory temporary files.
                     needed_bytes = 2 * sum(len(content) for _, content in files) + DECODE_BYTES_PER_PIXEL * pixel_count
                     needed_bytes += estimate_bytes(len(dataset.image_refs), side, side, model.input, is_case=True)
@@ -353,7 +354,7 @@ class ModelPool:
                 with client_errors(names):
                     async with self._decoding:
                         case = await in_thread(dataset.load_case, model.input)
-            outputs = await served.infer(case.images)
+            outputs = await served.infer(*model.batch_from_pixels(case.seen))
         served.count(route, outputs)
         prediction = model.to_prediction(outputs, [(names[path], frame) for path, frame in case.pictures])
         prediction = with_warnings(prediction, dataset.input_warnings(case))
@@ -385,7 +386,7 @@ class ModelPool:
         predictions = list[SamplePrediction]()
         outcomes = list[ResultOutcome]()
         errors = list[UnreadableData]()
-        side = dataset.max_side(model.input)
+        side = model.input.size
         for sample in [dataset] if is_case_level else single_images:
             try:
                 pixel_count = await in_thread(sample.max_pixel_count, model.input)
@@ -395,7 +396,7 @@ class ModelPool:
                 async with self._memory.reserve(needed_bytes):
                     async with self._decoding:
                         case = await in_thread(sample.load_case, model.input)
-                    outputs = await served.infer(case.images)
+                    outputs = await served.infer(*model.batch_from_pixels(case.seen))
             except UnreadableData as error:
                 errors.append(error)
                 continue
@@ -430,9 +431,10 @@ class ModelPool:
             "confirmed": f"{self.confirmed:%Y-%m-%dT%H:%M:%SZ}" if self.confirmed else None,
         }
 
-    async def infer(self, served: ServedModel, images: NDArray[Any]) -> Outputs:
-        """Run a model on a tensor of images, once the memory budget allows it."""
-        image_count, height, width = images.shape[:3]
+    async def infer(self, served: ServedModel, images: NDArray[Any], tensor: str = IMAGES) -> Outputs:
+        """Run a model on a `Batch`, once the memory budget allows it."""
+        image_count = len(images)
+        height, width = Batch(images, tensor).image_size
         model = served.model
         is_case_level = served.model.classes.is_case_level
         if is_case_level and image_count > model.max_images:
@@ -441,10 +443,14 @@ class ModelPool:
                 remedy="send fewer, sampled evenly from the first to the last",
             )
         async with self._memory.reserve(estimate_bytes(image_count, height, width, model.input, is_case=is_case_level)):
-            outputs = await served.infer(images)
+            outputs = await served.infer(images, tensor)
         if np.isnan(outputs["logits"]).any():
             raise UsageError("some values are NaN or infinite", remedy="give padding the lowest value of its image")
         return outputs
+
+
+def _can_join(first: Batch, second: Batch) -> bool:
+    return first.tensor == second.tensor and first.images.shape[1:] == second.images.shape[1:]
 
 
 def _explain_failure(error: Exception) -> NotReady | UsageError:
@@ -464,10 +470,10 @@ def _size(path: Path, frame: int) -> tuple[int, int]:
     return 1, 1
 
 
-def _decode(path: Path, input: Input, frame: int) -> tuple[NDArray[Any], list[InputWarning]]:
+def _decode(path: Path, model: Model, frame: int) -> tuple[Batch, list[InputWarning]]:
     """Decode and inspect an image file, with errors worded for clients."""
     try:
-        return decode(path, input, frame), inspect_files([path]).warnings([path])
+        return model.batch_from_file(path, frame), inspect_files([path]).warnings([path])
     except UnreadableData as error:
         raise _client_error(error, "the image", IMAGE_REMEDIES) from error
 

@@ -123,7 +123,7 @@ class PredictionPage:
             ],
         }
         if with_heatmap and result["status"] == "classified":
-            outputs = [await self._models.infer(served, batch) for batch in occluded_batches(model, images[0].square)]
+            outputs = [await self._models.infer(served, *batch) for batch in occluded_batches(model, images[0].square)]
             heatmap = heatmap_from_outputs(model, outputs, class_index)
             overlay = await to_thread(heatmap.overlay, images[0].original, model.input.fit)
             values["heatmap_url"] = await to_thread(png_data_url, overlay) if heatmap.cells.any() else ""

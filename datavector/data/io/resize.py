@@ -1,7 +1,7 @@
 """Resize images of any size to the network's square input.
 
 Measured values are windowed to grey levels; the image is padded, cropped or stretched to a square, and resized with an
-antialiased bilinear filter. A released ONNX graph does the same, and the results differ only by rounding.
+antialiased bilinear filter. `datavector.data.preprocess` calls this for each decoded image.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from datavector.artifacts.base_model import CONSTANT_IMAGE_TOLERANCE, Input
 from datavector.artifacts.safetensors_io import FloatArray
 
 SQUARE_PIXEL_TOLERANCE = 0.01  # relative difference between a pixel's width and height
-MAX_OVERSAMPLING = 4  # images larger than this multiple of the input size add no detail for the network
 BILINEAR = Image.Resampling.BILINEAR  # Pillow antialiases it
 
 
@@ -46,13 +45,14 @@ def to_grey_levels(values: FloatArray, input: Input) -> Image.Image:
 def to_graph_input(squares: NDArray[np.uint8], input: Input) -> NDArray[Any]:
     """Convert network inputs back to inputs of a released ONNX graph, whose preprocessing then reproduces them.
 
-    This lets images of different sizes share one small batch. It does not suit graphs with a percentile window, which
-    would window the grey levels a second time: use `downscale_values` for those.
+    This lets images of different sizes share one small batch. A graph with a percentile window applies that window a
+    second time, which raises the contrast slightly. A model that crops is spared that: it gets a black and a white
+    margin, which fix the window at 0 and 255, and which it then cuts off.
 
     Args:
         squares: results of `to_network_input`: uint8, shape (images, 3, size, size).
     Returns:
-        uint8, shape (images, size, size, 3); for measured values float32, shape (images, size, size).
+        uint8, shape (images, size, size, 3); for measured values float32, shape (images, size, width).
     """
     if input.values != "measured":
         return squares.transpose(0, 2, 3, 1)
@@ -60,20 +60,9 @@ def to_graph_input(squares: NDArray[np.uint8], input: Input) -> NDArray[Any]:
     if input.window:
         low, high = input.window
         values = np.float32(low) + values * np.float32((high - low) / 255)
+    elif input.fit == "crop":
+        values = np.concatenate([np.zeros_like(values), values, np.full_like(values, 255)], axis=2)
     return values
-
-
-def downscale_values(values: FloatArray, input: Input, shape: tuple[int, int] | None = None) -> FloatArray:
-    """Downscale measured values to a size from which a released graph computes nearly the same network input.
-
-    Args:
-        shape: the required height and width; by default the sides are limited to MAX_OVERSAMPLING times the input size.
-    """
-    scale = min(1.0, MAX_OVERSAMPLING * input.size / max(values.shape))
-    height, width = shape or (max(1, round(side * scale)) for side in values.shape)
-    if values.shape == (height, width):
-        return values
-    return np.array(Image.fromarray(values).resize((width, height), BILINEAR))
 
 
 def apply_window(values: FloatArray, low: float, high: float) -> FloatArray:

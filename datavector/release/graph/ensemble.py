@@ -17,11 +17,10 @@ from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.layer_scale import scaled_layers
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.weights_files import read_local_weights
-from datavector.release import IMAGE_PROBABILITIES, MODEL_FILE, OOD_SCORE
+from datavector.release import IMAGE_PROBABILITIES, MODEL_FILE, OOD_SCORE, PIXELS
 from datavector.release.graph.onnx_graph import (
     BATCH_SIZE,
     MAX_PROTOBUF_BYTES,
-    PIXELS,
     WEIGHT_PREFIX,
     add_branch,
     add_ood_score,

@@ -22,9 +22,10 @@ from datavector.artifacts.base_model import BASE_GRAPH_FILE, BASE_WEIGHTS_FILE, 
 from datavector.artifacts.layer_scale import scaled_layers
 from datavector.artifacts.safetensors_io import FLOAT
 from datavector.errors import ReleaseError, TryAgain
-from datavector.release import OOD_SCORE
+from datavector.release import OOD_SCORE, PIXELS
 from datavector.release.graph.onnx_session import open_model
 from datavector.release.graph.ood import LAYER_AFTER_BLOCK, OodDetector
+from datavector.release.graph.split import needed_nodes
 from datavector.utils.child_python import python_module
 from datavector.utils.console import print_line
 from datavector.utils.extras import install_remedy
@@ -33,7 +34,6 @@ BackboneInput = NDArray[np.uint8] | NDArray[np.float16]
 
 BATCH_SIZE = 8  # with 32, a merge Job at 224 pixels would outgrow its memory request
 MAX_PROTOBUF_BYTES = 2**31 - 2**20  # protobuf's message limit, minus room for the graph
-PIXELS = "pixels"  # the resized input before normalisation: float32 from 0 to 255, (batch, 3, size, size)
 WEIGHT_PREFIX = "network."  # a weight's name in the graph is this prefix plus its name in the base model
 
 
@@ -218,14 +218,9 @@ def extract_subgraph(model: onnx.ModelProto, input_name: str, *output_names: str
 
 def prune(graph: onnx.GraphProto, wanted: Set[str], *, given: Set[str] = frozenset()) -> None:
     """Remove the nodes that are not needed to compute the `wanted` tensors when the `given` tensors are supplied."""
-    needed = set(wanted)
-    nodes = []
-    for node in reversed(graph.node):  # nodes are in topological order
-        if needed.intersection(node.output) - given:
-            needed.update(node.input)
-            nodes.append(node)
+    nodes = needed_nodes(graph.node, wanted, given)
     del graph.node[:]
-    graph.node.extend(reversed(nodes))
+    graph.node.extend(nodes)
 
 
 def remove_unused_initializers(graph: onnx.GraphProto) -> None:

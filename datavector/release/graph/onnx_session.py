@@ -9,6 +9,7 @@ import logging
 import os
 import platform
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 from threading import Lock
 from typing import Any
@@ -17,6 +18,7 @@ import numpy as np
 import onnxruntime
 
 from datavector.errors import NotReady, ReleaseError
+from datavector.release import IMAGES, PIXELS
 from datavector.release.graph.gpu_check import compare_outputs, is_allocation_failure, require_parity
 from datavector.release.graph.parity_probes import ImageArray, Logits, Probes, compare_logits
 from datavector.utils import nvidia_driver
@@ -45,10 +47,36 @@ DEVICE_REMEDY = "check the driver and the GPU's free memory with `nvidia-smi`; s
 
 Provider = str | tuple[str, dict[str, str]]
 """An execution provider's name, alone or with its options."""
+GPU_PROVIDERS: list[Provider] = [(CUDA, CUDA_OPTIONS), CPU]
 
 
 def log_fallback(description: str) -> None:
     logger.warning("the model %s", description)
+
+
+class SplitSession:
+    """Stands in for the session of a whole graph, given its halves; see `split_at_pixels`. It takes `pixels` too.
+
+    Args:
+        network: the session of the second half, which has the graph's outputs and metadata.
+        resizing: the model of the first half. It is loaded on the same device, once a client sends `images`.
+    """
+
+    def __init__(self, network: onnxruntime.InferenceSession, resizing: bytes) -> None:
+        self._network = network
+        self._resizing = resizing
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._network, name)
+
+    @cached_property
+    def _resizing_session(self) -> onnxruntime.InferenceSession:
+        return _session(self._resizing, GPU_PROVIDERS if CUDA in self._network.get_providers() else [CPU])
+
+    def run(self, output_names: Sequence[str] | None, inputs: Mapping[str, Any]) -> Any:
+        if IMAGES in inputs:
+            inputs = {PIXELS: self._resizing_session.run(None, inputs)[0]}
+        return self._network.run(output_names, inputs)
 
 
 class Runtime:
@@ -58,6 +86,7 @@ class Runtime:
     Later, one that is not finite is compared with the CPU's: NaN reaches no threshold, and would count as negative.
 
     Args:
+        resizing: the first half of a split graph, of which `model` is the second; see `SplitSession`.
         read_probes: called only if there is a GPU to test. It may raise any error if the probes are unusable.
     Attributes:
         gpu_failure: why a GPU that is present goes unused, with a remedy; otherwise "".
@@ -70,11 +99,13 @@ class Runtime:
         self,
         model: Path | bytes,
         *,
+        resizing: bytes | None = None,
         use_gpu: bool = True,
         read_probes: Callable[[], Probes] | None = None,
         on_fallback: Callable[[str], None] = log_fallback,
     ) -> None:
         self.on_fallback = on_fallback
+        self.resizing = resizing
         self.gpu_failure = ""
         self._is_gpu_proven = False
         self._lock = Lock()
@@ -94,7 +125,7 @@ class Runtime:
                 remedy=f"to use the CPU, unset {REQUIRE_GPU_VARIABLE} (with Helm, serving.gpu.enabled)",
             )
         self._model = b""
-        self.session = self._cpu_session = open_model(model)
+        self.session = self._cpu_session = self._whole(open_model(model))
         if self.gpu_failure:
             self.on_fallback(self.description)
 
@@ -138,12 +169,14 @@ class Runtime:
             raise ReleaseError("this build of ONNX Runtime has no CUDA", remedy=remedy)
         _load_cuda_libraries()
         content = model.read_bytes() if isinstance(model, Path) else model
-        session = _session(content, [(CUDA, CUDA_OPTIONS), CPU], optimised=True)
+        session = _session(content, GPU_PROVIDERS)
         if CUDA not in session.get_providers():
             raise ReleaseError(f"ONNX Runtime cannot load {CUDA}", remedy=INSTALL_REMEDY)
-        session.disable_fallback()  # ONNX Runtime's own fallback would print to stdout, among the predictions
         self._model = content
-        return session
+        return self._whole(session)
+
+    def _whole(self, session: onnxruntime.InferenceSession) -> onnxruntime.InferenceSession:
+        return SplitSession(session, self.resizing) if self.resizing else session
 
     def _passes_probes(self, read_probes: Callable[[], Probes]) -> bool:
         """Test the GPU, and raise its failure. Return False if the probes decide nothing."""
@@ -159,7 +192,7 @@ class Runtime:
         """Whether the CPU passes them. Missing or damaged probes, or another model's, are not the GPU's fault."""
         try:
             probes = read_probes()
-            _check_probes(open_model(self._model), probes)
+            _check_probes(self._whole(open_model(self._model)), probes)
         except Exception:  # a damaged archive raises errors of many kinds
             return False
         return True
@@ -178,7 +211,7 @@ class Runtime:
 
     def _run_on_cpu(self, inputs: Mapping[str, Any]) -> list[Any]:
         """The caller holds the lock."""
-        self._cpu_session = self._cpu_session or open_model(self._model)
+        self._cpu_session = self._cpu_session or self._whole(open_model(self._model))
         return list(self._cpu_session.run(None, inputs))
 
     def _fall_back(self, inputs: Mapping[str, Any], failure: Exception) -> list[Any]:
@@ -219,7 +252,7 @@ def open_model(model: Path | bytes, *, optimised: bool = True) -> onnxruntime.In
 
 def onnx_logits(session: onnxruntime.InferenceSession, batches: Sequence[ImageArray]) -> list[Logits]:
     """The logits of ONNX Runtime: one array of shape (images, classes) for each batch of images of one shape."""
-    return [session.run(["logits"], {"images": images})[0] for images in batches]
+    return [session.run(["logits"], {IMAGES: images})[0] for images in batches]
 
 
 def _are_finite(outputs: Sequence[Any]) -> bool:
@@ -231,7 +264,7 @@ def _check_probes(session: onnxruntime.InferenceSession, probes: Probes) -> None
     require_parity(compare_logits(logits, onnx_logits(session, images)))
 
 
-def _session(model: Path | bytes, providers: list[Provider], *, optimised: bool) -> onnxruntime.InferenceSession:
+def _session(model: Path | bytes, providers: list[Provider], *, optimised: bool = True) -> onnxruntime.InferenceSession:
     options = onnxruntime.SessionOptions()
     options.log_severity_level = FATAL
     options.intra_op_num_threads = available_cores()
@@ -240,7 +273,10 @@ def _session(model: Path | bytes, providers: list[Provider], *, optimised: bool)
     if not optimised:
         options.graph_optimization_level = onnxruntime.GraphOptimizationLevel.ORT_DISABLE_ALL
     with contextlib.redirect_stdout(io.StringIO()):  # ONNX Runtime prints when it falls back to another provider
-        return onnxruntime.InferenceSession(model, options, providers=providers)
+        session = onnxruntime.InferenceSession(model, options, providers=providers)
+    session.disable_fallback()  # ONNX Runtime's own fallback would print to stdout, among the predictions
+    session._model_bytes = None  # a second copy of the weights, which it keeps only for that fallback
+    return session
 
 
 def _load_cuda_libraries() -> None:

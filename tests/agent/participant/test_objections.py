@@ -226,7 +226,7 @@ def test_objection_erases_only_the_objectors_pixels_and_decodes_nothing(north, t
     north.run(1)
     objector, other = (decoded_pixels(north, file) for file in trainings[0][:2])
     north.write_manifest(trainings[0][0])
-    monkeypatch.delattr(parallel_decode, "read_images")
+    monkeypatch.delattr(parallel_decode, "read_pixels")
     north.run_once()
     stored = b"".join(state_files(north).values())
     assert (objector in stored, other in stored) == (False, True)

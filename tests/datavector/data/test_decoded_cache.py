@@ -122,8 +122,8 @@ def for_training(records: list[ImageRecord]) -> ImageDataset:
 
 @pytest.fixture
 def decoder(monkeypatch: pytest.MonkeyPatch) -> Mock:
-    monkeypatch.setattr(parallel_decode, "read_images", Mock(wraps=parallel_decode.read_images))
-    return parallel_decode.read_images
+    monkeypatch.setattr(parallel_decode, "read_pixels", Mock(wraps=parallel_decode.read_pixels))
+    return parallel_decode.read_pixels
 
 
 def test_cache_reports_required_bytes_and_unused_files(records: list[ImageRecord], tmp_path: Path) -> None:

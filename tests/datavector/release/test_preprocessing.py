@@ -19,8 +19,8 @@ from datavector.base_creation.trace_base_model import write_graph
 from datavector.data.io.resize import to_network_input
 from datavector.inference.predict import predict
 from datavector.inference.standalone_onnx import export_release
-from datavector.release import MODEL_FILE
-from datavector.release.graph.onnx_graph import PIXELS, extract_features
+from datavector.release import MODEL_FILE, PIXELS
+from datavector.release.graph.onnx_graph import extract_features
 from datavector.release.graph.onnx_session import open_model
 from datavector.release.verify import verify_release
 from datavector.training.inference import run_inference
