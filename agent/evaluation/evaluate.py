@@ -31,7 +31,6 @@ from agent.state_folder import StateFolder, read_stored
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages, ImageDataset
-from datavector.data.decode import decode
 from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.errors import BaseModelError, DataError, UsageError
 from datavector.evaluation.classification import format_with_margin
@@ -209,7 +208,7 @@ def _select_images(
 def run_release(
     model: Model, images: DecodedImages
 ) -> tuple[dict[str, FloatArray], NDArray[np.bool_] | None, NDArray[np.int64] | None]:
-    """Run the release's ONNX model as its clients do.
+    """Run the release's ONNX model as `datavector predict` does.
 
     Returns:
         The logits by model name; the out-of-distribution flags, if the release has a detector; and for
@@ -223,12 +222,17 @@ def run_release(
     first_image = 0
     with progress(f"running {model.version}") as on_progress:
         for index, record in enumerate(images.records):
+            pixels = images.images[first_image : first_image + len(record.image_refs)].numpy()
+            # The oldest format of a release resizes the original itself, as it does in predictions.
+            batch = (
+                model.batch_from_pixels(pixels)
+                if model.runtime.resizing
+                else model.batch_from_file(*record.image_refs[0])
+            )
+            output = model.run(*batch)
             if model.classes.is_case_level:
-                output = model.run(ImageDataset([record]).load_case(model.input).images)
                 case_key_images.append(first_image + output[IMAGE_WEIGHTS].argmax(axis=0))
-                first_image += len(record.image_refs)
-            else:
-                output = model.run(decode(record.path, model.input, record.frame)[None])
+            first_image += len(pixels)
             for name, rows in probabilities.items():
                 rows[index] = output[keys[name]][0]
             if is_ood is not None:

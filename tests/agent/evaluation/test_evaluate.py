@@ -71,10 +71,9 @@ def test_evaluate_reports_threshold_shortfalls_and_ood_images(release, agent_set
     description["evaluation"]["byClass"] = [{"points": {"sensitivity95": point}}]
     (newer / DESCRIPTION_FILE).write_text(json.dumps(description), encoding="utf-8")
     model = onnx.load(newer / MODEL_FILE)
-    detector = onnx.parser.parse_graph("""of (uint8[b,h,w,3] images) => (float[b,1] unfamiliar) <float middle = {128}> {
-        values = Cast <to = 1> (images)
+    detector = onnx.parser.parse_graph("""of (float[b,3,h,w] pixels) => (float[b,1] unfamiliar) <float middle = {128}> {
         axes = Constant <value_ints = [2, 3]> ()
-        rows = ReduceMean <keepdims = 0> (values, axes)
+        rows = ReduceMean <keepdims = 0> (pixels, axes)
         along = Constant <value_ints = [1]> ()
         greys = ReduceMean (rows, along)
         unfamiliar = Div (greys, middle)
@@ -85,7 +84,7 @@ def test_evaluate_reports_threshold_shortfalls_and_ood_images(release, agent_set
     onnx.save(model, newer / MODEL_FILE)
 
     result = evaluate(newer, agent_settings, by=[], use_all=True, page=tmp_path / "page.html", ca=None)
-    pixels = [np.asarray(Image.open(record.path)) for record in result.images.records]
+    pixels = result.images.images.numpy()
     ood_count = result.is_ood.sum()
     assert 0 < ood_count == sum(image.mean() >= 128 for image in pixels) < 12
     printed = " ".join(capsys.readouterr().out.split())

@@ -34,12 +34,6 @@ def task():
 
 
 @pytest.fixture
-def image_side():
-    """A test may parametrise it with 42, the model's input size, so that nothing is resized."""
-    return 40
-
-
-@pytest.fixture
 def receiver(start_receiver, tmp_path_factory, monkeypatch, task):
     def make(folder):
         model = small_base(folder, multilabel_classes(CLASSES) if task == "multilabel" else CLASSES)
@@ -111,9 +105,9 @@ class Hospital:
 
 
 @pytest.fixture
-def hospital(receiver, connect, authority, tmp_path, task, image_side):
+def hospital(receiver, connect, authority, tmp_path, task):
     def make(name: str, *, watch: bool = True, epochs: int = 1) -> Hospital:
-        draw_images(tmp_path / name, seed=ord(name[0]), images=48, side=image_side)
+        draw_images(tmp_path / name, seed=ord(name[0]), images=48)
         settings = AgentSettings(
             aggregator=receiver.address,
             state=tmp_path / f"{name}-state",

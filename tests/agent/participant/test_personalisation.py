@@ -163,7 +163,6 @@ def test_evaluator_gets_a_model_which_moves_the_thresholds_that_others_follow(me
         assert (folder_of(hospital).releases(), hospital.agent.state.personalised_outputs.exists()) == (set(), False)
 
 
-@pytest.mark.parametrize("image_side", [42])  # only the agent rounds resized pixels, which can turn a near tie
 @pytest.mark.parametrize("task", ["multiclass", "multilabel"])
 def test_agents_page_the_models_report_and_evaluate_have_the_same_table(members, tmp_path, task):
     north, _ = members
