@@ -71,7 +71,7 @@ def test_evaluate_reports_threshold_shortfalls_and_ood_images(release, agent_set
     description["evaluation"]["byClass"] = [{"points": {"sensitivity95": point}}]
     (newer / DESCRIPTION_FILE).write_text(json.dumps(description), encoding="utf-8")
     model = onnx.load(newer / MODEL_FILE)
-    detector = onnx.parser.parse_graph("""of (float[b,3,h,w] pixels) => (float[b,1] unfamiliar) <float middle = {128}> {
+    detector = onnx.parser.parse_graph("""of (float[b,3,h,w] pixels) => (float[b,1] unfamiliar) <float middle = {96}> {
         axes = Constant <value_ints = [2, 3]> ()
         rows = ReduceMean <keepdims = 0> (pixels, axes)
         along = Constant <value_ints = [1]> ()
@@ -86,7 +86,7 @@ def test_evaluate_reports_threshold_shortfalls_and_ood_images(release, agent_set
     result = evaluate(newer, agent_settings, by=[], use_all=True, page=tmp_path / "page.html", ca=None)
     pixels = result.images.images.numpy()
     ood_count = result.is_ood.sum()
-    assert 0 < ood_count == sum(image.mean() >= 128 for image in pixels) < 12
+    assert 0 < ood_count == sum(image.mean() >= 96 for image in pixels) < 12  # a quarter is padding
     printed = " ".join(capsys.readouterr().out.split())
     assert f"The release flags {ood_count} of 12 images as out of distribution." in printed
     false_positives = (
