@@ -29,6 +29,8 @@ WITHOUT_BACKUP = ("609bb02", "0d774f8", "5b3a581", "d6fc5a7", "fd211c7")
 WITHOUT_SIMULATION = (*WITHOUT_BACKUP, "0f5697a", "889db01", "f1e9f8d", "1ce9ec3", "2524efa")
 WITHOUT_EVALUATOR = (*WITHOUT_SIMULATION, "6ade160")
 WITHOUT_PERSONALISED_MODEL = (*WITHOUT_EVALUATOR, "9c8c35c")
+# Only here were images resized by the graph, without the rounding that files get today. 609bb02 keeps that route.
+RESIZED_BY_GRAPH = ("0d774f8",)
 CANNOT_RESUME = {"609bb02": "its checkpoints carry a digest of settings that are gone"}
 
 
@@ -75,17 +77,18 @@ def assert_same_model_is_served(deployment: Deployment) -> None:
     assert aggregator.process.terminate() == 0
 
 
-def test_release_verifies_and_predicts_as_before_also_when_exported(recorded: Deployment):
+def test_release_verifies_and_predicts_as_before_also_when_exported(recorded: Deployment, recording_name: str):
     folder = recorded.folder
     export_release(folder / "release", folder / "model.onnx", ca=folder / "ca.crt" if recorded.signs_releases else None)
     session = open_model(folder / "model.onnx")
+    tolerance = 1e-4 if recording_name in RESIZED_BY_GRAPH else 1e-5  # the recordings are from other processors
     expected = [*map(json.loads, (folder / "predictions.jsonl").read_text().splitlines())]
     assert expected
     for now, before in zip(recorded.predict(ROOT), expected, strict=True):
         assert now.keys() >= before.keys()
         for key in before.keys() & {"label", "findings", "version"}:
             assert now[key] == before[key]
-        assert now["probabilities"] == pytest.approx(before["probabilities"], abs=1e-5)  # from another processor
+        assert now["probabilities"] == pytest.approx(before["probabilities"], abs=tolerance)
         images = np.array([Image.open(folder / entry["image"]) for entry in now.get("pictures", [now])])
         (exported,) = session.run(["probabilities"], {"images": images})
         assert exported[0].tolist() == pytest.approx([*before["probabilities"].values()], abs=1e-4)

@@ -149,7 +149,7 @@ class ServedModel:
                     break
                 batch.append(self._waiting.popleft())
             try:
-                results = await asyncio.to_thread(self._run, [request.images for request, _ in batch], first.tensor)
+                results = await asyncio.to_thread(self._run, [request for request, _ in batch])
             except Exception as error:  # ONNX Runtime's errors have no narrower base class
                 failure = _explain_failure(error)
                 for _, future in batch:
@@ -160,15 +160,17 @@ class ServedModel:
                 if not future.done():  # else the client has disconnected
                     future.set_result(outputs)
 
-    def _run(self, requests: list[NDArray[Any]], tensor: str) -> list[Outputs]:
+    def _run(self, requests: list[Batch]) -> list[Outputs]:
         """Run the model on the images of several requests, and split its outputs by request."""
-        images = requests[0] if len(requests) == 1 else np.concatenate(requests)
-        batch_size = self._max_batch_size(Batch(images, tensor))
+        images, tensor = requests[0]
+        if len(requests) > 1:
+            images = np.concatenate([request.images for request in requests])
+        batch_size = self._max_batch_size(requests[0])
         with MODEL_SECONDS.labels(self.name).time():
             starts = range(0, len(images), batch_size)
             parts = [self.model.run(images[start : start + batch_size], tensor) for start in starts]
         PROCESSED_IMAGES.labels(self.name).inc(len(images))
-        request_ends = np.cumsum([len(part) for part in requests])[:-1]
+        request_ends = np.cumsum([len(request.images) for request in requests])[:-1]
         split_outputs = {
             name: np.split(np.concatenate([part[name] for part in parts]), request_ends) for name in parts[0]
         }

@@ -25,11 +25,10 @@ def notice_bright(release: Path, copy: Path, limit: int = 128) -> Path:
     """Copy a release, and add an OOD output that flags bright images."""
     shutil.copytree(release, copy)
     model = onnx.load(copy / MODEL_FILE)
-    nodes = """told (uint8[b,h,w,3] images) => (float[b,1] unfamiliar)
+    nodes = """told (float[b,3,h,w] pixels) => (float[b,1] unfamiliar)
     <float middle = {LIMIT}, int64[2] shape = {-1, 1}> {
-        values = Cast <to = 1> (images)
         axes = Constant <value_ints = [1, 2, 3]> ()
-        greys = ReduceMean <keepdims = 0> (values, axes)
+        greys = ReduceMean <keepdims = 0> (pixels, axes)
         brightness = Div (greys, middle)
         unfamiliar = Reshape (brightness, shape)
     }"""

@@ -80,7 +80,7 @@ def test_predict_flags_ood_image_only_if_model_has_detector(tiny_release: Path, 
     assert next(predict(tiny_release, files))["unfamiliar"] is None
 
 
-def test_plain_onnxruntime_client_matches_predict(
+def test_plain_onnxruntime_client_matches_predict_but_for_rounded_pixels(
     tiny_release: Path, images: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tiny_release.parent)
@@ -92,7 +92,8 @@ def test_plain_onnxruntime_client_matches_predict(
         probabilities = session.run(["probabilities"], {"images": image})[0][0]
         labels = json.loads(session.get_modelmeta().custom_metadata_map["labels"])
         # fmt: on
-        assert dict(zip(labels, probabilities.tolist(), strict=True)) == pytest.approx(expected["probabilities"])
+        by_label = dict(zip(labels, probabilities.tolist(), strict=True))
+        assert by_label == pytest.approx(expected["probabilities"], abs=3e-4)
         assert labels[probabilities.argmax()] == expected["label"]
 
 

@@ -88,7 +88,7 @@ def test_ct_release_predicts_from_dicom_hounsfield_values(tmp_path: Path) -> Non
     (prediction,) = predict(release, [scan])
     values = (stored.astype(np.float32) - 1024)[None]
     (expected,) = open_model(release / MODEL_FILE).run(["probabilities"], {"images": values})
-    assert list(prediction["probabilities"].values()) == pytest.approx(expected[0].tolist())
+    assert list(prediction["probabilities"].values()) == pytest.approx(expected[0].tolist(), abs=3e-4)  # rounded pixels
 
     card = (release / "MODEL_CARD.md").read_text()
     assert "raw intensities, of which -160 is black and 240 white" in " ".join(card.split())

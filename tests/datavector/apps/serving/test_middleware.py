@@ -131,7 +131,7 @@ async def test_cancelled_requests_are_not_sent_to_model(make_release: Callable[[
     run = served._run
     loop = asyncio.get_running_loop()
 
-    def blocking_run(requests: list[np.ndarray]) -> list[Outputs]:
+    def blocking_run(requests) -> list[Outputs]:
         batch_sizes.append(len(requests))
         loop.call_soon_threadsafe(started.set)
         proceed.wait()

@@ -42,6 +42,7 @@ from datavector.errors import NotReady, UnreadableData, UsageError
 from datavector.inference.predict import Model, predict
 from datavector.inference.prevalence import Prevalence
 from datavector.release import CONFIRMATION_FILE, MODEL_FILE, SIGNATURE_FILE
+from datavector.release.graph.onnx_session import open_model
 from datavector.status.overview import Overview, record_default_model
 from datavector.utils.fs import replace_symlink
 from tests.datavector.apps.serving.conftest import Response, Server
@@ -100,8 +101,16 @@ def expected_top_two(expected: dict) -> list[str]:
     return sorted(strings, reverse=True)[:2]
 
 
+@pytest.fixture
+def by_graph(make_release: Callable[[str], Path], image: Path) -> dict:
+    """What plain ONNX Runtime computes for the image as a tensor."""
+    session = open_model(make_release("brain-1") / "1/model.onnx")
+    (probabilities,) = session.run(["probabilities"], {"images": np.asarray(Image.open(image))[None]})[0]
+    return {"probabilities": dict(zip(CLASSES, probabilities.tolist(), strict=True))}
+
+
 @pytest.mark.parametrize("binary", [True, False])
-def test_triton_http_client_matches_local_predict(server: Server, image: Path, expected: dict, binary: bool) -> None:
+def test_triton_http_client_matches_plain_onnx_runtime(server: Server, image: Path, by_graph: dict, binary) -> None:
     pixels = np.asarray(Image.open(image).convert("RGB"))[None]
     client = tritonclient.http.InferenceServerClient(server.url.removeprefix("http://"))
     tensor = tritonclient.http.InferInput("images", pixels.shape, "UINT8")
@@ -110,17 +119,17 @@ def test_triton_http_client_matches_local_predict(server: Server, image: Path, e
     assert client.is_server_ready()
     assert client.is_model_ready("brain")
     response = client.infer("brain", [tensor], outputs=requested, request_id="7")
-    assert response.as_numpy("probabilities")[0].tolist() == pytest.approx(list(expected["probabilities"].values()))
+    assert response.as_numpy("probabilities")[0].tolist() == pytest.approx(list(by_graph["probabilities"].values()))
     header = response.get_response()
     assert (header["id"], header["model_version"]) == ("7", "brain-1")
     assert header["parameters"] | {"intended_use": '""'} == client.get_model_metadata("brain")["parameters"]
     parameters = {name: json.loads(text) for name, text in header["parameters"].items()}
     assert parameters == {"labels": list(CLASSES), "thresholds": None, "calibrations": None}
     requested = [tritonclient.http.InferRequestedOutput("probabilities", binary_data=binary, class_count=2)]
-    assert class_strings(client.infer("brain", [tensor], outputs=requested)) == expected_top_two(expected)
+    assert class_strings(client.infer("brain", [tensor], outputs=requested)) == expected_top_two(by_graph)
 
 
-def test_triton_grpc_client_matches_local_predict(server: Server, image: Path, expected: dict) -> None:
+def test_triton_grpc_client_matches_plain_onnx_runtime(server: Server, image: Path, by_graph: dict) -> None:
     pixels = np.asarray(Image.open(image).convert("RGB"))[None]
     client = tritonclient.grpc.InferenceServerClient(server.grpc)
     tensor = tritonclient.grpc.InferInput("images", pixels.shape, "UINT8")
@@ -128,10 +137,10 @@ def test_triton_grpc_client_matches_local_predict(server: Server, image: Path, e
     assert client.is_server_ready()
     assert client.get_model_metadata("brain").versions == ["brain-1"]
     response = client.infer("brain", [tensor])
-    assert response.as_numpy("probabilities")[0].tolist() == pytest.approx(list(expected["probabilities"].values()))
+    assert response.as_numpy("probabilities")[0].tolist() == pytest.approx(list(by_graph["probabilities"].values()))
     assert json.loads(response.get_response().parameters["labels"].string_param) == list(CLASSES)
     requested = [tritonclient.grpc.InferRequestedOutput("probabilities", class_count=2)]
-    assert class_strings(client.infer("brain", [tensor], outputs=requested)) == expected_top_two(expected)
+    assert class_strings(client.infer("brain", [tensor], outputs=requested)) == expected_top_two(by_graph)
     with pytest.raises(tritonclient.grpc.InferenceServerException, match="2 inputs were sent, but the model has one"):
         client.infer("brain", [tensor, tensor])
     assert "classification" in client.get_server_metadata().extensions

@@ -257,7 +257,7 @@ async def test_cpu_answers_one_request_while_a_required_gpu_is_full(gpu, tiny_re
     gpu.fails_at = ""
     by_gpu = await models.find().infer(IMAGES)
     assert np.array_equal(by_cpu["logits"], by_gpu["logits"])
-    assert (gpu.runs, models.live, models.ready) == (1, True, True)
+    assert (gpu.runs, models.live, models.ready) == (2, True, True)  # the two halves of the graph
     (warning,) = (record.getMessage() for record in caplog.records if record.levelname == "WARNING")
     assert ALLOCATION_ERRORS[stage] in warning
 
