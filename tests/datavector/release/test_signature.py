@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from PIL import Image
 from typer.testing import CliRunner
 
-from datavector.commands.main import app
+from datavector.commands.main import app, command_line
 from datavector.errors import CertificateError, ReleaseError
 from datavector.inference.predict import predict
 from datavector.pki.authority import init_authority, issue_releases
@@ -154,6 +154,20 @@ def test_tampered_signature_payload_is_rejected(sign: Sign, ca: Path) -> None:
     (release / SIGNATURE_FILE).write_text(json.dumps(bundle))
     with pytest.raises(ReleaseError, match="was altered, or signs something else"):
         read_signature(release, ca)
+
+
+@pytest.mark.parametrize(("state", "is_verified"), [("signed", True), ("unsigned", False)])
+def test_evaluate_verifies_a_signed_release_with_the_agents_ca(sign, ca, tmp_path, state, is_verified):
+    release = sign()
+    with (release / "1/model.onnx").open("ab") as model:
+        model.write(b"\x28\x01")  # a valid change: it sets model_version
+    if state == "unsigned":
+        (release / SIGNATURE_FILE).unlink()
+    (tmp_path / "agent.toml").write_text(f'state = "state"\n[tls]\nca = "{ca}"\n')
+    arguments = ["evaluate", release, tmp_path / "no images", "--config", tmp_path / "agent.toml"]
+    result = CliRunner().invoke(command_line(), [*map(str, arguments)])
+    assert ("altered after it was signed" in str(result.exception)) == is_verified
+    assert ("may be forged" in result.stderr) != is_verified
 
 
 def test_verify_and_predict_warn_if_signature_is_not_checked(sign: Sign, ca: Path, tmp_path: Path) -> None:
