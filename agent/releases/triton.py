@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import re
 import shutil
 import time
@@ -36,11 +35,9 @@ from datavector.release import (
     DESCRIPTION_FILE,
     LABELS_FILE,
     MODEL_FILE,
-    OOD_OUTPUT_DECLARATION,
-    OOD_SCORE,
     TRITON_CONFIG_FILE,
 )
-from datavector.release.lineage import parse_description
+from datavector.release.triton_model import copy_for_triton
 from datavector.utils.console import format_list
 from datavector.utils.fs import atomic_write
 
@@ -50,8 +47,6 @@ CALL_SECONDS = 3.0  # HTTP timeout; Triton continues a load or unload that takes
 UNLOAD_WAIT_SECONDS = 1.0  # a slower unload is noticed by the next poll
 MAX_REASON_CHARACTERS = 300  # Triton may send a traceback
 MAX_RESPONSE_BYTES = 1 << 24
-# Declares the out-of-distribution (OOD) score in config.pbtxt. Braces are escaped twice: f-string, then `format`.
-OOD_OUTPUT_CONFIG = f'output {{{{ name: "{OOD_SCORE}" data_type: TYPE_FP32 dims: [ {{dims}} ] }}}}\n'
 ADDRESS_REMEDY = "check that it runs, and that this is its HTTP port, which is 8000 by default"
 
 # States of a model version in Triton's index. There is also UNLOADING.
@@ -245,22 +240,7 @@ class Triton:
             raise TryAgain(f"{model} is somebody else's model", remedy="move it, or give it another name")
         copy = TritonCopy(model / str(max(_version_numbers(model), default=0) + 1), release.name)
         copy.update_description(release)  # first, to mark the folder as managed
-        for name in (TRITON_CONFIG_FILE, LABELS_FILE):
-            shutil.copyfile(release / name, copy.folder / name)
-        description = parse_description((release / DESCRIPTION_FILE).read_bytes())
-        if description.get("hasOodDetector"):
-            # Triton adds the batch axis, except for a case-level model.
-            dims = "-1, 1" if "maxImages" in description else "1"
-            with (copy.folder / TRITON_CONFIG_FILE).open("a", encoding="utf-8") as config:
-                config.write(OOD_OUTPUT_CONFIG.format(dims=dims))
-            with atomic_write(copy.model_file) as file:
-                # Concatenating serialised protobuf messages merges them, so this adds an output to the ONNX graph.
-                file.write((release / MODEL_FILE).read_bytes() + OOD_OUTPUT_DECLARATION)
-            return copy
-        try:
-            os.link(release / MODEL_FILE, copy.model_file)
-        except OSError:  # the file system has no hard links
-            shutil.copyfile(release / MODEL_FILE, copy.model_file)
+        copy_for_triton(release, copy.folder, copy.model_file)
         return copy
 
     def _roll_back(self, rejected: TritonCopy) -> None:

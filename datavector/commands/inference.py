@@ -121,19 +121,26 @@ def predict(
 @release_app.command("export")
 def release_export(
     release: ReleaseArgument,
-    file: Annotated[Path, typer.Argument(help="The ONNX file to write.")],
+    file: Annotated[Path, typer.Argument(help="The ONNX file to write; with --triton, a new folder.")],
+    triton: Annotated[bool, typer.Option("--triton", help="Write a model folder for Triton or KServe.")] = False,
     ca: CaOption = None,
     signer: SignerOption = None,
     unsigned: UnsignedOption = False,
 ) -> None:
     """Verify a release, and write one plain ONNX file with all its outputs, classes and thresholds."""
-    from datavector.inference.standalone_onnx import export_trusted, notice
+    from datavector.inference.standalone_onnx import export_for_triton, export_trusted, notice
     from datavector.release.lineage import read_description
 
     release = find_release(release)
-    outputs = export_trusted(release, file, resolve_trust(release, ca, signer, unsigned))
-    typer.echo(f"{file} has the outputs {', '.join(outputs)}.\n{notice(read_description(release))}")
-    if "ood_score" not in outputs:
+    trust = resolve_trust(release, ca, signer, unsigned)
+    if triton:
+        export_for_triton(release, file, trust)
+        typer.echo(f"{file} is a model for Triton's repository.")
+    else:
+        typer.echo(f"{file} has the outputs {', '.join(export_trusted(release, file, trust))}.")
+    description = read_description(release)
+    typer.echo(notice(description))
+    if not description.get("hasOodDetector"):
         typer.echo("warning: this model has no out-of-distribution detector, and so no ood_score", err=True)
 
 

@@ -1,8 +1,9 @@
-"""`datavector release export`: one plain ONNX file with all outputs and the current thresholds of a release."""
+"""`datavector release export`: a release with all its outputs, as one plain ONNX file or as a model for Triton."""
 
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 
 import onnx
@@ -12,6 +13,7 @@ from datavector.errors import ReleaseError, UsageError
 from datavector.inference.predict import Model
 from datavector.inference.results import named_thresholds
 from datavector.release import (
+    DESCRIPTION_FILE,
     IMAGE_PROBABILITIES,
     IMAGE_WEIGHTS,
     MODEL_FILE,
@@ -28,9 +30,11 @@ from datavector.release.lineage import read_description
 from datavector.release.personalised import PRIVACY_WARNING
 from datavector.release.schema import ReleaseInfo
 from datavector.release.signature import Trust, trust_in
+from datavector.release.triton_model import copy_for_triton
 from datavector.release.verify import verify_release
-from datavector.utils.fs import atomic_write, user_path
+from datavector.utils.fs import atomic_write, is_empty_folder, user_path
 
+EXPORT_FILE = "model.onnx"  # its name in the output folders of the demo and of a simulation
 NOTICE = "This file is unsigned. It will not notice a revocation or new thresholds. It is not a medical device."
 STANDARD_NAMES = {OOD_SCORE: "ood_score", IMAGE_PROBABILITIES: "image_probabilities", IMAGE_WEIGHTS: "image_weights"}
 
@@ -59,9 +63,7 @@ def export_trusted(folder: Path, output: Path, trust: Trust | None) -> list[str]
         raise UsageError(f"{output} is a folder, or inside the release", remedy="name a file such as model.onnx")
     if output.is_file() and output.suffix != ".onnx":
         raise UsageError(f"{output} exists, and is no ONNX file", remedy="name a file such as model.onnx")
-    for check in verify_release(folder, trust).checks:
-        if not check.ok:
-            raise ReleaseError(f"{folder} does not verify: {check.detail}", remedy="fetch or create the release again")
+    _require_verified(folder, trust)
     exported = _build(folder)
     content = exported.SerializeToString()
     images, logits = load_probes(folder / PROBES_FILE)
@@ -70,6 +72,22 @@ def export_trusted(folder: Path, output: Path, trust: Trust | None) -> list[str]
     with atomic_write(output, mode=0o600 if "personalised" in read_description(folder) else 0o644) as stream:
         stream.write(content)
     return [value.name for value in exported.graph.output]
+
+
+def export_for_triton(folder: Path, output: Path, trust: Trust | None) -> None:
+    """Verify a release, and write it into a new folder, as an entry of a Triton model repository."""
+    if (output.exists() and not is_empty_folder(output)) or output.resolve().is_relative_to(folder.resolve()):
+        raise UsageError(f"{output} exists, or is inside the release", remedy="remove it, or name a new folder")
+    _require_verified(folder, trust)
+    output.mkdir(0o700 if "personalised" in read_description(folder) else 0o777, parents=True, exist_ok=True)
+    shutil.copyfile(folder / DESCRIPTION_FILE, output / DESCRIPTION_FILE)  # for its thresholds
+    copy_for_triton(folder, output, output / MODEL_FILE)
+
+
+def _require_verified(folder: Path, trust: Trust | None) -> None:
+    for check in verify_release(folder, trust).checks:
+        if not check.ok:
+            raise ReleaseError(f"{folder} does not verify: {check.detail}", remedy="fetch or create the release again")
 
 
 def notice(description: ReleaseInfo) -> str:

@@ -3,8 +3,7 @@
 `write` exports merged weights as a release, `verify` checks it and `datavector.inference` runs it. None of them needs
 torch: `datavector.base_creation` converts a base model to ONNX, once.
 
-A release is one folder. It is a valid entry of a Triton model repository, and can be packed into a container image for
-KServe (a "modelcar"). The constants below name its files.
+A release is one folder, with the layout of an entry of a Triton model repository. The constants below name its files.
 """
 
 from pathlib import Path

@@ -207,11 +207,11 @@ def test_interrupted_copy_is_completed_on_next_reconcile(
         raise KeyboardInterrupt
 
     copy = shutil.copyfile
-    link = driver.os.link
+    link = Path.hardlink_to
     monkeypatch.setattr(
         shutil, "copyfile", lambda source, target: (stop if source.name == interrupted_at else copy)(source, target)
     )
-    monkeypatch.setattr(driver.os, "link", lambda *paths: link(*paths) or stop())
+    monkeypatch.setattr(Path, "hardlink_to", lambda *paths: link(*paths) or stop())
     with pytest.raises(KeyboardInterrupt):
         Harness(models, fake_triton.port).triton.reconcile(first)
     monkeypatch.undo()

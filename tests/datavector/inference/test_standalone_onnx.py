@@ -5,8 +5,11 @@ import json
 import numpy as np
 import onnx
 import pytest
+from typer.testing import CliRunner
 
 import datavector
+from datavector.commands.main import command_line
+from datavector.errors import UsageError
 from datavector.inference.predict import Model
 from datavector.labels import Classes, multilabel_classes
 from datavector.release.graph.onnx_session import open_model
@@ -49,3 +52,14 @@ def test_altered_release_is_not_exported(release_copy, tmp_path):
 def test_release_is_never_overwritten(release_copy):
     with pytest.raises(datavector.DataVectorError, match="inside the release"):
         datavector.export_release(release_copy, release_copy / "1/model.onnx")
+
+
+def export_for_triton(release, folder):
+    return CliRunner().invoke(
+        command_line(), ["release", "export", "--triton", "--unsigned", str(release), str(folder)]
+    )
+
+
+def test_folder_for_triton_is_never_written_over_another(release_copy, tiny_release):
+    for folder in (release_copy, tiny_release / "new"):
+        assert isinstance(export_for_triton(tiny_release, folder).exception, UsageError)

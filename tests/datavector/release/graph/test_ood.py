@@ -8,6 +8,8 @@ import numpy as np
 import onnx
 import pytest
 import torch
+from google.protobuf import text_format
+from tritonclient.grpc.model_config_pb2 import ModelConfig
 
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.artifacts.reference_images import ReferenceImages, save_reference
@@ -23,6 +25,7 @@ from datavector.release.graph.parity_probes import generate_probes
 from datavector.release.verify import verify_release
 from datavector.release.write import write_release
 from datavector.training.inference import run_inference
+from tests.datavector.inference.test_standalone_onnx import export_for_triton
 from tests.datavector.release.samples import INPUT, lineage
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.files.graph_cache import write_graph_cached
@@ -74,6 +77,17 @@ def test_release_ood_score_matches_detector_distance(
     (scores,) = session.run([OOD_SCORE], {"images": images})
     assert (scores.dtype, scores.shape) == (np.float32, (5, 1))
     np.testing.assert_allclose(scores[:, 0], ood_detector.distances(extract_features(base, weights, images)), rtol=1e-3)
+
+
+def test_folder_for_kserve_declares_the_ood_score(release: Path, tmp_path: Path) -> None:
+    folder = tmp_path / "models/lesions"
+    assert export_for_triton(release, folder).exit_code == 0
+    config = text_format.Parse((folder / "config.pbtxt").read_text(), ModelConfig())
+    images = np.random.default_rng(1).integers(0, 256, (2, 30, 40, 3), dtype=np.uint8)
+    expected = Model.open(release, None).run(images)
+    assert [output.name for output in config.output] == [*expected] == ["logits", "probabilities", "unfamiliar"]
+    outputs = open_model(folder / MODEL_FILE).run([*expected], {"images": images})
+    np.testing.assert_allclose(np.hstack(outputs), np.hstack([*expected.values()]), rtol=1e-5)
 
 
 def test_ood_output_declaration_matches_onnx_serialization() -> None:
