@@ -127,6 +127,7 @@ def simulate(
 ) -> None:
     """Try federated learning on your images, in one process: print the merged model beside its baselines."""
     from datavector.apps.simulation.api import simulate as run_simulation
+    from datavector.inference.standalone_onnx import EXPORT_FILE
 
     network: dict[str, Any] = {
         "architecture": architecture,
@@ -173,4 +174,5 @@ def simulate(
     if result.release is not None:
         release = shlex.quote(str(result.release))
         typer.echo(f"Use the merged model: datavector predict --format table --unsigned {release} IMAGE")
+        typer.echo(f"The same model for your own program, as one ONNX file: {output / EXPORT_FILE}")
     typer.echo(f"\n{result.summary()}")

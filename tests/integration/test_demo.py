@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
-import onnxruntime
 import pydicom
 import pytest
 from PIL import Image
@@ -21,7 +20,8 @@ from pydicom.pixels import apply_modality_lut
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.training_recipe import full_fine_tuning_recipe
 from datavector.backbones.factory import DEFAULT
-from datavector.inference.predict import predict
+from datavector.data.io.resize import to_network_input
+from datavector.inference.predict import Model, predict
 from tests.datavector.training.dinov2 import ARCHITECTURE
 from tests.files.dicom import write_dicom
 from tests.integration.conftest import draw_images
@@ -69,6 +69,8 @@ def test_demo_produces_verified_release_and_report(finished_demo: tuple[Path, st
     assert re.findall(r"^\[(\d+)/10\]", output, re.MULTILINE) == [str(number) for number in range(1, 11)]
     assert "synthetic" not in output
     assert (folder / "out" / "release" / "1" / "model.onnx").is_file()
+    assert (folder / "out" / "model.onnx").is_file()
+    assert re.search(r"ONNX file +\S*out/model.onnx", output)
     assert (folder / "out" / "report.png").stat().st_size > 1000
     assert "verified its signature" in output
     (newest,) = re.findall(r"Model (\S+) is ready, with a head", output)
@@ -90,11 +92,11 @@ def test_demo_model_predicts_from_dicom_measured_values(finished_demo: tuple[Pat
     release = folder / "out" / "release"
     scans = sorted((folder / "images" / "test").rglob("*.dcm"))
     assert json.loads((release / "release.json").read_text())["input"]["values"] == "measured"
-    session = onnxruntime.InferenceSession(release / "1/model.onnx", providers=["CPUExecutionProvider"])
+    model = Model.open(release, None)
     for path, prediction in zip(scans, predict(release, scans), strict=True):
         file = pydicom.dcmread(path)
-        values = apply_modality_lut(file.pixel_array, file).astype(np.float32)[None]
-        probabilities = session.run(["probabilities"], {"images": values})[0][0]
+        pixels = to_network_input(apply_modality_lut(file.pixel_array, file).astype(np.float32), model.input)
+        (probabilities,) = model.run(*model.batch_from_pixels(pixels[None]))["probabilities"]
         assert list(prediction["probabilities"].values()) == pytest.approx(probabilities.tolist())
 
 

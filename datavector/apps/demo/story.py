@@ -38,6 +38,7 @@ from datavector.data.index.manifest import write_manifest
 from datavector.errors import NotReady
 from datavector.inference.predict import Model
 from datavector.inference.result_text import summarize
+from datavector.inference.standalone_onnx import EXPORT_FILE, export_trusted
 from datavector.labels import Classes
 from datavector.training.device import choose_device, list_gpus
 from datavector.utils.child_python import python_module
@@ -53,7 +54,7 @@ ABOUT_SYNTHETIC_IMAGES = {  # a hospital's about.toml
 
 
 def run_demo(options: DemoOptions, user_images: DemoImages | None) -> None:
-    """Run the demo, and leave a release, report.json and report.png in the output folder.
+    """Run the demo, and leave a release, its export, report.json and report.png in the output folder.
 
     Args:
         user_images: the images of `--data`. None generates synthetic ones.
@@ -96,6 +97,7 @@ def run_demo(options: DemoOptions, user_images: DemoImages | None) -> None:
             model = consortium.refit_head(model, hospitals)
         with steps.run(Step.RELEASE, "Release"):
             consortium.fetch(model, hospitals[-1])
+            export_trusted(output / "release", output / EXPORT_FILE, output / "certs" / "ca.crt")
             released = Model.open(output / "release", output / "certs" / "ca.crt", use_gpu=options.device != "cpu")
             release = Release(released, prevalence=None)
             _print_predictions(release, images.test, released.critical)
@@ -301,7 +303,8 @@ def _print_outputs(output: Path, agent_state: Path, seconds: float) -> None:
     minutes, remainder = divmod(round(seconds), 60)
     print_text(f"\nFinished in {minutes} min {remainder} s.")
     paths = {
-        "Model and model card": output / "release",
+        "The model as an ONNX file": output / EXPORT_FILE,
+        "Its signed release": output / "release",
         "Model report": output / "release" / "report.html",
         "A hospital's evaluation": agent_state / "evaluation.html",
         "The table as JSON": output / "report.json",
@@ -309,7 +312,7 @@ def _print_outputs(output: Path, agent_state: Path, seconds: float) -> None:
     }
     for title, path in paths.items():
         if path.exists():
-            print_text(f"  {title:<26}{path}")
+            print_text(f"  {title:<27}{path}")
 
 
 def _print_predict_command(output: Path, example: ImageRecord) -> None:

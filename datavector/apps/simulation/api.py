@@ -38,6 +38,7 @@ from datavector.base_creation.create_base import NetworkOptions
 from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.errors import DataVectorError, UsageError
 from datavector.inference.predict import Model
+from datavector.inference.standalone_onnx import EXPORT_FILE, export_trusted
 from datavector.labels import Classes
 from datavector.release.lineage import read_description
 from datavector.training.cpu_time import warn_if_slow
@@ -173,6 +174,7 @@ def simulate(
         workspace.write_manifests(work, partition)
         base_model = base_model or workspace.create_base_model(work, partition, network, agent.training)
         federation = workspace.load_federation(work, partition, base_model, agent, policy_options)
+        workspace.require_same_splits(federation)
         notes = [
             *partition.notes,
             *notes_on_test_set(federation),
@@ -294,4 +296,5 @@ def _export_release(result: SimulationResult, experiment: Experiment, folder: Pa
     if not generations:
         return result
     experiment.generation(generations - 1).export(folder)
+    export_trusted(folder, folder.with_name(EXPORT_FILE), None)
     return replace(result, release=folder)

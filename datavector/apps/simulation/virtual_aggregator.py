@@ -67,7 +67,18 @@ class VirtualAggregator(MemoryAggregator):
 
     def receive_statistics(self, hospital: str, backbone: str, statistics: FeatureStatistics) -> None:
         self.store.save_feature_statistics(backbone, hospital, statistics)
-        self.add_statistics(hospital, backbone, replace(self.store.feature_statistics(backbone)[hospital], at=self.now))
+        self.reuse_statistics(hospital, backbone)
+
+    def reuse_statistics(self, hospital: str, backbone: str) -> bool:
+        """Receive the statistics that the store has already, and return whether it has any.
+
+        Another release or processor would compute other ones. A repeated simulation would then replace its model,
+        and keep the scores of the old model.
+        """
+        stored = self.store.feature_statistics(backbone).get(hospital)
+        if stored:
+            self.add_statistics(hospital, backbone, replace(stored, at=self.now))
+        return stored is not None
 
     def reconcile(self) -> datetime | None:
         due_at = super().reconcile()

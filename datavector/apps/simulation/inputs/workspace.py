@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from agent.settings import AgentSettings
+from aggregator.resources.version import ModelVersion
+from aggregator.store.files import Store
 from datavector.apps.simulation.evaluator import Evaluator
 from datavector.apps.simulation.federation import Federation
 from datavector.apps.simulation.inputs.hospital import Hospital, decode
@@ -65,6 +67,21 @@ def prepare_folder(folder: Path, partition: Partition, options: Mapping[str, Any
         _set_pooled_training_aside(folder)
     folder.mkdir(parents=True, exist_ok=True)
     write_json(path, inputs)
+
+
+def require_same_splits(federation: Federation) -> None:
+    """Refuse a folder whose models were trained on other images. Releases differ in how they split duplicate images."""
+    store = Store(federation.folder / "stores" / "default", read_only=True)
+    for version in store.versions():
+        for vector in ModelVersion.parse(store.read_version(version), unknown="ignore").spec.inputs:
+            hospital = federation.hospitals.get(vector.hospital)
+            count = hospital.sample_count if hospital else 0
+            if count != vector.sample_count:
+                raise UsageError(
+                    f"{federation.folder.parent} holds a simulation in which {vector.hospital} has trained on "
+                    f"{vector.sample_count} {federation.base.classes.unit}s, and this version's split gives it {count}",
+                    remedy="give another folder with --output, or remove this one",
+                )
 
 
 def _set_pooled_training_aside(folder: Path) -> None:
