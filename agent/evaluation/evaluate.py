@@ -102,7 +102,10 @@ def evaluate(
     for caveat in caveats:
         print_line(caveat)
     with progress("reading images") as on_progress:
-        images = selected.decode(model.input, scratch=page.parent, max_corrupt=data.max_corrupt, progress=on_progress)
+        images = selected.decode(model.input, scratch=page.parent, max_corrupt=1, progress=on_progress)
+    dataset.require_few_failures(images.corrupt, data.max_corrupt)  # of all images, as for `check` and the agent
+    if images.corrupt:
+        print_line(f"warning: left out {format_count(len(images.corrupt), 'damaged image')}: {images.corrupt[0]}")
     if not len(images):
         raise DataError(f"{data.path} has no image to evaluate on", remedy="give labelled images")
     logits, is_ood, key_images = run_release(model, images)

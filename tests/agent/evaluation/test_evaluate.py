@@ -124,3 +124,24 @@ def test_unknown_classes_and_subgroups_without_manifest_are_rejected(release, tm
         evaluate(release, make_settings(tmp_path, tmp_path), by=[], use_all=True, page=tmp_path / "p", ca=None)
     with pytest.raises(UsageError, match="has no columns for subgroups; give a manifest, or leave out --by"):
         evaluate(release, make_settings(tmp_path, tmp_path), by=["ward"], use_all=True, page=tmp_path / "p", ca=None)
+
+
+def test_limit_on_damaged_files_is_a_share_of_all_images(release, tmp_path, capsys):
+    lines = ["file,label,split"]
+    for number in range(40):
+        Image.fromarray(np.random.default_rng(number).integers(0, 256, (40, 40, 3), np.uint8)).save(
+            tmp_path / f"{number}.png"
+        )
+        lines.append(f"{number}.png,{CLASSES[number % 4]},{'test' if number < 8 else 'train'}")
+    (tmp_path / "manifest.csv").write_text("\n".join(lines), encoding="utf-8")
+    settings = make_settings(tmp_path, tmp_path / "manifest.csv")
+
+    def damage_and_evaluate(*numbers):
+        for file in (tmp_path / f"{number}.png" for number in numbers):
+            file.write_bytes(file.read_bytes()[:900])
+        return evaluate(release, settings, by=[], use_all=False, page=tmp_path / "page.html", ca=None)
+
+    assert len(damage_and_evaluate(0, 1).images) == 6
+    assert "warning: left out 2 damaged images" in capsys.readouterr().out
+    with pytest.raises(DataError, match="3 of 40 images cannot be decoded"):
+        damage_and_evaluate(2)
