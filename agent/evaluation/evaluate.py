@@ -21,11 +21,13 @@ from agent.data.splits import assign_splits, identify_for_history, is_test_split
 from agent.data.training_history import TrainingHistory
 from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import MODEL_KEYS, table_paths, write_tables
-from agent.evaluation.model_comparison import Comparison
+from agent.evaluation.model_comparison import Comparison, Counterpart
 from agent.evaluation.prevalence_adjusted import LOCAL_HEAD
 from agent.evaluation.threshold_check import OperatingPoints
 from agent.identity import Identity
 from agent.local_head.files import local_head_path
+from agent.releases.personalised_folder import PersonalisedFolder
+from agent.releases.revoked_versions import is_revoked
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder, read_stored
 from datavector.artifacts.base_model import BaseModelFolder
@@ -125,7 +127,8 @@ def evaluate(
         is_provisional=model.is_provisional,
         is_independent=is_independent,
         odds_factors=model.odds_factors,
-        source_release=_run_source_release(model, images, settings),
+        counterpart=_run_counterpart(model, images, settings),
+        is_revoked=is_revoked(state, model.version),
     )
     if base:
         comparison = _add_baselines(comparison, base, state, device, page.parent)
@@ -146,13 +149,17 @@ def evaluate(
     return comparison
 
 
-def _run_source_release(model: Model, images: DecodedImages, settings: AgentSettings) -> Predictions | None:
-    """Run the release of a personalised model, if the state folder has it. The agent has verified that copy."""
-    release = StateFolder(settings.state).personalised / release_of(model.version)
-    if not (is_personalised(model.version) and release.is_dir()):
+def _run_counterpart(model: Model, images: DecodedImages, settings: AgentSettings) -> Counterpart | None:
+    """Run a release's personalised model, or the reverse, if the state folder has it. The agent has verified it."""
+    folder = PersonalisedFolder(StateFolder(settings.state).personalised)
+    release = release_of(model.version)
+    version = folder.served if model.version == release else release
+    path = folder.root / version
+    if version == model.version or release_of(version) != release or not path.is_dir():
         return None
-    logits, is_ood, _ = run_release(Model.open(release, None, use_gpu=settings.training.device != "cpu"), images)
-    return Predictions(logits[RELEASE], is_ood)
+    counterpart = Model.open(path, None, use_gpu=settings.training.device != "cpu")
+    logits, is_ood, _ = run_release(counterpart, images)
+    return Counterpart(path, Predictions(logits[RELEASE], is_ood), counterpart.thresholds)
 
 
 def _write_predictions(comparison: Comparison, hospital: str, path: Path) -> None:
@@ -277,7 +284,8 @@ def _find_base_model(state: StateFolder, model: Model) -> BaseModelFolder | None
 def _print_overview(comparison: Comparison) -> None:
     console = wide_console()
     overview = comparison.overview
-    console.print(f"\n{comparison.verdict()}\n", markup=False, highlight=False)
+    link = f"The personalised model's report: {comparison.built_report}\n" if comparison.built_report else ""
+    console.print(f"\n{comparison.verdict()}\n{link}", markup=False, highlight=False)
     table = Table(*overview.header)
     for cells in overview.cells:
         table.add_row(*cells)
@@ -295,9 +303,6 @@ def _print_decisions(comparison: Comparison) -> None:
     if comparison.is_averaged:
         console.print(_decision_table(f"{comparison.total_noun}s, by average score", comparison.decisions))
     console.print(_decision_table(f"{comparison.classes.unit}s", comparison.image_decisions))
-    if comparison.personalised:
-        for line in ("With the personalised model, cross-validated:", *map(str, comparison.personalised.changes)):
-            console.print(line, markup=False, highlight=False)
 
 
 def _decision_table(heading: str, decisions: Sequence[ClassDecisions]) -> Table:

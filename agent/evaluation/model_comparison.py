@@ -46,10 +46,11 @@ from datavector.evaluation.roc import Estimate, auroc, count_auroc_classes, form
 from datavector.inference.heatmap import Heatmap
 from datavector.inference.prevalence import Prevalence
 from datavector.labels import Classes, Labels, keep_classes, known_labels
-from datavector.personalisation.advice import Subject, Verdict, advise
+from datavector.personalisation.advice import ReleaseStatus, Verdict, advise
 from datavector.personalisation.choice import MASKED_LOGIT, HeldOut, find_trained_classes
 from datavector.personalisation.cross_validation import CrossValidation
 from datavector.personalisation.overview import OWN_MODEL, PERSONALISED, RELEASE, Overview, Predictions, predictions_of
+from datavector.release import REPORT_FILE
 from datavector.release.formatting import model_warning
 from datavector.release.personalised import is_personalised
 from datavector.release.pooled_results import evaluate_reference_set
@@ -104,6 +105,14 @@ class ErrorExample(NamedTuple):
     heatmap_url: str
 
 
+class Counterpart(NamedTuple):
+    """The other model in the agent's folder `personalised`: a release's personalised model, or the reverse."""
+
+    folder: Path
+    predictions: Predictions
+    thresholds: Mapping[str, Mapping[str, float]]
+
+
 @dataclass(frozen=True, eq=False)
 class Comparison:
     """The predictions of several models on the same images, or cases if the labels are case-level.
@@ -129,7 +138,8 @@ class Comparison:
         suppressed: the classes that the release never predicts.
         is_independent: whether no model was trained on these patients.
         odds_factors: those of the evaluated model, if it is personalised.
-        source_release: the predictions of such a model's release, if that is at hand.
+        counterpart: None if the state folder has none, and on the agent's page: see `agent.releases.page_header`.
+        is_revoked: whether the state folder knows that of the release.
     """
 
     version: str
@@ -148,7 +158,8 @@ class Comparison:
     is_provisional: bool = False
     is_independent: bool = False
     odds_factors: Mapping[str, float] = field(default_factory=dict)
-    source_release: Predictions | None = None
+    counterpart: Counterpart | None = None
+    is_revoked: bool = False
 
     @property
     def patients(self) -> list[str]:
@@ -454,7 +465,7 @@ class Comparison:
     @cached_property
     def personalised(self) -> CrossValidation | None:
         """A preview of what the setting `personalised_model` would give; None if it would give no model."""
-        if self._kind is not Subject.FINAL_RELEASE or not self.is_independent or self._held_out.why_unusable():
+        if self.subject != RELEASE or self.is_provisional or not self.is_independent or self._held_out.why_unusable():
             return None
         preview = CrossValidation.run(self._held_out)
         return replace(preview, changes=()) if self.is_ood is None else preview  # no detector, no decisions
@@ -462,22 +473,29 @@ class Comparison:
     @cached_property
     def overview(self) -> Overview:
         test = self._held_out
-        if self._kind is not Subject.BUILT_MODEL:
-            return Overview.of(test, predictions_of(test, self.personalised))
-        servable = {PERSONALISED: Predictions(self.logits[RELEASE], self.is_ood)}  # see `subject`
-        if release := self.source_release:
+        if self.subject == RELEASE and not self.counterpart:
+            return Overview.of(test, predictions_of(test, self.personalised), is_preview=bool(self.personalised))
+        servable = {self.subject: Predictions(self.logits[RELEASE], self.is_ood)}
+        if self.counterpart and self.subject == RELEASE:
+            servable[PERSONALISED] = self.counterpart.predictions
+            test = replace(test, release_thresholds=self.counterpart.thresholds)  # the fetched ones may be older
+        elif self.counterpart:
+            release = self.counterpart.predictions
             test = replace(test, release_logits=release.logits, release_refuses=release.refused)
             servable = {RELEASE: release, **servable}
         return Overview.of(test, servable)
 
-    def verdict(self) -> Verdict:
-        return advise(self.overview, self._kind, is_independent=self.is_independent)
-
     @property
-    def _kind(self) -> Subject:
-        if is_personalised(self.version):
-            return Subject.BUILT_MODEL
-        return Subject.PROVISIONAL_RELEASE if self.is_provisional else Subject.FINAL_RELEASE
+    def built_report(self) -> Path | None:
+        """The report of the evaluated release's personalised model, if that is built."""
+        return (
+            self.counterpart.folder.absolute() / REPORT_FILE if self.counterpart and self.subject == RELEASE else None
+        )
+
+    def verdict(self) -> Verdict:
+        status = ReleaseStatus.PROVISIONAL if self.is_provisional else ReleaseStatus.FINAL
+        status = ReleaseStatus.REVOKED if self.is_revoked else status
+        return advise(self.overview, status, is_independent=self.is_independent)
 
     @property
     def model_warning(self) -> str:

@@ -18,6 +18,7 @@ from agent.data.training_history import delivered_vectors, has_complete_history
 from agent.participant.phases import Participating, Phase, StandingBy
 from agent.releases.confirmation import write_confirmation
 from agent.releases.download import ReleaseDownload, download_release, verify_download
+from agent.releases.page_header import update_page_header
 from agent.releases.personalised_folder import PersonalisedFolder
 from agent.releases.personalised_model import install_model, run_cached
 from agent.releases.revocation import check_held_models, end_models
@@ -85,6 +86,7 @@ def follow_served_release(agent: Agent, phase: Phase, policy: str) -> None:
         end_models(state)  # `withdraw` may have run meanwhile
         if not agent.settings.offline_dir:
             write_confirmation(folder.root)
+    update_page_header(state)  # the page may be newer than the model
     if reason:
         message = f"{folder.current}: the release {version} itself is served, because {reason}"
     else:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
+from agent.releases.revoked_versions import forget_revoked
 from agent.runtime import Agent, policy_name
 from agent.transport.client import Client, is_up_to_date, safe_join
 from datavector.errors import ArtifactError, NotFound, ProtocolError, ReleaseError, TryAgain
@@ -49,6 +50,7 @@ def download_release(
         download = ReleaseDownload(release, folder_of(release.version))
         try:
             download.fetch(agent.client, verify)
+            forget_revoked(agent.state, release.version)
             return download
         except (ArtifactError, NotFound, ProtocolError):
             agent.stop.wait(SIGNING_SECONDS)

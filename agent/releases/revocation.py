@@ -14,7 +14,9 @@ from pathlib import Path
 
 from agent.local_head.files import erase_local_heads, erase_revoked_local_head, local_head_versions
 from agent.releases.fetched import fetched_releases, linked_version, versions_in
+from agent.releases.page_header import update_page_header, version_on_page
 from agent.releases.personalised_folder import PersonalisedFolder
+from agent.releases.revoked_versions import record_revoked
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
@@ -31,7 +33,7 @@ REVOKED = "is revoked: a hospital has withdrawn its data, or the aggregator no l
 def end_models(
     state: StateFolder, revoked: Collection[str] = (), output: Path | None = None, *, reported: Collection[str] = ()
 ) -> set[str]:
-    """Erase what is derived from revoked releases, and what the withdrawals in the ledger end.
+    """Record the revoked releases, and erase what is derived from them, and what the withdrawals in the ledger end.
 
     A fetched release is the user's, so it only gets a warning. Files that this process may not erase, as a server may
     not, are left to the agent.
@@ -43,6 +45,7 @@ def end_models(
     Returns:
         The revoked versions that are still in a fetched folder.
     """
+    record_revoked(state, revoked)
     personalised = PersonalisedFolder(state.personalised)
     if output is None:
         personalised.erase_revoked(revoked)
@@ -62,6 +65,8 @@ def end_models(
         _act_on_withdrawals(state, personalised)
     if not personalised.releases():
         shutil.rmtree(state.personalised_outputs, ignore_errors=True)
+    if revoked or output is None:  # a watcher polls every few seconds, and the page can have megabytes
+        update_page_header(state)
     return {*fetched.values()} & {*revoked}
 
 
@@ -127,8 +132,8 @@ def check_held_models(agent: Agent) -> None:
 
 
 def held_versions(state: StateFolder) -> set[str]:
-    """Return the versions of which this hospital has any model."""
-    return _held_releases(state) | local_head_versions(state)
+    """Return the versions of which this hospital has any model, or the agent's page."""
+    return _held_releases(state) | local_head_versions(state) | version_on_page(state)
 
 
 def versions_for_poll(state: StateFolder, *, trains: bool) -> set[str]:

@@ -87,6 +87,19 @@ class PairedTest:
             ranked.append(StratifiedScores.from_histograms([histograms]))
         return ModelRow(model, int(self._is_wrong(logits).sum()), stratified_auroc(*ranked))
 
+    def missing_patients(self) -> dict[str, tuple[int, int]]:
+        """Return how many positives and negatives each shared class lacks for an AUROC; (0, 0) if it has one."""
+        return {
+            self.classes[index]: (max(MIN_PATIENTS - positives.sum(), 0), max(MIN_PATIENTS - negatives.sum(), 0))
+            for index, negatives, positives in self._sides()
+            if self.is_shared[index]
+        }
+
+    def refused_positives(self, is_refused: NDArray[np.bool_]) -> dict[str, tuple[float, int]]:
+        """Return each class's refused positives, and all. A patient counts with the refused share of their samples."""
+        shares = self._entries.mean(is_refused[:, None].astype(float))[:, 0]
+        return {self.classes[index]: (shares[side].sum(), side.sum()) for index, _, side in self._sides()}
+
     def gain(self, logits: ArrayLike, baseline: ArrayLike) -> PairedGain:
         return PairedGain(self._accuracy_gain(logits, baseline), self._auroc_gain(logits, baseline))
 
@@ -137,13 +150,17 @@ class PairedTest:
 
     def _ranked_classes(self) -> Iterator[tuple[int, NDArray[np.bool_], NDArray[np.bool_]]]:
         """Yield each class of the AUROC, with its negative and its positive entries."""
+        for index, negatives, positives in self._sides():
+            if self.is_shared[index] and min(negatives.sum(), positives.sum()) >= MIN_PATIENTS:
+                yield index, negatives, positives
+
+    def _sides(self) -> Iterator[tuple[int, NDArray[np.bool_], NDArray[np.bool_]]]:
+        """Yield each class or finding, with its negative and its positive entries."""
         labels = self._entries.labels
         size = self.classes.softmax_size
         for index in range(len(self.classes))[self.classes.output_slice]:
             positives = labels == index
-            negatives = (labels // size == index // size) & ~positives
-            if self.is_shared[index] and min(negatives.sum(), positives.sum()) >= MIN_PATIENTS:
-                yield index, negatives, positives
+            yield index, (labels // size == index // size) & ~positives, positives
 
 
 def number_patients(patients: Sequence[str]) -> NDArray[np.int64]:

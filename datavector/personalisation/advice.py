@@ -1,18 +1,28 @@
-"""The verdict that opens a hospital's reports: which model to serve. It is only advice, and switches no model."""
+"""The verdict that opens a hospital's reports: which model to serve. It is only advice, and switches no model.
+
+`advise` has the rules in their order, and docs/personalised-model.md has them as a table.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from enum import Enum, auto
 from typing import NamedTuple
 
 from datavector.evaluation.paired import PairedGain
+from datavector.evaluation.patient_counts import count_patients
+from datavector.evaluation.roc import MIN_PATIENTS
 from datavector.personalisation.overview import OWN_MODEL, PERSONALISED, RELEASE, Overview
+from datavector.utils.console import format_count
 
+CHANCE = 0.5
+PROMISING_AUROC = 0.6  # nearer to chance, an estimate of the missing patients would be mostly noise
+MIN_REFUSED_PATIENTS = 5  # fewer refusals of a class are no evidence against a model
 NEGLIGIBLE_DIFFERENCE = 0.02  # if the intervals end within this, two models are level, and more patients would not help
-PREVIEW = "This is a preview: set personalised_model = true to build the model, and then read its own report."
+PREVIEW = "The personalised model here is a preview: the agent builds the real one if personalised_model is on."
 NOT_INDEPENDENT = "These images may have been trained on: check this advice on others."
 TURN_OFF = "The agent keeps the personalised model in use until you turn personalised_model off."
+OTHER_IMAGES = "To use other labelled images, run: datavector evaluate MODEL IMAGES --all --config agent.toml"
 
 
 class Verdict(NamedTuple):
@@ -26,61 +36,109 @@ class Verdict(NamedTuple):
         return f"{self.title}.\n{self.text}".strip()
 
 
-class Subject(Enum):
-    """The model that a report is about."""
-
-    PROVISIONAL_RELEASE = auto()
-    FINAL_RELEASE = auto()  # any personalised model beside it is a preview
-    BUILT_MODEL = auto()
+REVOKED = Verdict("bad", "Serve nothing, as this release is revoked", "Stop using it and its personalised model.")
 
 
-def advise(overview: Overview, subject: Subject, *, is_independent: bool = True) -> Verdict:
+class ReleaseStatus(Enum):
+    """What is known of the release behind a report, apart from its results."""
+
+    REVOKED = auto()
+    PROVISIONAL = auto()
+    FINAL = auto()
+
+
+def advise(overview: Overview, status: ReleaseStatus, *, is_independent: bool = True) -> Verdict:
     """Say which model to serve. Even the best may miss many patients, so the box is never green."""
+    # 1. Some releases must not be served in any form.
+    if status is ReleaseStatus.REVOKED:
+        return REVOKED
     if overview.contradiction:
         title = f"Serve nothing, as here {overview.contradiction}"
         return Verdict("bad", title, "Check that no labels are swapped.")
-    if subject is Subject.PROVISIONAL_RELEASE:
+    if status is ReleaseStatus.PROVISIONAL:
         return Verdict("warn", "Serve nothing yet, as this release is provisional", "Wait for the final release.")
-    model, title = _choose_model(overview)
-    caveats = ", and ".join(_caveats(overview, model))
-    sentences = [f"But {caveats}."] if caveats else []
-    if not is_independent:
+    # 2. A model is advised only on evidence.
+    faults = {name: " and ".join(_faults(overview, name)) for name in overview.models if name != OWN_MODEL}
+    model, title = _choose_model(overview, faults)
+    # 3. The text says what speaks against that model, and what the evidence does not cover.
+    sentences = [*_remarks(overview, model, faults)] if model else []
+    if model and not is_independent:
         sentences.append(NOT_INDEPENDENT)
-    style = "warn" if sentences else "plain"
-    if subject is Subject.FINAL_RELEASE and PERSONALISED in overview.models:
+    if overview.aurocs and overview.unranked_classes:
+        sentences.append(f"The AUROC leaves out {', '.join(overview.unranked_classes)}.")
+    style = "plain" if model and not sentences else "warn"
+    if overview.is_preview:
         sentences.append(PREVIEW)
-    if subject is Subject.BUILT_MODEL and model == RELEASE:
-        sentences.append(TURN_OFF)
+    if not model:
+        sentences.extend(_describe_shortage(overview))
     return Verdict(style, title, " ".join(sentences))
 
 
-def _choose_model(overview: Overview) -> tuple[str, str]:
-    """Return the model's name, and the advice."""
-    if PERSONALISED not in overview.models:
+def _choose_model(overview: Overview, faults: Mapping[str, str]) -> tuple[str, str]:
+    """Return the name of the model to serve, or "" for none, and the advice. `faults` has "" for an acceptable one."""
+    if not overview.aurocs or all(faults.values()):
+        reasons = [] if overview.aurocs else ["the test patients are too few"]
+        reasons += [f"{name} {faults[name]}" for name in ([RELEASE] if overview.is_preview else faults) if faults[name]]
+        return "", f"Do not serve yet, as {', and '.join(reasons)}"
+    if PERSONALISED not in faults:
         return RELEASE, f"Serve {RELEASE}, as no personalised model can be judged on these patients"
-    gain = overview.gains.get((PERSONALISED, RELEASE))
-    if gain and gain.is_clearly_worse:
+    if faults[PERSONALISED]:
+        return RELEASE, f"Serve {RELEASE}, as {PERSONALISED} {faults[PERSONALISED]}"
+    if faults.get(RELEASE) == "" and overview.gains[PERSONALISED, RELEASE].is_clearly_worse:
         return RELEASE, f"Serve {RELEASE}, as {PERSONALISED} is clearly worse"
     return PERSONALISED, f"Serve {PERSONALISED}"
+
+
+def _faults(overview: Overview, model: str) -> Iterator[str]:
+    """Yield what rules a model out."""
+    if overview.aurocs and overview.aurocs[model].low <= CHANCE:
+        yield "is not clearly better than chance"
+    if (is_refused := overview.models[model].refused) is not None:
+        for label, (refused, patients) in overview.test.refused_positives(is_refused).items():
+            if refused > patients / 2 and refused >= MIN_REFUSED_PATIENTS:
+                yield f"refuses {refused:.0f} of {patients} patients with {label}"
+
+
+def _describe_shortage(overview: Overview) -> Iterator[str]:
+    """Say how many patients are missing, if more of them may give the evidence."""
+    best = max((auroc for name, auroc in overview.aurocs.items() if name != OWN_MODEL), default=None)
+    if best is None:
+        label, (positives, negatives) = min(overview.test.missing_patients().items(), key=lambda item: sum(item[1]))
+        yield f"An AUROC needs {MIN_PATIENTS} patients with a class and {MIN_PATIENTS} without it."
+        yield f"Missing for {label}: {positives} with it, and {negatives} without it. {OTHER_IMAGES}"
+    elif best.low <= CHANCE and best.value >= PROMISING_AUROC:
+        # An interval's width falls with the square root of the number of patients.
+        growth = ((best.value - best.low) / (best.value - CHANCE)) ** 2 - 1
+        missing = int(growth * count_patients(overview.test.labels, overview.test.patients)) + 1
+        yield f"At this AUROC, the evidence would need about {format_count(missing, 'more patient')}. {OTHER_IMAGES}"
+
+
+def _remarks(overview: Overview, model: str, faults: Mapping[str, str]) -> Iterator[str]:
+    """Yield the sentences on the advised model, and on the other one."""
+    if caveats := ", and ".join(_caveats(overview, model)):
+        yield f"But {caveats}."
+    if faults.get(RELEASE):
+        yield f"Do not serve {RELEASE}, which {faults[RELEASE]}."
+    if model == RELEASE and PERSONALISED in faults and not overview.is_preview:
+        yield TURN_OFF
 
 
 def _caveats(overview: Overview, model: str) -> Iterator[str]:
     refused = overview.models[model].refused
     thresholds = overview.held_out.release_thresholds
-    if refused is None:
-        yield "it makes no decisions, for lack of an out-of-distribution detector"
-    elif thresholds is not None and not any(thresholds.values()):
-        yield "it makes no decisions until the hospitals' evaluations give it thresholds"
-    if refused is not None and refused.mean() > 0.5:
-        yield f"it refuses most of these {overview.test.classes.unit}s"
+    if not (overview.is_preview and model == PERSONALISED):  # the built model may have a detector of its own
+        if refused is None:
+            yield "it makes no decisions, for lack of an out-of-distribution detector"
+        elif thresholds is not None and not any(thresholds.values()):
+            yield "it makes no decisions until the hospitals' evaluations give it thresholds"
+        if refused is not None and refused.mean() > 0.5:
+            yield f"it refuses most of these {overview.test.classes.unit}s"
 
     gain = overview.gains.get((model, OWN_MODEL))
     if gain and gain.is_clearly_worse:
         yield f"it clearly loses to {OWN_MODEL} in {' and '.join(gain.clear_losses)}"
     elif gain and _is_inconclusive(gain):
         yield f"the test patients are too few to tell whether it beats {OWN_MODEL}"
-    elif not any(row.auroc for row in overview.rows):
-        yield "the test patients are too few to tell how good it is"
     if RELEASE not in overview.models:
         yield "it is not compared with its release, which is not in the agent's state folder"
 

@@ -16,7 +16,7 @@ import numpy as np
 
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.evaluation.paired import ModelRow, PairedGain, PairedTest
-from datavector.evaluation.roc import format_percent_interval
+from datavector.evaluation.roc import Estimate, format_percent_interval
 from datavector.personalisation.choice import MASKED_LOGIT, HeldOut, Mask
 from datavector.personalisation.cross_validation import CrossValidation
 from datavector.utils.console import format_list
@@ -48,25 +48,38 @@ class Overview:
 
     Attributes:
         models: by name, in the table's order.
+        is_preview: the personalised model is only estimated, with the release's detector.
     """
 
     held_out: HeldOut
     test: PairedTest
     models: Mapping[str, Predictions]
+    is_preview: bool = False
 
     @classmethod
-    def of(cls, test: HeldOut, servable: Mapping[str, Predictions]) -> Overview:
+    def of(cls, test: HeldOut, servable: Mapping[str, Predictions], *, is_preview: bool = False) -> Overview:
         """Compare these models with the own one, which predicts only the classes that it has learnt."""
         models = dict(servable)
         is_shared = np.ones_like(test.is_trained)
         if test.own_logits is not None:
             is_shared = test.own_classes
             models = {OWN_MODEL: Predictions(np.where(is_shared, test.own_logits, MASKED_LOGIT)), **models}
-        return cls(test, PairedTest(test.classes, test.labels, test.patients, is_shared), models)
+        return cls(test, PairedTest(test.classes, test.labels, test.patients, is_shared), models, is_preview)
 
     @cached_property
     def rows(self) -> list[ModelRow]:
         return [self.test.row(name, model.logits) for name, model in self.models.items()]
+
+    @property
+    def aurocs(self) -> dict[str, Estimate]:
+        """By model; empty if the patients are too few."""
+        return {row.model: row.auroc for row in self.rows if row.auroc}
+
+    @property
+    def unranked_classes(self) -> list[str]:
+        """The classes or findings that the AUROC leaves out: the own model lacks them, or they have few patients."""
+        missing = self.test.missing_patients()
+        return [label for label in self.test.classes.output_names if missing.get(label) != (0, 0)]
 
     @cached_property
     def gains(self) -> dict[tuple[str, str], PairedGain]:
@@ -93,6 +106,8 @@ class Overview:
         for name, errors, auroc in self.rows:
             refused = self.models[name].refused
             refusals = "no detector" if refused is None else str(refused.sum())
+            if self.is_preview and name == PERSONALISED:
+                refusals = "not known yet"
             lines.append([name, str(errors), format_percent_interval(auroc, decimals=1), refusals])
         return lines
 

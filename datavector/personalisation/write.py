@@ -10,7 +10,7 @@ from typing import cast
 
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.evaluation.roc import OLD_THRESHOLD_NAMES
-from datavector.personalisation.advice import Subject, advise
+from datavector.personalisation.advice import ReleaseStatus, advise
 from datavector.personalisation.choice import METHOD_VERSION, ScoreSource, find_unchecked_classes
 from datavector.personalisation.cross_validation import FOLDS, CrossValidation
 from datavector.personalisation.fitting import PersonalisedModel
@@ -86,7 +86,7 @@ def _write_pages(folder: Path, model: PersonalisedModel, description: ReleaseInf
         "model": model,
         "validation": validation,
         "overview": overview,
-        "verdict": advise(overview, Subject.BUILT_MODEL),
+        "verdict": advise(overview, ReleaseStatus.FINAL),
         "unchecked": format_list(unchecked, len(unchecked)) if model.detector else "",
         "noun": PatientIds.from_ids(test.patients).noun(test.classes.unit),
         "warning": model_warning(description.get("untrained", ()), is_provisional=False),

@@ -233,7 +233,7 @@ def test_multilabel_comparison_scores_each_finding_separately(tmp_path: Path):
     assert without_nodules.adjusted.rows()[0] == (RELEASE, 86, 86), "the local model was not trained on nodules"
     assert without_nodules.by_class()[1].adjusted_true_positives == 10
     all_positive = replace(comparison, images=replace(images, labels=torch.ones_like(images.labels)))
-    assert "too few to tell" in all_positive.verdict().text, "there are no negatives"
+    assert "Missing for effusion: 0 with it, and 10 without it" in all_positive.verdict().text
     assert all_positive.class_sentences()[0].startswith("Of 90 images with effusion, 45 were detected")
     all_positive.write(tmp_path / "page.html")
     assert 'cx="nan"' not in (tmp_path / "page.html").read_text(encoding="utf-8")
@@ -299,7 +299,7 @@ def test_verdict_is_about_the_release_as_served_if_the_hospital_lacks_a_class():
     assert ("clearly loses to your own model" in comparison.verdict().text, comparison.gain()[0]) == (True, 0)
 
 
-def test_page_opens_with_the_three_models_and_shows_how_decisions_change(tmp_path: Path):
+def test_page_opens_with_the_three_models_and_its_preview_claims_no_decisions(tmp_path: Path):
     comparison = replace(
         make_comparison(release=confident_logits(70), local=2 * confident_logits(85)),
         training_counts=(9, 9, 9),
@@ -311,7 +311,7 @@ def test_page_opens_with_the_three_models_and_shows_how_decisions_change(tmp_pat
     page = text_of((tmp_path / "page.html").read_text(encoding="utf-8"))
     assert re.search(r"of 90 images your own model 5 .*? the release 20 .*? the personalised model 5 ", page)
     assert "colours-1 Serve the personalised model" in page
-    assert "turn from positive to indeterminate" in page
+    assert ("is a preview" in page, "Decisions of the personalised model" in page) == (True, False)
     assert len(replace(comparison, is_independent=False).overview.rows) == 2
 
 

@@ -16,6 +16,8 @@ from agent.data.training_history import TrainingHistory
 from agent.evaluation.evaluate import evaluate
 from agent.local_head.files import local_head_versions
 from agent.participant import personalisation
+from agent.releases.download import verify_download
+from agent.releases.fetch import fetch_release
 from agent.releases.personalised_folder import PersonalisedFolder
 from agent.settings import AgentSettings, Training
 from agent.transport.disclosure_ledger import EntryKind
@@ -27,6 +29,7 @@ from datavector.release.lineage import read_description
 from datavector.release.personalised import is_personalised, release_of
 from datavector.utils.fs import write_json
 from tests.datavector.release.pages.page_checks import text_of
+from tests.integration.conftest import CLASSES, draw_images
 from tests.integration.processes import Process, until
 
 
@@ -163,20 +166,42 @@ def test_evaluator_gets_a_model_which_moves_the_thresholds_that_others_follow(me
         assert (folder_of(hospital).releases(), hospital.agent.state.personalised_outputs.exists()) == (set(), False)
 
 
-@pytest.mark.parametrize("task", ["multiclass", "multilabel"])
-def test_agents_page_the_models_report_and_evaluate_have_the_same_table(members, tmp_path, task):
-    north, _ = members
-    north.run_once()
-    folder = folder_of(north)
-    description = read_description(folder.current)
+@pytest.mark.parametrize(("task", "lacks_class"), [("multiclass", False), ("multilabel", False), ("multiclass", True)])
+def test_agents_page_the_models_report_and_evaluate_have_the_same_table(
+    members, consenting, take_turns, tmp_path, task, lacks_class
+):
+    hospital, _ = members
+    if lacks_class:
+        hospital = consenting("west")
+        shutil.rmtree(hospital.folder)
+        draw_images(hospital.folder, seed=ord("w"), images=80)  # enough for a detector, which the odds factor needs
+        shutil.rmtree(hospital.folder / CLASSES[0])
+        hospital.write_manifest()
+        take_turns(hospital, rounds=2)
+    state = hospital.agent.state
+    fetch_release(hospital.agent.settings, tmp_path / "release", partial(verify_download, ca=None))
+
+    def evaluated(model):
+        page = tmp_path / f"{model.name}.html"
+        evaluate(model, hospital.agent.settings, by=[], use_all=False, page=page, ca=None)
+        return page
+
+    def tables(*pages):
+        """Return the distinct first tables, with every model's errors, AUROC and refusals."""
+        table = (
+            r"Serve the personalised model.*?(errors, of .*? your own model .*? the personalised model .*?) An error"
+        )
+        return {re.search(table, text_of(page.read_text(encoding="utf-8")))[1] for page in pages}
+
+    (preview,) = tables(state.page, evaluated(tmp_path / "release"))
+    hospital.configure(personalised_model=True)
+    hospital.run_once()
+    current = folder_of(hospital).current
+    description = read_description(current)
     assert (description["personalised"]["scores"], "multilabel" in description) == ("mean", task == "multilabel")
-    pages = [north.agent.state.page, folder.current / REPORT_FILE, tmp_path / "release.html", tmp_path / "built.html"]
-    for model, page in zip((folder.root / release_of(folder.served), folder.current), pages[2:], strict=True):
-        evaluate(model, north.agent.settings, by=[], use_all=False, page=page, ca=None)
-    table = r"errors, of (\d+).*? your own model (\d+).*? the release (\d+).*? the personalised model (\d+)"
-    texts = [text_of(page.read_text(encoding="utf-8")) for page in pages]
-    assert len({re.search(f"Serve the personalised model.*?{table}", text).groups() for text in texts}) == 1
-    assert ["is a preview" in text for text in texts] == [True, False, True, False]
+    assert [*description.get("oddsFactors", ())] == [*CLASSES[:lacks_class]]
+    (built,) = tables(state.page, current / REPORT_FILE, evaluated(tmp_path / "release"), evaluated(current))
+    assert (preview.endswith("not known yet"), built.endswith("not known yet")) == (True, False)
 
 
 def test_release_itself_is_served_while_it_is_provisional(north, receiver, caplog):

@@ -1,56 +1,203 @@
 """The first table of a hospital's reports, and the advice that follows from it."""
 
+import math
+import re
 from dataclasses import replace
 
 import numpy as np
 import pytest
 
-from datavector.labels import Classes
-from datavector.personalisation.advice import NOT_INDEPENDENT, PREVIEW, TURN_OFF, Subject, advise
+from datavector.labels import Classes, multilabel_classes
+from datavector.personalisation.advice import NOT_INDEPENDENT, OTHER_IMAGES, PREVIEW, TURN_OFF, ReleaseStatus, advise
 from datavector.personalisation.choice import HeldOut
 from datavector.personalisation.overview import PERSONALISED, RELEASE, Overview, Predictions
 
 SAMPLES = np.arange(90)
 LABELS = SAMPLES % 3
+GUESSES = 8 * np.eye(3)[SAMPLES // 3 % 3]
+SWAPPED = 8 * np.eye(3)[[1, 0, 2]][LABELS]
+NOBODY = SAMPLES < 0
+REVOKED, PROVISIONAL, FINAL = ReleaseStatus
+SERVE = "Serve the personalised model."
+NOT_YET = "Do not serve yet, as the release"
 
 
 def logits(errors):
-    return 8 * np.eye(3)[(LABELS + (errors > SAMPLES)) % 3]
+    return 8 * np.eye(3)[(LABELS + (errors > SAMPLES)) % 3] if isinstance(errors, int) else errors
 
 
-def compare(own_model, release, personalised, **changes):
-    """Compare models with these numbers of errors."""
-    test = HeldOut(Classes("abc"), LABELS, [""] * 90, logits(release), logits(own_model), np.ones(3, bool), None)
-    test = replace(test, **{"release_refuses": SAMPLES < 0, **changes})
-    errors = {RELEASE: release} | ({} if personalised is None else {PERSONALISED: personalised})
-    return Overview.of(test, {name: Predictions(logits(count), test.release_refuses) for name, count in errors.items()})
+def first_of(label, count):
+    return (label == LABELS) & (3 * count > SAMPLES)
 
 
-@pytest.mark.parametrize(
-    ("overview", "title", "text"),
-    [
-        (compare(30, 10, 10), "Serve the personalised model", ""),
-        (compare(30, 10, 11), "Serve the personalised model", ""),
-        (compare(40, 0, 20), "Serve the release, as the personalised model is clearly worse", TURN_OFF),
-        (compare(0, 90, None), "Serve nothing, as here the model does clearly worse than chance", "swapped"),
-        (compare(0, 20, 20), "Serve the personalised model", "clearly loses to your own model in accuracy and AUROC"),
-        (compare(9, 20, 10), "Serve the personalised model", "too few to tell"),
-        (compare(30, 10, 10, release_refuses=None), "Serve the personalised model", "makes no decisions"),
-        (compare(30, 10, 10, release_thresholds={"a": {}}), "Serve the personalised model", "makes no decisions"),
-        (compare(30, 10, 10, release_refuses=SAMPLES < 60), "Serve the personalised model", "refuses most"),
-    ],
-)
-def test_advice_names_one_model_and_what_speaks_against_it(overview, title, text):
-    verdict = advise(overview, Subject.BUILT_MODEL)
-    assert verdict.title.startswith(title)
-    assert (text in verdict.text, bool(verdict.text)) == (True, bool(text))
+def compare(own_model, release, personalised, *, refused=None, samples=SAMPLES, is_preview=False, **changes):
+    """Compare models with these numbers of errors, or these logits. `refused` is by the personalised model alone."""
+    own_logits = None if own_model is None else logits(own_model)
+    test = HeldOut(Classes("abc"), LABELS, [""] * 90, logits(release), own_logits, np.ones(3, bool), None)
+    is_kept = np.isin(SAMPLES, samples)
+    test = replace(test, **{"release_refuses": NOBODY, **changes}).subset(is_kept)
+    models = {RELEASE: Predictions(test.release_logits, test.release_refuses)}
+    if personalised is not None:
+        refusals = test.release_refuses if refused is None else refused[is_kept]
+        models[PERSONALISED] = Predictions(logits(personalised)[is_kept], refusals)
+    return Overview.of(test, models, is_preview=is_preview)
 
 
-def test_release_is_advised_only_if_final_and_a_preview_says_that_it_is_one():
-    assert advise(compare(30, 10, None), Subject.PROVISIONAL_RELEASE).title.startswith("Serve nothing")
-    assert advise(compare(30, 10, None), Subject.FINAL_RELEASE).title.startswith("Serve the release")
-    assert advise(compare(30, 10, 10), Subject.FINAL_RELEASE).text == PREVIEW
-    assert advise(compare(30, 10, 10), Subject.BUILT_MODEL, is_independent=False).text == NOT_INDEPENDENT
+def compare_findings(refused):
+    """A perfect release for an effusion of every second patient, and a nodule of the first six."""
+    labels = np.stack([SAMPLES % 2, SAMPLES < 6], axis=1)
+    scores = 8 * np.eye(2)[labels].reshape(90, 4)
+    test = HeldOut(multilabel_classes(("effusion", "nodule")), labels, [""] * 90, scores, None, np.zeros(4, bool))
+    return Overview.of(test, {RELEASE: Predictions(scores, refused)})
+
+
+TWENTY = SAMPLES[LABELS < 2][:20]  # ten of a, and ten of b
+RULES = {
+    "good model": (compare(30, 10, 10), FINAL, SERVE),
+    "revoked release": (
+        compare(30, 10, 10),
+        REVOKED,
+        "Serve nothing, as this release is revoked. Stop using it and its personalised model.",
+    ),
+    "revocation comes first": (compare(None, SWAPPED, None), REVOKED, "Serve nothing, as this release is revoked. ..."),
+    "swapped labels": (
+        compare(0, SWAPPED, None),
+        PROVISIONAL,
+        "Serve nothing, as here the model does clearly worse than chance on a, b. Check that no labels are swapped.",
+    ),
+    "provisional release": (compare(30, GUESSES, None), PROVISIONAL, "Serve nothing yet, as this release is prov..."),
+    "release at chance": (compare(None, GUESSES, None), FINAL, f"{NOT_YET} is not clearly better than chance."),
+    "only the own model is good": (
+        compare(0, GUESSES, GUESSES),
+        FINAL,
+        f"{NOT_YET} is not clearly better than chance, and the personalised model is not clearly better than chance.",
+    ),
+    "only the personalised model is good": (
+        compare(30, GUESSES, 10),
+        FINAL,
+        f"{SERVE} Do not serve the release, which is not clearly better than chance.",
+    ),
+    "personalised model at chance": (
+        compare(30, 10, GUESSES),
+        FINAL,
+        f"Serve the release, as the personalised model is not clearly better than chance. {TURN_OFF}",
+    ),
+    "20 patients of three classes": (
+        compare(None, 0, None, samples=SAMPLES[:20]),
+        FINAL,
+        "Do not serve yet, as the test patients are too few. "
+        "An AUROC needs 10 patients with a class and 10 without it. "
+        f"Missing for a: 3 with it, and 0 without it. {OTHER_IMAGES}",
+    ),
+    "20 patients, and a refused class": (
+        compare(None, 0, None, samples=SAMPLES[:20], release_refuses=LABELS == 1),
+        FINAL,
+        "Do not serve yet, as the test patients are too few, and the release refuses 7 of 7 patients with b. ...",
+    ),
+    "20 patients of two classes": (compare(None, 0, 0, samples=TWENTY), FINAL, f"{SERVE} The AUROC leaves out c."),
+    "20 patients and a fair model": (
+        compare(None, 12, None, samples=TWENTY),
+        FINAL,
+        f"{NOT_YET} is not clearly better than chance. The AUROC leaves out c. "
+        f"At this AUROC, the evidence would need about ... more patients. {OTHER_IMAGES}",
+    ),
+    "class that the own model lacks": (
+        compare(30, 0, 0, is_trained=np.array([True, False, True])),
+        FINAL,
+        f"{SERVE} The AUROC leaves out b.",
+    ),
+    "class that the personalised model refuses": (
+        compare(30, 10, 10, refused=first_of(1, 16)),
+        FINAL,
+        f"Serve the release, as the personalised model refuses 16 of 30 patients with b. {TURN_OFF}",
+    ),
+    "class that the release refuses": (
+        compare(None, 10, None, release_refuses=LABELS == 2),
+        FINAL,
+        f"{NOT_YET} refuses 30 of 30 patients with c.",
+    ),
+    "the better model refuses a class": (
+        compare(None, 0, 20, release_refuses=LABELS == 2, refused=NOBODY),
+        FINAL,
+        f"{SERVE} Do not serve the release, which refuses 30 of 30 patients with c.",
+    ),
+    "half of a class is refused": (compare(30, 10, 10, refused=first_of(1, 15)), FINAL, SERVE),
+    "five with a finding are refused": (
+        compare_findings(SAMPLES < 5),
+        FINAL,
+        f"{NOT_YET} refuses 5 of 6 patients with nodule. The AUROC leaves out nodule.",
+    ),
+    "four with a finding are refused": (
+        compare_findings(SAMPLES < 4),
+        FINAL,
+        "Serve the release, as no personalised model can be judged on these patients. ... leaves out nodule.",
+    ),
+    "most without a finding are refused": (
+        compare_findings((SAMPLES > 6) & ((SAMPLES % 2 == 0) | (SAMPLES > 70))),
+        FINAL,
+        "Serve the release...it refuses most of these images. ...",
+    ),
+    "two of each patient's three images are refused": (
+        compare(None, 0, None, patients=[f"p{sample % 30}" for sample in SAMPLES], release_refuses=first_of(0, 20)),
+        FINAL,
+        f"{NOT_YET} refuses 7 of 10 patients with a.",
+    ),
+    "slightly worse personalised model": (compare(30, 10, 11), FINAL, SERVE),
+    "clearly worse personalised model": (
+        compare(40, 0, 20),
+        FINAL,
+        f"Serve the release, as the personalised model is clearly worse. {TURN_OFF}",
+    ),
+    "better own model": (compare(0, 20, 20), FINAL, f"{SERVE} But it clearly loses to your own model in accuracy..."),
+    "similar own model": (compare(9, 20, 10), FINAL, f"{SERVE} But the test patients are too few to tell whether..."),
+    "no detector": (
+        compare(30, 10, 10, release_refuses=None),
+        FINAL,
+        f"{SERVE} But it makes no decisions, for lack...",
+    ),
+    "no thresholds": (
+        compare(30, 10, 10, release_thresholds={"a": {}}),
+        FINAL,
+        f"{SERVE} But it makes no decisions until...",
+    ),
+    "only the release lacks a detector": (compare(30, 10, 10, release_refuses=None, refused=NOBODY), FINAL, SERVE),
+    "preview of a release without a detector": (
+        compare(30, 10, 10, release_refuses=None, release_thresholds={"a": {}}, is_preview=True),
+        FINAL,
+        f"{SERVE} {PREVIEW}",
+    ),
+    "preview of a release that refuses a class": (
+        compare(30, 10, 10, release_refuses=LABELS == 0, is_preview=True),
+        FINAL,
+        f"{NOT_YET} refuses 30 of 30 patients with a. {PREVIEW}",
+    ),
+}
+
+
+@pytest.mark.parametrize(("overview", "status", "expected"), RULES.values(), ids=RULES)
+def test_verdict_follows_its_rules(overview, status, expected):
+    """The whole text is compared; three dots stand for any text."""
+    verdict = str(advise(overview, status)).replace("\n", " ")
+    assert re.fullmatch(re.escape(expected).replace(re.escape("..."), ".*"), verdict), verdict
+
+
+def test_advice_on_images_that_may_have_been_trained_on_says_so():
+    assert advise(compare(30, 10, 10), FINAL, is_independent=False)[::2] == ("warn", NOT_INDEPENDENT)
+
+
+def test_estimated_number_of_missing_patients_gives_the_evidence():
+    few = compare(None, 12, None, samples=TWENTY).held_out
+    missing = int(re.search(r"about (\d+) more", advise(compare(None, 12, None, samples=TWENTY), FINAL).text)[1])
+    repeated = np.resize(np.arange(20), 20 * math.ceil(1 + missing / 20))
+    more = HeldOut(
+        few.classes, few.labels[repeated], [""] * len(repeated), few.release_logits[repeated], None, NOBODY[:3]
+    )
+    assert advise(Overview.of(more, {RELEASE: Predictions(more.release_logits)}), FINAL).title.startswith("Serve the")
+
+
+def test_table_of_a_preview_says_nothing_of_its_detector():
+    overview = compare(3, 12, 6, release_refuses=None, is_preview=True)
+    assert [cells[-1] for cells in overview.cells] == ["no detector", "no detector", "not known yet"]
 
 
 def test_errors_of_refused_patients_count_and_refusals_have_their_own_column():
