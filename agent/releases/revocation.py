@@ -12,18 +12,20 @@ from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
+from agent.consent.erasure import erase_reports
 from agent.local_head.files import erase_local_heads, erase_revoked_local_head, local_head_versions
 from agent.releases.fetched import fetched_releases, linked_version, versions_in
 from agent.releases.page_header import update_page_header, version_on_page
 from agent.releases.personalised_folder import PersonalisedFolder
 from agent.releases.revoked_versions import record_revoked
 from agent.runtime import Agent
-from agent.state_folder import StateFolder
+from agent.state_folder import StateFolder, read_stored
 from agent.transport.client import Client
 from agent.transport.offline_client import OfflineClient
 from datavector.errors import DataVectorError, UnreadableData
 from datavector.release import CURRENT_LINK, local_model_path
 from datavector.release.personalised import SIGNER_FILE
+from datavector.wire.v1.exchange_pb2 import PolicyInfo
 
 logger = logging.getLogger(__name__)
 
@@ -85,7 +87,7 @@ def _erase_from_served_folder(folder: Path, revoked: Collection[str]) -> None:
 
 
 def _act_on_withdrawals(state: StateFolder, personalised: PersonalisedFolder) -> None:
-    """Erase what was fitted on this hospital's patients, even if no release contains them."""
+    """Erase the decoded images, the reports, and what was fitted on the patients, even if no release contains them."""
     ledger = state.ledger
     if not ledger.decisions():
         return
@@ -95,6 +97,10 @@ def _act_on_withdrawals(state: StateFolder, personalised: PersonalisedFolder) ->
         shutil.rmtree(state.personalised_outputs, ignore_errors=True)
     if ledger.active_withdrawal(state.read_announcement().base_digest):
         erase_local_heads(state)
+    # The policy names the base model in use, in every role. A withdrawal from another one must not disturb a training.
+    if ledger.active_withdrawal((read_stored(state.policy, PolicyInfo()) or PolicyInfo()).base_digest):
+        shutil.rmtree(state.images, ignore_errors=True)
+        erase_reports(state)
 
 
 def act_on_revocations(agent: Agent, revoked: Collection[str], output: Path | None = None) -> None:

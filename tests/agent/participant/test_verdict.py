@@ -2,6 +2,9 @@
 
 import re
 import shutil
+from contextlib import suppress
+
+import pytest
 
 from agent.evaluation.evaluate import evaluate
 from agent.releases.download import verify_download
@@ -11,6 +14,9 @@ from agent.releases.revocation import end_models
 from agent.releases.revoked_versions import is_revoked
 from agent.settings import PrivacySettings, Training
 from agent.state_folder import AGENT, StateFolder
+from agent.training.finetune import load_images
+from agent.withdrawal import rejoin, withdraw
+from datavector.errors import AlreadyWithdrawn
 from datavector.personalisation.advice import PREVIEW, REVOKED
 from datavector.release import REPORT_FILE
 from tests.datavector.release.pages.page_checks import text_of
@@ -102,3 +108,36 @@ def test_release_that_the_aggregator_serves_again_is_no_longer_revoked(members, 
 def test_revocation_leaves_a_folder_empty_that_no_agent_has_claimed(tmp_path):
     end_models(StateFolder(tmp_path), ["small-0123456789"], tmp_path / "model")
     assert not [*tmp_path.iterdir()]
+
+
+@pytest.mark.parametrize("role", ROLES)
+def test_withdrawal_leaves_no_decoded_image_and_no_report(members, consenting, role):
+    west = consenting("west")
+    west.configure(**ROLES[role])
+    west.restart(path=west.folder / "manifest.csv")  # a guest needs that
+    state = claim(west)
+    west.run(1)
+    if role == "guest":  # this aggregator asks guests for nothing, so decode as for a query
+        load_images(west.agent, west._loop._participant.phase.inputs, ["train"])
+
+    def copies():
+        return {
+            path.name for path in (state.images, state.baselines, *state.root.glob("evaluation.*")) if path.exists()
+        }
+
+    before = copies()
+    assert ({"images"} if role == "guest" else {"images", "baselines", "evaluation.html"}) <= before
+    withdraw(west.agent.settings, base_digest=f"sha256:{64 * '0'}", reason="")
+    assert copies() == before, "that was another base model"
+
+    withdraw(west.agent.settings, base_digest="", reason="")
+    assert not copies()
+    west.run(2)
+    with suppress(AlreadyWithdrawn):
+        west.run_once()
+    assert not copies(), "neither a running agent nor a new one decodes them again"
+
+    rejoin(state, base_digest=members[0].agent.state.read_announcement().base_digest)
+    state.images.mkdir()
+    end_models(state)
+    assert copies() == {"images"}, "the base model in use is no longer withdrawn"
