@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from datavector.wire.names import PollResponse
-from datavector.wire.v1.exchange_pb2 import FileInfo, Frame, Network, NextUpdate, Notice
+from datavector.wire.v1.exchange_pb2 import FileInfo, Frame, Network, NextUpdate, Notice, SentVector
 
 
 def start_label(version: str, replaced_sequence: int) -> str:
@@ -73,6 +74,8 @@ class PollReply:
         revoked: the revoked or unknown versions among those that the poll named.
         withdrawn_vectors: base digest and SHA-256 of each withdrawn vector of the hospital. None if the aggregator
             does not say, as older ones do not; an empty set means that it knows of no withdrawal.
+        needed_vectors: the same for its vectors that are in a model which is still in use. None if the aggregator does
+            not say, as older ones do not.
         poll_seconds: the time until the next poll.
         next_update: whether new images are wanted now; empty from older aggregators.
         notices: the hospital's work that is not used.
@@ -91,6 +94,7 @@ class PollReply:
     awaits_cohort: bool
     revoked: tuple[str, ...]
     withdrawn_vectors: frozenset[tuple[str, str]] | None
+    needed_vectors: frozenset[tuple[str, str]] | None
     poll_seconds: int
     next_update: NextUpdate
     notices: tuple[Notice, ...]
@@ -116,7 +120,8 @@ class PollReply:
             retraining=_retraining_request(message),
             awaits_cohort=message.alone,
             revoked=tuple(message.revoked),
-            withdrawn_vectors=_withdrawn_vectors(message),
+            withdrawn_vectors=_to_keys(message.withdrawn.vectors) if message.HasField("withdrawn") else None,
+            needed_vectors=_to_keys(message.needed.vectors) if message.HasField("needed") else None,
             poll_seconds=message.poll_seconds,
             next_update=message.next_update,
             notices=tuple(message.notices),
@@ -133,7 +138,5 @@ def _retraining_request(message: PollResponse) -> RetrainingRequest | None:
     return RetrainingRequest.from_message(message.anew) if message.HasField("anew") else None
 
 
-def _withdrawn_vectors(message: PollResponse) -> frozenset[tuple[str, str]] | None:
-    if not message.HasField("withdrawn"):
-        return None
-    return frozenset((vector.base_digest, vector.sha256) for vector in message.withdrawn.vectors)
+def _to_keys(vectors: Iterable[SentVector]) -> frozenset[tuple[str, str]]:
+    return frozenset((vector.base_digest, vector.sha256) for vector in vectors)

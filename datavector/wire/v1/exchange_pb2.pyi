@@ -119,7 +119,7 @@ class Chunk(_message.Message):
     def __init__(self, data: _Optional[bytes] = ...) -> None: ...
 
 class VectorInfo(_message.Message):
-    __slots__ = ("base_digest", "sha256", "size", "sequence", "sample_count", "class_counts", "start", "generation", "top_up_of")
+    __slots__ = ("base_digest", "sha256", "size", "sequence", "sample_count", "class_counts", "start", "generation", "top_up_of", "erases_through")
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     SHA256_FIELD_NUMBER: _ClassVar[int]
     SIZE_FIELD_NUMBER: _ClassVar[int]
@@ -129,6 +129,7 @@ class VectorInfo(_message.Message):
     START_FIELD_NUMBER: _ClassVar[int]
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     TOP_UP_OF_FIELD_NUMBER: _ClassVar[int]
+    ERASES_THROUGH_FIELD_NUMBER: _ClassVar[int]
     base_digest: str
     sha256: str
     size: int
@@ -138,7 +139,8 @@ class VectorInfo(_message.Message):
     start: str
     generation: int
     top_up_of: int
-    def __init__(self, base_digest: _Optional[str] = ..., sha256: _Optional[str] = ..., size: _Optional[int] = ..., sequence: _Optional[int] = ..., sample_count: _Optional[int] = ..., class_counts: _Optional[_Iterable[int]] = ..., start: _Optional[str] = ..., generation: _Optional[int] = ..., top_up_of: _Optional[int] = ...) -> None: ...
+    erases_through: int
+    def __init__(self, base_digest: _Optional[str] = ..., sha256: _Optional[str] = ..., size: _Optional[int] = ..., sequence: _Optional[int] = ..., sample_count: _Optional[int] = ..., class_counts: _Optional[_Iterable[int]] = ..., start: _Optional[str] = ..., generation: _Optional[int] = ..., top_up_of: _Optional[int] = ..., erases_through: _Optional[int] = ...) -> None: ...
 
 class BeginUploadReply(_message.Message):
     __slots__ = ("offset", "committed", "vector")
@@ -207,14 +209,16 @@ class SentVector(_message.Message):
     def __init__(self, base_digest: _Optional[str] = ..., sha256: _Optional[str] = ...) -> None: ...
 
 class WithdrawReply(_message.Message):
-    __slots__ = ("vectors", "revoked_versions", "results")
+    __slots__ = ("vectors", "revoked_versions", "results", "withdraws_results")
     VECTORS_FIELD_NUMBER: _ClassVar[int]
     REVOKED_VERSIONS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
+    WITHDRAWS_RESULTS_FIELD_NUMBER: _ClassVar[int]
     vectors: _containers.RepeatedScalarFieldContainer[str]
     revoked_versions: _containers.RepeatedScalarFieldContainer[str]
     results: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, vectors: _Optional[_Iterable[str]] = ..., revoked_versions: _Optional[_Iterable[str]] = ..., results: _Optional[_Iterable[str]] = ...) -> None: ...
+    withdraws_results: bool
+    def __init__(self, vectors: _Optional[_Iterable[str]] = ..., revoked_versions: _Optional[_Iterable[str]] = ..., results: _Optional[_Iterable[str]] = ..., withdraws_results: bool = ...) -> None: ...
 
 class BeginVisitRequest(_message.Message):
     __slots__ = ("policy", "held", "guest", "only_looks", "repeats_withdrawals", "limits", "images_read_for", "corrected")
@@ -251,7 +255,7 @@ class AgentLimits(_message.Message):
     def __init__(self, retraining_refusal: _Optional[str] = ..., max_generation: _Optional[int] = ..., evaluation_refusal: _Optional[str] = ..., digest: _Optional[str] = ..., failure: _Optional[str] = ...) -> None: ...
 
 class BeginVisitReply(_message.Message):
-    __slots__ = ("version", "base_digest", "weights", "poll_seconds", "directions", "revoked", "network", "withdrawn", "anew", "frame", "familiar", "alone", "block_detector", "next_update", "notices", "evaluated", "provisional", "untrained")
+    __slots__ = ("version", "base_digest", "weights", "poll_seconds", "directions", "revoked", "network", "withdrawn", "anew", "frame", "familiar", "alone", "block_detector", "next_update", "notices", "evaluated", "provisional", "untrained", "needed")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     WEIGHTS_FIELD_NUMBER: _ClassVar[int]
@@ -270,6 +274,7 @@ class BeginVisitReply(_message.Message):
     EVALUATED_FIELD_NUMBER: _ClassVar[int]
     PROVISIONAL_FIELD_NUMBER: _ClassVar[int]
     UNTRAINED_FIELD_NUMBER: _ClassVar[int]
+    NEEDED_FIELD_NUMBER: _ClassVar[int]
     version: str
     base_digest: str
     weights: FileInfo
@@ -288,7 +293,14 @@ class BeginVisitReply(_message.Message):
     evaluated: _containers.RepeatedScalarFieldContainer[str]
     provisional: bool
     untrained: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., directions: _Optional[bytes] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., familiar: _Optional[bytes] = ..., alone: bool = ..., block_detector: _Optional[_Union[BlockDetector, _Mapping]] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., evaluated: _Optional[_Iterable[str]] = ..., provisional: bool = ..., untrained: _Optional[_Iterable[str]] = ...) -> None: ...
+    needed: Needed
+    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., directions: _Optional[bytes] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., familiar: _Optional[bytes] = ..., alone: bool = ..., block_detector: _Optional[_Union[BlockDetector, _Mapping]] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., evaluated: _Optional[_Iterable[str]] = ..., provisional: bool = ..., untrained: _Optional[_Iterable[str]] = ..., needed: _Optional[_Union[Needed, _Mapping]] = ...) -> None: ...
+
+class Needed(_message.Message):
+    __slots__ = ("vectors",)
+    VECTORS_FIELD_NUMBER: _ClassVar[int]
+    vectors: _containers.RepeatedCompositeFieldContainer[SentVector]
+    def __init__(self, vectors: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ...) -> None: ...
 
 class Notice(_message.Message):
     __slots__ = ("work", "subject", "reason")

@@ -142,7 +142,7 @@ class ExchangeServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RepeatWithdrawal(self, request, context):
-        """Replays an earlier withdrawal; later vectors stay. Old aggregators would ignore `only_sent` and withdraw them too.
+        """Withdraws only what is listed, for an erasure or as a replay. Old aggregators would ignore `only_sent` in Withdraw.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

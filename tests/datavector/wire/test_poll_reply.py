@@ -8,6 +8,7 @@ from datavector.wire.v1.exchange_pb2 import (
     BlockDetector,
     FileInfo,
     Frame,
+    Needed,
     Network,
     NextUpdate,
     Notice,
@@ -26,6 +27,7 @@ def test_every_field_is_translated():
         revoked=["skin-0"],
         network=Network(version="skin-1", weights=FileInfo(name="start"), generation=2, last_sequence=3),
         withdrawn=Withdrawn(vectors=[SentVector(base_digest="sha256:base", sha256="vector")]),
+        needed=Needed(vectors=[SentVector(base_digest="sha256:base", sha256="served")]),
         anew=Network(last_sequence=4),  # `network` takes precedence
         frame=Frame(length=5.0),
         familiar=b"older",
@@ -55,6 +57,7 @@ def test_every_field_is_translated():
         next_update=NextUpdate(number=2),
         revoked=("skin-0",),
         withdrawn_vectors=frozenset({("sha256:base", "vector")}),
+        needed_vectors=frozenset({("sha256:base", "served")}),
         poll_seconds=60,
     )
 
@@ -63,11 +66,13 @@ def test_absent_messages_become_none():
     poll = PollReply.from_message(PollResponse())
     assert poll.retraining is None
     assert poll.withdrawn_vectors is None
+    assert poll.needed_vectors is None
     assert poll.clipping_frame is None
 
 
 def test_empty_messages_do_not_become_none():
-    poll = PollReply.from_message(PollResponse(anew=Network(), withdrawn=Withdrawn(), frame=Frame()))
+    poll = PollReply.from_message(PollResponse(anew=Network(), withdrawn=Withdrawn(), needed=Needed(), frame=Frame()))
     assert poll.retraining == RetrainingRequest("", FileInfo(), generation=0, last_sequence=0)
     assert poll.withdrawn_vectors == frozenset()
+    assert poll.needed_vectors == frozenset()
     assert poll.clipping_frame == Frame()
