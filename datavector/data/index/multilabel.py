@@ -517,7 +517,7 @@ class LabelCollector:
                     f"{location} names one finding of each image, and never 'No Finding', while images of this base "
                     "model may show several",
                     remedy="list the findings that were annotated on every image under [data] in a TOML file given "
-                    "with --config: annotated_findings = ['effusion', 'nodule']",
+                    "with --config: assessed_findings = ['effusion', 'nodule']",
                 )
             self._add_notes(options, counts, add_note)
         return labelled

@@ -295,7 +295,7 @@ def test_single_label_and_multilabel_mismatch_of_manifest_and_model_is_rejected(
 
 def test_primary_diagnosis_manifest_requires_annotated_findings(tmp_path: Path) -> None:
     path = create_dataset(tmp_path, "file,label\na.png,effusion\nb.png,nodule\n")
-    message = r"names one finding of each image, and never 'No Finding'.* annotated_findings = "
+    message = r"names one finding of each image, and never 'No Finding'.* assessed_findings = "
     with pytest.raises(DataError, match=message):
         read_records(path, OPTIONS)
     assert labels_by_stem(path, replace(OPTIONS, annotated_findings=("effusion",))) == {
