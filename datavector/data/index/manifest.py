@@ -24,7 +24,7 @@ import logging
 import os
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import replace
 from itertools import compress
@@ -79,6 +79,7 @@ from datavector.data.input_errors import (
     ROUNDED_ID,
     Problem,
     WarningNote,
+    format_rows,
     invalid_mark_problem,
     raise_row_problems,
 )
@@ -140,6 +141,8 @@ MIN_NAMED_PATIENT_FOLDERS = 10  # fewer folders without a number may be `patient
 
 RecordsWithRows = Sequence[tuple[ImageRecord, Row]]
 """Records, each with its manifest row."""
+ErrorCells = Mapping[str, Sequence[str]]
+"""The names of the cells with error values, such as "D7", by the name of their column."""
 
 
 def write_manifest(path: Path, records: Iterable[ImageRecord], *, folder: Path) -> None:
@@ -508,7 +511,7 @@ def _check_guessed_encoding(path: Path, manifest: ManifestSheet, options: Manife
 
 
 def _parse_sheet(location: str, sheet: Sheet, options: ManifestOptions, add_note: AddNote) -> ManifestSheet:
-    header, numbered_rows, conflicting_names = _split_header(sheet, options)
+    header, numbered_rows, conflicting_names, error_cells = _split_header(sheet, options)
     columns = _match_columns(location, header, numbered_rows, options)
     columns |= _patient_columns(header, numbered_rows, columns["group"], options, add_note)
     rules = column_rules(options, header)
@@ -519,6 +522,8 @@ def _parse_sheet(location: str, sheet: Sheet, options: ManifestOptions, add_note
         )
     if missing := [rule.column for rule in rules if not rule.column or rule.column not in header]:
         raise _missing_column_error(location, missing[0], header, options)
+    ignored = {columns["date"] if columns["file"] else "", "" if options.classes.is_multilabel else columns["reader"]}
+    _reject_error_cells(location, error_cells, ({*columns.values()} - ignored) | {rule.column for rule in rules})
     warn_of_unread_consent(header, rules, add_note)
     judged = judge_rows(location, numbered_rows, rules, columns, add_note)
     numbered_rows = judged.accepted
@@ -532,11 +537,25 @@ def _parse_sheet(location: str, sheet: Sheet, options: ManifestOptions, add_note
         label_format = SingleLabelFormat(columns["label"], classes, options)
     if label_format is None:
         raise _missing_column_error(location, "label", header, options)
+    subgroup_columns = find_subgroup_columns(location, header, options.subgroup_columns).values()
+    _reject_error_cells(location, error_cells, {*label_format.columns, *subgroup_columns})
     return ManifestSheet(location, header, judged, sheet.hidden_rows, columns, label_format)
 
 
-def _split_header(sheet: Sheet, options: ManifestOptions) -> tuple[list[str], NumberedRows, Set[str]]:
-    """Return the header, the numbered rows, and the names shared by columns with different values.
+def _reject_error_cells(location: str, error_cells: ErrorCells, columns: Collection[str]) -> None:
+    """Raise UnreadableData for error cells in these columns. Read as empty, they could mean consent or no finding."""
+    for column, cells in error_cells.items():
+        if column in columns:
+            raise UnreadableData(
+                f"{location}: the column {column!r} has an error value, or a formula without a stored result, in "
+                f"{format_rows(cells)}",
+                remedy="correct the formula, and save the file in Excel or LibreOffice; only where an error is "
+                "expected, as for a lookup without a match, give the cell a value with IFNA or IFERROR",
+            )
+
+
+def _split_header(sheet: Sheet, options: ManifestOptions) -> tuple[list[str], NumberedRows, Set[str], ErrorCells]:
+    """Return the header, the numbered rows, the names shared by columns with different values, and the error cells.
 
     The header is the row with the most recognized column names among the first SNIFF_ROWS rows.
     """
@@ -569,6 +588,11 @@ def _split_header(sheet: Sheet, options: ManifestOptions) -> tuple[list[str], Nu
         for index, first in duplicates
         if any(_cell(values, index) != _cell(values, first) for _, values in numbered_rows)
     }
+    names = {index: header[index] for index in (*column_indices.values(), *dict(duplicates))}
+    error_cells = defaultdict[str, list[str]](list)
+    for cell in sheet.error_cells:
+        if cell.column_index in names and cell.row_number > sheet.rows[header_index][0]:
+            error_cells[names[cell.column_index]].append(cell.name)
     return (
         header,
         [
@@ -576,6 +600,7 @@ def _split_header(sheet: Sheet, options: ManifestOptions) -> tuple[list[str], Nu
             for row_number, values in numbered_rows
         ],
         conflicting_names,
+        error_cells,
     )
 
 

@@ -1,7 +1,7 @@
 """Read the rows of a CSV file or spreadsheet (Excel, LibreOffice) as the user sees them.
 
-Spreadsheets are parsed by the library calamine. It does not report hidden rows and columns, so regular expressions find
-those in the raw file.
+Spreadsheets are parsed by the library calamine. It does not report hidden rows and columns, and returns an error value
+such as `#REF!` as an empty cell. This module finds both in the raw file.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from functools import cache
 from itertools import chain, groupby, islice
 from pathlib import Path
 from typing import NamedTuple
+from xml.etree.ElementTree import ParseError, iterparse
 
 from datavector.data.records import MAX_LABELS_IN_MESSAGE
 from datavector.errors import UnreadableData
@@ -40,18 +41,50 @@ XLSX_HIDDEN_ROW, XLSX_HIDDEN_COLUMN = (
 )
 XLSX_UNPLACED_CELL = re.compile(rb"<(?:\w+:)?c(?=[\s>])(?![^>]*\br\s*=)")  # such cells begin in column A
 XLSX_FILLED_CELL = re.compile(rb"""<(?:\w+:)?c\s[^>]*?\br\s*=\s*["']([A-Z]{1,3})(\d+)["'][^>]*(?<!/)>(?!\s*</)""")
+XLSX_ERROR_OR_FORMULA = re.compile(rb"""["']e["']|<(?:\w+:)?f[\s/>]""")
 MAX_EXCEL_COLUMNS = 1 << 14
 MAX_EXCEL_ROWS = 1 << 20
 ODF_TABLE_TAG = re.compile(rb"<table:(table|table-row|table-cell|covered-table-cell)(?=[\s/>])[^>]*>")
+# What follows the opening tag of a cell: the text of an error value, or nothing.
+ODF_ERROR_TEXT = re.compile(rb"\s*<text:p[^>]*>(?:#N/A|#[A-Z/0]+[!?]|Err:\d+)<")
+ODF_NO_CONTENT = re.compile(rb"(?<=/>)|\s*</")
 # Records of an .xls file ([MS-XLS]): the start of a sheet, and a row with its zero-based index and its flags.
 XLS_SHEET = re.compile(rb"\x09\x08.\x00\x00[\x05\x06]\x10\x00", re.DOTALL)
 XLS_ROW = re.compile(rb"\x08\x02\x10\x00(..).{10}(.)\x01", re.DOTALL)
 XLS_HIDDEN_FLAG = 0x20
+# A BoolErr record with an error, or a Formula record whose result is one. The group is its zero-based row and column.
+XLS_ERROR = re.compile(
+    rb"(?:\x05\x02\x08\x00(?=.{7}\x01)|\x06\x00.[\0-\x1f](?=.{6}\x02.{5}\xff\xff))(...)\x00", re.DOTALL
+)
 
 CellRows = list[tuple[int, list[str]]]
 """The non-empty rows, each with its row number and its stripped cell values."""
 MergedCells = Sequence[tuple[tuple[int, int], tuple[int, int]]]
 """The first and last cell of each merged range, as zero-based (row, column)."""
+CellPosition = tuple[int, int]
+"""A cell's row and column, both from 1."""
+
+
+class ErrorCell(NamedTuple):
+    """A cell with an error value, or with a formula whose result is not stored. In `Sheet.rows` it may be empty.
+
+    Attributes:
+        column_index: its position among the cells of its row in `Sheet.rows`.
+        name: such as "D7".
+    """
+
+    row_number: int
+    column_index: int
+    name: str
+
+
+class _Layout(NamedTuple):
+    """What calamine does not report of a sheet. It does report merged cells where `merged` is None."""
+
+    hidden_rows: Set[int]
+    errors: Sequence[CellPosition]
+    merged: MergedCells | None = None
+    hidden_columns: Set[int] = frozenset()
 
 
 class Sheet(NamedTuple):
@@ -69,6 +102,7 @@ class Sheet(NamedTuple):
     hidden_rows: Set[int] = frozenset()
     hidden_columns: Set[int] = frozenset()
     is_encoding_guessed: bool = False
+    error_cells: Sequence[ErrorCell] = ()
 
 
 def require_manifest_size(path: Path) -> None:
@@ -101,7 +135,7 @@ def read_sheets(path: Path) -> Iterator[Sheet]:
         else:
             text, is_guessed = read_text_and_guess(path, max_bytes=MAX_MANIFEST_BYTES)
             yield Sheet("", _non_empty_rows(_parse_csv(text)), is_encoding_guessed=is_guessed)
-    except (OSError, ValueError, csv.Error, zipfile.BadZipFile) as error:
+    except (OSError, ValueError, csv.Error, ParseError, zipfile.BadZipFile) as error:
         raise UnreadableData(
             f"{path} cannot be read ({error})", remedy="save it as CSV in UTF-8, with the columns that are needed"
         ) from error
@@ -154,7 +188,8 @@ def _read_workbook(path: Path) -> Iterator[Sheet]:
         if not visible:
             raise ValueError("it has no visible sheet")
         for sheet_index, name in visible:
-            hidden_rows, merged, hidden_columns = _read_sheet_layout(path, sheet_index)
+            chart_count = sum(sheet.typ != SheetTypeEnum.WorkSheet for sheet in book.sheets_metadata[:sheet_index])
+            hidden_rows, errors, merged, hidden_columns = _read_sheet_layout(path, sheet_index, chart_count)
             sheet = book.get_sheet_by_index(sheet_index)
             rows = [*map(_format_row, sheet.iter_rows())]
             first_column = (sheet.start or (0, 0))[1]
@@ -168,6 +203,9 @@ def _read_workbook(path: Path) -> Iterator[Sheet]:
                 _non_empty_rows(enumerate(rows, start=1)),
                 hidden_rows,
                 {index - first_column for index in hidden_columns},
+                error_cells=[
+                    ErrorCell(row, column - 1 - first_column, f"{_column_name(column)}{row}") for row, column in errors
+                ],
             )
     except CalamineError as error:  # damaged, or password-protected
         raise ValueError(str(error)) from error
@@ -175,8 +213,8 @@ def _read_workbook(path: Path) -> Iterator[Sheet]:
         raise ValueError("its sheets are not where Excel puts them") from error
 
 
-def _reject_stray_cells(path: Path, sheet_index: int, cells: Iterable[tuple[int, int]]) -> None:
-    """Raise UnreadableData if a sheet is huge and nearly empty. `cells` are its filled (row, column), from 1."""
+def _reject_stray_cells(path: Path, sheet_index: int, cells: Iterable[CellPosition]) -> None:
+    """Raise UnreadableData if a sheet is huge and nearly empty. `cells` are its filled ones."""
     count = last_row = last_column = 0
     first_column = MAX_EXCEL_COLUMNS  # the empty columns before it are not loaded
     for row, column in cells:
@@ -229,22 +267,25 @@ def _fill_merged(rows: Sequence[list[str]], merged: MergedCells, first_column: i
                 row[column - first_column] = rows[top][column - first_column]
 
 
-def _read_sheet_layout(path: Path, sheet_index: int) -> tuple[Set[int], MergedCells | None, Set[int]]:
-    """Read what calamine does not report: hidden rows, merged cells (.ods only) and hidden columns (.xlsx only).
+def _read_sheet_layout(path: Path, sheet_index: int, chart_count: int) -> _Layout:
+    """Read a sheet's hidden rows, error cells, merged cells (.ods only) and hidden columns (.xlsx only).
 
     Args:
         sheet_index: zero-based, among all sheets of the file.
+        chart_count: how many of the sheets before it are no worksheets.
     Raises:
         UnreadableData: an .xlsx sheet has a stray cell, and must not be loaded.
     """
     if not zipfile.is_zipfile(path):
-        sheets = XLS_SHEET.split(path.read_bytes())[1:]  # ignores chart sheets, which are rare
-        rows = (row for sheet in sheets[sheet_index : sheet_index + 1] for row in XLS_ROW.findall(sheet))
-        return {int.from_bytes(row, "little") + 1 for row, flags in rows if ord(flags) & XLS_HIDDEN_FLAG}, None, set()
+        records = b"".join(XLS_SHEET.split(path.read_bytes())[1 + sheet_index - chart_count :][:1])
+        rows = XLS_ROW.findall(records)
+        hidden_rows = {int.from_bytes(row, "little") + 1 for row, flags in rows if ord(flags) & XLS_HIDDEN_FLAG}
+        errors = [(int.from_bytes(cell[:2], "little") + 1, cell[2] + 1) for cell in XLS_ERROR.findall(records)]
+        return _Layout(hidden_rows, errors)
     with zipfile.ZipFile(path) as file:
         parts = {name.lower(): name for name in file.namelist()}
         if "content.xml" in parts:
-            return *_read_odf_layout(file.read(parts["content.xml"]), sheet_index), set()
+            return _read_odf_layout(file.read(parts["content.xml"]), sheet_index)
         sheet = _xml_attributes(XLSX_SHEET.findall(file.read(parts["xl/workbook.xml"]))[sheet_index])
         links = map(_xml_attributes, XLSX_RELATIONSHIP.findall(file.read(parts["xl/_rels/workbook.xml.rels"])))
         targets = {link["Id"]: link["Target"] for link in links}
@@ -257,7 +298,26 @@ def _read_sheet_layout(path: Path, sheet_index: int) -> tuple[Set[int], MergedCe
             for column in columns
             for index in range(int(column["min"]) - 1, min(int(column["max"]), MAX_EXCEL_COLUMNS))
         }
-        return {int(_xml_attributes(row).get("r", 0)) for row in XLSX_HIDDEN_ROW.findall(content)}, None, hidden_columns
+        hidden_rows = {int(_xml_attributes(row).get("r", 0)) for row in XLSX_HIDDEN_ROW.findall(content)}
+        errors = [*_find_xlsx_errors(content)] if XLSX_ERROR_OR_FORMULA.search(content) else []
+        return _Layout(hidden_rows, errors, None, hidden_columns)
+
+
+def _find_xlsx_errors(content: bytes) -> Iterator[CellPosition]:
+    """Yield the cells with an error value or without their formula's result. Only a text can be a stored empty one."""
+    row_number = 0
+    for _, element in iterparse(io.BytesIO(content)):  # noqa: S314  expat limits entities, and loads no external ones
+        if element.tag.rpartition("}")[2] != "row":
+            continue
+        row_number = int(element.get("r", row_number + 1))
+        column = 0
+        for cell in element:
+            column = _column_number(cell.get("r", "").rstrip("0123456789").encode()) or column + 1
+            parts = {part.tag.rpartition("}")[2]: part.text for part in cell}
+            has_result = parts.get("v") or "is" in parts or ("v" in parts and cell.get("t") == "str")
+            if cell.get("t") == "e" or ("f" in parts and not has_result):
+                yield row_number, column
+        element.clear()
 
 
 class _OdfTag(NamedTuple):
@@ -267,6 +327,7 @@ class _OdfTag(NamedTuple):
     rows: range
     column: int
     attributes: dict[str, str]
+    is_error: bool = False
 
 
 def _odf_tags(content: bytes) -> Iterator[_OdfTag]:
@@ -283,21 +344,33 @@ def _odf_tags(content: bytes) -> Iterator[_OdfTag]:
             column = 0
             yield _OdfTag(sheet, rows, column, attributes)
         else:
-            yield _OdfTag(sheet, rows, column, attributes)
+            yield _OdfTag(sheet, rows, column, attributes, _is_odf_error(tag, attributes))
             column += int(attributes.get("number-columns-repeated", 1))
 
 
-def _read_odf_layout(content: bytes, sheet_index: int) -> tuple[Set[int], MergedCells]:
+def _is_odf_error(tag: re.Match[bytes], attributes: Mapping[str, str]) -> bool:
+    """Whether a cell has an error value, or lacks its formula's result. Only LibreOffice gives errors a type."""
+    has_value = any(name.endswith("value") for name in attributes)
+    is_empty = not has_value and ODF_NO_CONTENT.match(tag.string, tag.end())
+    has_failed = "formula" in attributes and (is_empty or ODF_ERROR_TEXT.match(tag.string, tag.end()))
+    return bool(has_failed) or b':value-type="error"' in tag[0]
+
+
+def _read_odf_layout(content: bytes, sheet_index: int) -> _Layout:
     hidden_rows = set[int]()
+    errors = list[CellPosition]()
     merged = list[tuple[tuple[int, int], tuple[int, int]]]()
-    for sheet, rows, column, attributes in _odf_tags(content):
+    for sheet, rows, column, attributes, is_error in _odf_tags(content):
         if sheet != sheet_index:
             continue
         if attributes.get("visibility", "visible") != "visible":
             hidden_rows.update(range(rows.start + 1, min(rows.stop, MAX_EXCEL_ROWS) + 1))
         if (row_span := int(attributes.get("number-rows-spanned", 1))) > 1:
             merged.append(((rows.start, column), (rows.start + row_span - 1, column)))
-    return hidden_rows, merged
+        if is_error:
+            width = min(int(attributes.get("number-columns-repeated", 1)), MAX_EXCEL_COLUMNS)
+            errors += [(rows.start + 1, column + 1 + offset) for offset in range(width)]
+    return _Layout(hidden_rows, errors, merged)
 
 
 def _xml_attributes(tag: bytes) -> dict[str, str]:

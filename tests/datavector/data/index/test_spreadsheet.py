@@ -7,6 +7,7 @@ import re
 import zipfile
 import zlib
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from xml.sax.saxutils import escape
 
@@ -15,7 +16,9 @@ import pytest
 from datavector.data import ManifestOptions
 from datavector.data.index.loader import read_records
 from datavector.errors import UnreadableData
+from datavector.labels import Classes
 from tests.datavector.data.index.manifests import create_manifest
+from tests.files.workbooks import EMPTY_RESULT, ERROR_VALUE, FAILED_FORMULA, NO_RESULT, SUFFIXES, write_workbook
 
 SCHEMAS = "http://schemas.openxmlformats.org"
 ROWS = [["file", "patient", "label"], ["1.png", "P1", "x"], ["2.png", None, "x"], ["3.png", "P2", "y"]]
@@ -276,3 +279,45 @@ def test_stray_cell_of_an_ods_file_is_named(path: Path) -> None:
         )
     with pytest.raises(UnreadableData, match="reaches to XFD3000;"):
         read_records(path.with_suffix(".ods"), ManifestOptions())
+
+
+def write_errors(path: Path, error: object, column: str) -> Path:
+    """Write a table from B2 on, with `error` in row 4 of `column`."""
+    header = ["file", "patient", "withdrawn", "x", "y", "age", "date", "notes"]
+    first, second = ["1.png", "P1", "no", "1", "0", "40", "", ""], ["2.png", "P2", "", "0", "1", "50", "", ""]
+    rows = [header, first, [error if name == column else cell for name, cell in zip(header, second, strict=True)]]
+    return write_workbook(path, [[ERROR_VALUE], *(["", *row] for row in rows)])
+
+
+ALLOWS_EMPTY = ManifestOptions(consent={"withdrawn": "|no"}, classes=Classes(("x", "y")))
+ERRORS = [(suffix, ERROR_VALUE) for suffix in SUFFIXES] + [(suffix, FAILED_FORMULA) for suffix in SUFFIXES]
+ERRORS += [(".xlsx", NO_RESULT), (".ods", NO_RESULT)]
+
+
+@pytest.mark.parametrize(("suffix", "error"), ERRORS)
+@pytest.mark.parametrize(
+    ("column", "cell"), [("file", "B4"), ("patient", "C4"), ("withdrawn", "D4"), ("y", "F4"), ("age", "G4")]
+)
+def test_error_in_a_column_that_is_read_names_its_cell(path: Path, suffix, error, column, cell) -> None:
+    with pytest.raises(UnreadableData, match=rf"column '{column}' has an error value.* in {cell};.*IFERROR"):
+        read_records(write_errors(path.with_suffix(suffix), error, column), ALLOWS_EMPTY)
+
+
+@pytest.mark.parametrize(("suffix", "error"), ERRORS)
+@pytest.mark.parametrize("column", ["notes", "date"])
+def test_error_in_another_column_is_ignored(path: Path, suffix, error, column) -> None:
+    assert len(read_records(write_errors(path.with_suffix(suffix), error, column), ALLOWS_EMPTY)) == 2
+
+
+@pytest.mark.parametrize("suffix", SUFFIXES)
+def test_stored_empty_result_is_empty(path: Path, suffix) -> None:
+    write_errors(path := path.with_suffix(suffix), EMPTY_RESULT, "withdrawn")
+    assert len(read_records(path, ALLOWS_EMPTY)) == 2
+    assert len(read_records(path, replace(ALLOWS_EMPTY, consent={"withdrawn": "no"}))) == 1
+
+
+@pytest.mark.parametrize("suffix", SUFFIXES)
+def test_row_with_nothing_but_errors_is_not_skipped(path: Path, suffix) -> None:
+    rows = [["file", "label", "patient", "withdrawn"], ["1.png", "x", "P1", ""], ["", "", FAILED_FORMULA, ""]]
+    with pytest.raises(UnreadableData, match="in C3;"):
+        read_records(write_workbook(path.with_suffix(suffix), rows), ALLOWS_EMPTY)
