@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import NamedTuple
 
 from agent.compat.roster import count_known_damage, upgrade_samples, with_legacy_filter
@@ -23,11 +24,21 @@ from agent.data.training_history import TrainingHistory
 from agent.settings import Data
 from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.data import MANIFEST_FILE, ImageDataset, ImageRecord, OverrideWarning, is_image_folder
-from datavector.data.image_identity import KnownFiles, short_digest
+from datavector.data import (
+    MANIFEST_FILE,
+    ImageDataset,
+    ImageRecord,
+    ImageRef,
+    OverrideWarning,
+    WarningNote,
+    is_image_folder,
+)
+from datavector.data.image_identity import MAX_EXPORTS, DigestFiles, KnownFiles, short_digest
+from datavector.data.index.copies import CopyWarning
 from datavector.errors import DataError
 from datavector.labels import Classes
 from datavector.utils.console import format_count, format_list
+from datavector.utils.names import display_name
 
 MIN_REMAINING_FRACTION = 0.8  # of the last vector's training images; with fewer, a drive may be unmounted
 
@@ -89,6 +100,11 @@ class Review:
     def remaining(self) -> ImageDataset:
         """The current images that are on the roster, in its order and splits, with their current names and labels."""
         return replace(self.current, records=[pair.record for pair in self.pairs if pair.record.split])
+
+    @property
+    def copies(self) -> Set[ImageRef]:
+        """The images that the data list with consent, and that are excluded as copies of an objector's."""
+        return {image for note in self.current.notes if isinstance(note, CopyWarning) for image in note.images}
 
     @property
     def overlapping(self) -> list[Sample]:
@@ -172,7 +188,8 @@ def review_images(
     files = KnownFiles.load(state.known_files, read_only=read_only)
     require_current_mounts(data)
     with files.serving_headers():
-        current = read_index(state, data, base.classes, is_guest=roster.is_guest)
+        digest_files = partial(files.digest_files, input=base.input, on_batch=on_batch)
+        current = read_index(state, data, base.classes, is_guest=roster.is_guest, digest_files=digest_files)
     current = current.identified(base.input, files, on_batch)
     review = _compare(roster, history, current, files, data, update)
     if roster.legacy_samples and review.excluded:
@@ -224,6 +241,7 @@ def _compare(
 
     # 3. Shorten the roster.
     excluded = matching.missing
+    current = _warn_of_kept_copies(current, excluded)
     has_lost_training_image = any(sample.split in TRAINING_SPLITS for sample in excluded)
     changes = {
         "state": after_check(roster.state, update, has_lost_training_image=has_lost_training_image),
@@ -234,6 +252,17 @@ def _compare(
     }
     roster = roster.model_copy(update=changes)
     return Review(roster, history, files, current, pairs, excluded, len(listings) - len(pairs), read_error)
+
+
+def _warn_of_kept_copies(current: ImageDataset, excluded: Sequence[Sample]) -> ImageDataset:
+    """Only an objection excludes copies. After a removed row, the log must not suggest that the pixels are gone."""
+    gone = {sample.pixels for sample in excluded if sample.copies <= MAX_EXPORTS}
+    names = [display_name(record.path) for record in current if gone and record.pixels in gone]
+    text = (
+        f"{format_count(len(names), 'copy', 'copies')} of what was excluded may still be used: {format_list(names)}. "
+        "If the patient has objected, exclude those too. `datavector check --write-manifest` lists their files."
+    )
+    return replace(current, notes=[*current.notes, WarningNote(text)]) if names else current
 
 
 def _match(roster: Roster, listings: Sequence[Listing]) -> Matching:
@@ -294,9 +323,17 @@ def find_loss(before: int, now: int, lost_classes: Sequence[str], unit: str) -> 
     )
 
 
-def read_index(state: StateFolder, data: Data, classes: Classes, *, is_guest: bool) -> ImageDataset:
-    """Index the images that these settings admit, or raise ConsentUnknown."""
-    options = replace(data.manifest_options(classes), strict=is_guest)
+def read_index(
+    state: StateFolder, data: Data, classes: Classes, *, is_guest: bool, digest_files: DigestFiles | None = None
+) -> ImageDataset:
+    """Index the images that these settings admit, or raise ConsentUnknown.
+
+    Args:
+        digest_files: as in `ManifestOptions`. By default, the state folder's digests are used, and none is saved.
+    """
+    if data.consent and not digest_files:
+        digest_files = KnownFiles.load(state.known_files, read_only=True).digest_files
+    options = replace(data.manifest_options(classes), strict=is_guest, digest_files=digest_files)
     try:
         if not (state.manifest_marker.exists() and data.path.is_dir()):
             return ImageDataset.read(data.path, options)

@@ -10,6 +10,7 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from math import ceil
 from pathlib import Path
 from time import monotonic
@@ -18,7 +19,7 @@ from typing import Unpack
 import torch
 from rich.table import Table
 
-from agent.data.splits import identify_for_history, split_for_training
+from agent.data.splits import split_for_training
 from agent.settings import Data
 from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import BaseModelFolder, Input, InputOptions
@@ -30,6 +31,7 @@ from datavector.data import CheckResult, DataSummary, ImageDataset, ImageRecord,
 from datavector.data.checks.csv_report import require_writable_report_path, write_csv_report
 from datavector.data.checks.html_report import write_html_report
 from datavector.data.checks.shareable_summary import build_shareable_summary, require_summary_options
+from datavector.data.image_identity import KnownFiles
 from datavector.data.index.class_list import read_classes
 from datavector.errors import GpuBusy
 from datavector.labels import Classes, encode_labels, multilabel_classes
@@ -92,13 +94,14 @@ def run_check(
         base_model.input if base_model else Input(DEFAULT_INPUT_PIXELS, IMAGENET_MEAN, IMAGENET_STD, **preprocessing)
     )
     recipe = base_model.recipe if base_model else None
+    files = KnownFiles.load(state.known_files, read_only=True) if state else KnownFiles()
 
     def split(images: ImageDataset) -> ImageDataset:
-        return split_for_training(identify_for_history(images, input_spec, state), data, training.seed, recipe, state)
+        return split_for_training(images.identified(input_spec, files), data, training.seed, recipe, state)
 
     result = check_dataset(
         data.path,
-        data.manifest_options(effective_classes),
+        replace(data.manifest_options(effective_classes), digest_files=partial(files.digest_files, input=input_spec)),
         input_spec,
         split=split,
         max_unusable=data.max_corrupt,

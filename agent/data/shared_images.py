@@ -6,8 +6,7 @@ from collections import defaultdict
 from dataclasses import replace
 
 from datavector.data import ImageDataset, patient_keys
-
-MAX_EXPORTS = 5  # an image of more patients is a blank or a placeholder, and joins nobody
+from datavector.data.image_identity import MAX_EXPORTS as MAX_EXPORTS
 
 
 def join_patients(images: ImageDataset) -> ImageDataset:

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from agent.compat.peers import names_last_vector
-from agent.consent.guard import vector_settings_digest
+from agent.consent.guard import log_warnings, vector_settings_digest
 from agent.consent.review import Review, find_loss
 from agent.consent.roster_state import Abandoned, Outdated, Trained, TrainingBegun, Untrained
 from agent.data.splits import all_for_testing, assign_splits, choose_test_fraction, is_evaluation_only
@@ -18,7 +18,7 @@ from agent.state_folder import StateFolder, read_stored
 from agent.training.finetune import TrainingInputs
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import ImageDataset, WarningNote
-from datavector.errors import DiskFull
+from datavector.errors import DataError, DiskFull
 from datavector.training.disk_usage import (
     ACTIVATION_CACHE_FILE,
     RESULT_FILE,
@@ -114,7 +114,11 @@ def take_current_images(
     listed = review.current
     if _must_wait(settings, policy):
         listed = replace(listed, records=history.last_samples(listed.records) or listed.records)
-    images, summary = _split_and_check(settings, base, policy, listed)
+    try:
+        images, summary = _split_and_check(settings, base, policy, listed)
+    except DataError:
+        log_warnings(listed)  # they may explain the error
+        raise
     is_first_roster = not review.roster.base  # otherwise the guard has logged each exclusion
     if is_first_roster and state.ledger.active_vectors() and history.has_removed_images(listed.records):
         summary += f" {REMOVED_IMAGES}"

@@ -23,6 +23,7 @@ from agent.transport.disclosure_ledger import EntryKind, Ledger
 from agent.transport.privacy_budget import PrivacyBudget, last_guest_decision, spent_mu
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.local_layers import describe_head_disclosure
+from datavector.data.notes import Note, summary_of
 from datavector.errors import (
     BaseModelError,
     DataVectorError,
@@ -69,8 +70,8 @@ def print_check(line: str, _passed: bool) -> None:
 
 
 def log_check(line: str, passed: bool) -> None:
-    """Log a check's line, when the agent starts."""
-    logger.log(logging.INFO if passed else logging.ERROR, "%s", line)
+    """Log a check's line, when the agent starts. Of a `Note`, the log gets only the summary."""
+    logger.log(logging.INFO if passed else logging.ERROR, "%s", summary_of(line))
 
 
 class Preflight:
@@ -102,7 +103,8 @@ class Preflight:
             self.error = self.error or error
             self._report(f"FAIL  {name:<12} {error}", False)
             return None
-        self._report(f"ok    {name:<12} {detail}", True)
+        start = f"ok    {name:<12} "
+        self._report(Note(start + summary_of(detail), detail=[start, detail]), True)
         return result
 
     def raise_first_error(self) -> None:

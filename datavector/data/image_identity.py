@@ -13,9 +13,10 @@ from __future__ import annotations
 import hashlib
 import os
 import time
-from collections.abc import Sequence, Set
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from importlib import metadata
 from pathlib import Path
@@ -28,15 +29,19 @@ from datavector.data.decode import read_images
 from datavector.data.index.dicom_headers import read_header_if_dicom, reading_headers_with
 from datavector.data.io.dicom import DicomInfo
 from datavector.data.io.stored_pixels import DIGEST_LENGTH, FileDigest, digest_file
+from datavector.data.records import DigestFiles as DigestFiles
 from datavector.data.records import ImageId, ImageRecord
 from datavector.errors import UnreadableData
 from datavector.utils.console import ProgressCallback
+from datavector.utils.console import progress as progress_bar
 from datavector.utils.cpu_memory import available_cores
 from datavector.utils.fs import atomic_write
 
 BATCH_FILES = 64  # a stop signal takes effect between batches
 SAVE_SECONDS = 60  # how much hashing a killed process loses
 RENDERING_LENGTH = 8  # hexadecimal digits; only the versions of one image must differ in them
+MAX_EXPORTS = 5  # an image that more patients share is a blank or a placeholder, and nobody's copy
+ANY_INPUT = Input(32, (0.5,) * 3, (0.5,) * 3)  # stored pixels depend on no base model
 
 
 class _Stamp(NamedTuple):
@@ -80,6 +85,7 @@ class KnownFiles:
         self._saved = self._snapshot()
         self._save_to = save_to
         self._identified = dict[str, Path]()
+        self._compared = set[str]()  # the keys that `digest_files` has needed
         self._headers = dict[str, tuple[_Stamp, DicomInfo]]()  # those that an index has asked for
         self.unreadable = set[Path]()
         self.unknown = dict[Path, str]()
@@ -132,18 +138,59 @@ class KnownFiles:
             for record in records
         ]
 
+    def digest_files(
+        self,
+        records: Sequence[ImageRecord],
+        refused: Set[Path],
+        input: Input = ANY_INPUT,
+        on_batch: Callable[[], None] = lambda: None,
+    ) -> Mapping[Path, str]:
+        """Return the last known pixel digests of objectors' files; if there are any, also of the records' files.
+
+        An objector's file that is gone or damaged keeps its digest only if it had a copy. Otherwise that may be
+        the digest of another patient's image, which had this name before an export renumbered the files.
+        """
+        digests = self._record.digests
+        file_counts = Counter(file.pixels for _, file in digests.values())
+        pixels = {}
+        for path in refused:
+            on_batch()
+            key = short_digest("refused", str(path))  # the path's own key must keep its stamp, for `are_untouched`
+            known = digests.get(key) or digests.get(path_digest(path))
+            current = _try_digest(path, known)
+            if known and file_counts[known[1].pixels] > 1 and (not current or current[1].is_malformed):
+                current = known
+            if current:
+                digests[key] = current
+                pixels[path] = current[1].pixels
+                self._compared.add(key)
+            elif known:
+                digests.pop(key if key in digests else path_digest(path))
+        if pixels:
+            with progress_bar("looking for copies") as show:
+
+                def on_progress(done: int, total: int) -> None:
+                    on_batch()
+                    show(done, total)
+
+                self.identify(records, input, on_progress)
+            self._compared |= self._identified.keys()
+            pixels |= {path: digests[key][1].pixels for key, path in self._identified.items() if key in digests}
+        return pixels
+
     def are_untouched(self, path_digests: Set[str]) -> bool:
         """Whether these files, which are no longer listed, still lie unchanged beside the identified ones."""
         folders = {path.parent for path in self._identified.values()} if path_digests else ()
         paths = {path_digest(path): path for folder in folders for path in folder.glob("*")}
         known = self._record.digests
-        unlisted = (paths.keys() & known.keys()) - self._identified.keys()
+        unlisted = (paths.keys() & known.keys()) - self._identified.keys() - self._compared
         return path_digests <= unlisted and all(_try_stamp(paths[key]) == known[key][0] for key in path_digests)
 
     def forget_others(self) -> None:
-        """Forget the files that were not identified, nor belong to the study of one."""
+        """Forget the files that were neither identified nor compared, and do not belong to an identified study."""
         record = self._record
-        record.digests = {key: known for key, known in record.digests.items() if key in self._identified}
+        needed = self._identified.keys() | self._compared
+        record.digests = {key: known for key, known in record.digests.items() if key in needed}
         record.headers = self._needed_headers()
         self._save()
 
@@ -235,6 +282,17 @@ def _image_id(stamp: _Stamp | None, file: FileDigest | None, frame: int, input: 
 
 def path_digest(path: Path) -> str:
     return short_digest(os.fspath(path))
+
+
+def _try_digest(path: Path, known: tuple[_Stamp, FileDigest] | None) -> tuple[_Stamp, FileDigest] | None:
+    """Return a file's digest, which is `known` if the file has not changed; None if it is unreadable or empty."""
+    with suppress(OSError, ValueError):  # a manifest may name an invalid path
+        stamp = _Stamp.of(path)
+        if known and known[0] == stamp:
+            return known
+        if stamp.size:
+            return stamp, digest_file(path)
+    return None
 
 
 def _try_stamp(path: Path) -> _Stamp | None:

@@ -6,7 +6,7 @@ import hashlib
 import math
 import os
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
@@ -125,6 +125,10 @@ class ImageRecord:
         return LABEL_SEPARATOR.join(self.labels)
 
 
+DigestFiles = Callable[[Sequence[ImageRecord], Set[Path]], Mapping[Path, str]]
+"""Returns the pixel digests of the records' files and of objectors' files, as `KnownFiles.digest_files` does."""
+
+
 @dataclass(frozen=True)
 class ManifestOptions:
     """How to interpret the columns and labels of a hospital's manifest or image folder.
@@ -148,6 +152,8 @@ class ManifestOptions:
         subgroup_columns: the columns that define subgroups; by default those for sex, age and device.
         strict: read each row independently of all others, as patient-level differential privacy requires
             (`datavector.data.index.strict_manifest`).
+        unread_consent_remedy: if set, an unread consent column with several values is an error with this remedy.
+        digest_files: a `KnownFiles.digest_files` that remembers, so that the search for copies reads no file twice.
     """
 
     columns: Mapping[str, str] = field(default_factory=dict)
@@ -162,6 +168,8 @@ class ManifestOptions:
     strict: bool = False
     select: Mapping[str, str] = field(default_factory=dict)
     consent: Mapping[str, str] = field(default_factory=dict)
+    unread_consent_remedy: str = ""
+    digest_files: DigestFiles | None = None
 
     @property
     def findings(self) -> Sequence[str]:

@@ -92,6 +92,10 @@ def redact_labels() -> None:
     _labels_are_redacted = True
 
 
+def are_labels_redacted() -> bool:
+    return _labels_are_redacted
+
+
 def may_show_label(label: str, classes: Iterable[str]) -> bool:
     """Return whether a message may contain `label`, which could be the name of a patient's folder.
 

@@ -10,6 +10,8 @@ from pathlib import Path
 from unicodedata import normalize
 
 from datavector.data.index.case_grouping import group_into_cases, require_series
+from datavector.data.index.consent_report import NO_CONSENT, report_consent
+from datavector.data.index.copies import exclude_copies
 from datavector.data.index.dicom_headers import (
     describe_repeated_positions,
     find_companion_files,
@@ -23,9 +25,17 @@ from datavector.data.index.label_spelling import Spellings
 from datavector.data.index.manifest import find_manifest_sheet, read_sheet
 from datavector.data.index.multilabel import AddNote, label_folders
 from datavector.data.index.patient_ids import assign_patients
-from datavector.data.index.row_rules import column_rules, describe_consent, requested_series
+from datavector.data.index.row_rules import column_rules, requested_series
+from datavector.data.input_errors import WarningNote
 from datavector.data.io.dicom import DicomInfo
-from datavector.data.records import MANIFEST_EXTENSIONS, MANIFEST_FILE, OTHER_LABELS_KEY, ImageRecord, ManifestOptions
+from datavector.data.records import (
+    MANIFEST_EXTENSIONS,
+    MANIFEST_FILE,
+    MAX_LABELS_IN_MESSAGE,
+    OTHER_LABELS_KEY,
+    ImageRecord,
+    ManifestOptions,
+)
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import Classes
 from datavector.utils.console import format_list
@@ -49,30 +59,29 @@ def read_records(
 
     Args:
         add_note: receives messages about skipped files and about unknown or ignored findings.
-        tell_consent: receives the line that says how consent was read.
+        tell_consent: receives the report on how consent was read.
     Raises:
         UnreadableData: `source` is missing, unreadable, or neither an image folder nor a manifest.
         DataError: `source` has no images, or lacks a column that a setting names.
     """
     in_folders = is_image_folder(source)
     header: Sequence[str] = ()
-    unused_columns: Sequence[str] = ()
     if in_folders:
         _reject_column_rules(source, options)
         records = read_folder(source, options.classes, add_note)
     elif source.is_dir() or (source.suffix.lower() in MANIFEST_EXTENSIONS and source.is_file()):
         path = manifest_path(source)
         sheet = find_manifest_sheet(path, options, add_note)
-        records = [record for record, _ in read_sheet(path, sheet, options, add_note)]
+        rows, refusals = read_sheet(path, sheet, options, add_note)
+        records = [record for record, _ in rows]
         header = sheet.header
-        unused_columns = sheet.unused_columns(options)
     else:
         remedy = "give a folder with one folder per class, or a manifest with the columns file and label"
         if not source.exists():
             raise UnreadableData(f"{source} does not exist", remedy=f"check that its drive is mounted, or {remedy}")
         raise UnreadableData(f"{source} is neither a folder nor a manifest (.csv, .xlsx)", remedy=remedy)
     if not options.classes.is_multilabel:
-        records = _map_labels(records, options)
+        records = _map_labels(records, options, add_note)
     elif in_folders:
         records = label_folders(source, records, options)
     records = _apply_dicom_headers(
@@ -82,14 +91,18 @@ def read_records(
         raise DataError(f"no image of {source} has a known finding", remedy="mark findings as present or absent")
     if not records:
         raise DataError(f"data.labels leaves out every image of {source}", remedy="map one label or more to a class")
-    tell_consent(describe_consent(column_rules(options, header), records, unused_columns))
+    if in_folders:
+        tell_consent(NO_CONSENT)
+    else:
+        rules, unused_columns = column_rules(options, header), sheet.unused_columns(options)
+        tell_consent(report_consent(rules, sheet.rows, sheet.columns, unused_columns, records, refusals, add_note))
     if options.classes.is_case_level:
         series = requested_series(options, header)
         if not in_folders:
             records = separate_studies(records, add_note)
         records = group_into_cases(records, options.classes.max_images, add_note, series=series)
         require_series(records, series)
-    return sorted(records)
+    return sorted(records if in_folders else exclude_copies(path, records, refusals, options, add_note))
 
 
 def is_image_folder(source: Path) -> bool:
@@ -113,7 +126,7 @@ def _reject_column_rules(folder: Path, options: ManifestOptions) -> None:
         )
 
 
-def _map_labels(records: Sequence[ImageRecord], options: ManifestOptions) -> list[ImageRecord]:
+def _map_labels(records: Sequence[ImageRecord], options: ManifestOptions, add_note: AddNote) -> list[ImageRecord]:
     """Apply the label mapping and the classes' spelling, and drop the records that are mapped to ""."""
     counts = Counter(record.label for record in records)
     mapping_keys = Spellings(options.labels)
@@ -135,6 +148,11 @@ def _map_labels(records: Sequence[ImageRecord], options: ManifestOptions) -> lis
         for label, name in class_by_label.items():
             if name not in options.classes and mapping_keys.match(label) not in options.labels:
                 class_by_label[label] = options.labels[OTHER_LABELS_KEY]
+    has_unknown_labels = options.classes and not {*class_by_label.values()} <= {*options.classes, ""}
+    if has_unknown_labels and (idle_keys := options.labels.keys() - used_keys - {"", OTHER_LABELS_KEY}):
+        keys = format_list(sorted(map(repr, idle_keys)), MAX_LABELS_IN_MESSAGE)
+        advice = "Check their spelling. In Helm's values, put labels such as yes and no in quotes."
+        add_note(WarningNote(f"No image has these labels of data.labels: {keys}. {advice}"))
     return [
         record
         if record.label == class_by_label[record.label]

@@ -57,12 +57,14 @@ class RowTarget(NamedTuple):
         is_group: whether the row names a folder, patient or study rather than one file.
         folder: the folder that a refusal names, if it names one.
         paths: the existing files and folders that a refusal may mean, even if no accepted row lists them.
+        lost_file: the path that a refusal names, if nothing is found for it.
     """
 
     image_refs: Sequence[ImageRef]
     is_group: bool = False
     folder: Path | None = None
     paths: Sequence[Path] = ()
+    lost_file: Path | None = None
 
 
 class ResolvedRows(NamedTuple):
@@ -320,7 +322,8 @@ class FileLocator:
             real_paths = {*map(self._real_path, paths or files_by_name.get(fold_case(name), []))}
             image_refs = [ref for path in real_paths for ref in refs_by_file.get(path) or refs_by_folder.get(path, [])]
             is_group = any(path in refs_by_folder for path in real_paths)
-            return RowTarget(image_refs, is_group, paths[0] if is_group and len(real_paths) == 1 else None, paths)
+            folder = paths[0] if is_group and len(real_paths) == 1 else None
+            return RowTarget(image_refs, is_group, folder, paths, self._root / name if name and not paths else None)
 
         return [resolve(name) for name in names]
 

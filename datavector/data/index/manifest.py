@@ -53,9 +53,9 @@ from datavector.data.index.multilabel import (
     is_finding_column,
 )
 from datavector.data.index.patient_ids import PATIENT_FOLDER, find_patient_ids
-from datavector.data.index.refusals import FRAME_NUMBER, collect_refusals
+from datavector.data.index.refusals import FRAME_NUMBER, Refusals, collect_refusals
 from datavector.data.index.refusing_patients import AcceptedFile, RefusingPatients, RefusingRow, find_objectors_rows
-from datavector.data.index.row_rules import READER_COLUMNS, JudgedRows, column_rules, judge_rows, warn_of_unread_consent
+from datavector.data.index.row_rules import READER_COLUMNS, JudgedRows, check_unread_consent, column_rules, judge_rows
 from datavector.data.index.spreadsheet import SNIFF_ROWS, Sheet, cell_text, read_sheets
 from datavector.data.index.study_dates import narrow_to_dates
 from datavector.data.index.study_lookup import SCIENTIFIC_NOTATION
@@ -90,7 +90,7 @@ from datavector.errors import DataError, UnreadableData, UsageError
 from datavector.labels import LABEL_SEPARATOR
 from datavector.utils.console import format_count, format_list
 from datavector.utils.fs import atomic_write
-from datavector.utils.names import normalize_label, normalize_name, normalize_patient_id
+from datavector.utils.names import are_labels_redacted, normalize_label, normalize_name, normalize_patient_id
 
 logger = logging.getLogger(__name__)
 
@@ -180,18 +180,24 @@ def read_manifest(path: Path, options: ManifestOptions, add_note: AddNote = logg
     Args:
         add_note: receives messages about skipped rows and unknown findings.
     """
-    return read_sheet(path, find_manifest_sheet(path, options, add_note), options, add_note)
+    rows, _ = read_sheet(path, find_manifest_sheet(path, options, add_note), options, add_note)
+    return rows
 
 
-def read_sheet(path: Path, sheet: ManifestSheet, options: ManifestOptions, add_note: AddNote) -> RecordsWithRows:
-    """Do the work of `read_manifest` for the sheet that `find_manifest_sheet` has returned."""
+def read_sheet(
+    path: Path, sheet: ManifestSheet, options: ManifestOptions, add_note: AddNote
+) -> tuple[RecordsWithRows, Refusals]:
+    """Do the work of `read_manifest` for the sheet that `find_manifest_sheet` has returned, and tell who refuses."""
     location, header, judged, hidden_rows, columns, label_format = sheet
     numbered_rows = judged.accepted
     root = options.root or path.parent
     read_subgroups = make_subgroup_reader(location, header, options.subgroup_columns)
     collector = LabelCollector(label_format)
     names: Sequence[str] = [row[columns["file"] or columns["study"]] for _, row in numbered_rows]
-    refused_names = [row[columns["file"] or columns["study"]] for _, row in judged.refused]
+    stated = dict(zip(dict(judged.all), _stated_patients([row for _, row in judged.all], columns), strict=True))
+    objectors_rows = find_objectors_rows(stated, judged.objections)
+    refused_rows = judged.refused_with(objectors_rows)
+    refused_names = [row[columns["file"] or columns["study"]] for _, row in refused_rows]
     try:
         if columns["file"]:
             resolved = resolve_paths(
@@ -218,16 +224,14 @@ def read_sheet(path: Path, sheet: ManifestSheet, options: ManifestOptions, add_n
         numbered_rows, names, targets = _drop_not_exported(numbered_rows, names, targets, add_note)
     patients = _patient_ids([row for _, row in numbered_rows], names, targets, columns)
     studies = [cell_text(row, columns["case"]) for _, row in numbered_rows]
-    objectors_rows = set[int]()
     if judged.refused:
-        stated = dict(zip(dict(judged.all), _stated_patients([row for _, row in judged.all], columns), strict=True))
         accepted_files = [
             AcceptedFile(file, stated[number] or patient, study)
             for (number, _), target, patient, study in zip(numbered_rows, targets, patients, studies, strict=True)
             for file in target_files([target])
         ]
-        refusals.add_patients(_find_refusing_patients(sheet, stated, accepted_files, resolved.refused))
-        objectors_rows = find_objectors_rows(stated, judged.objections)
+        refused_targets = dict(zip(dict(refused_rows), resolved.refused, strict=True))
+        refusals.add_patients(_find_refusing_patients(sheet, stated, accepted_files, refused_targets))
     rounded_ids = _find_rounded_ids(patients if columns["file"] else [*patients, *names]) | _find_rounded_ids(studies)
     problems = _check_patient_rows(sheet)
     two_sided_rows = []
@@ -273,17 +277,17 @@ def read_sheet(path: Path, sheet: ManifestSheet, options: ManifestOptions, add_n
     refusals.report(location, add_note, has_images_left=bool(labelled_rows))
     _add_patient_notes([] if options.classes.is_case_level else targets, patients, add_note)
     warn_of_both_sides(two_sided_rows, add_note, is_case_level=options.classes.is_case_level)
-    return labelled_rows
+    return labelled_rows, refusals
 
 
 def _find_refusing_patients(
-    sheet: ManifestSheet, stated: Mapping[int, str], accepted: Sequence[AcceptedFile], targets: Sequence[RowTarget]
+    sheet: ManifestSheet, stated: Mapping[int, str], accepted: Sequence[AcceptedFile], targets: Mapping[int, RowTarget]
 ) -> RefusingPatients:
     """Raise UnreadableData for an objection whose patient cannot be told.
 
     Args:
         stated: each row's patient by the manifest's columns.
-        targets: of the refusals.
+        targets: of the refusals and the objectors' other rows, by their numbers.
     """
     columns = sheet.columns
     name_column = columns["file"] or columns["study"]
@@ -295,11 +299,11 @@ def _find_refusing_patients(
         if name:
             ids_by_subject[name, study].add(stated[number])
     rows = []
-    for (number, _), target in zip(sheet.rows.refused, targets, strict=True):
+    for number, target in targets.items():
         other_ids = set() if stated[number] else ids_by_subject[subjects[number]]
         rows.append(RefusingRow(number, stated[number], *subjects[number], target, other_ids))
-    patients = RefusingPatients(accepted, rows)
-    patients.require_known(sheet.location, sheet.rows.objections)
+    patients = RefusingPatients(accepted, rows, sheet.rows.objections)
+    patients.require_known(sheet.location)
     return patients
 
 
@@ -521,10 +525,10 @@ def _parse_sheet(location: str, sheet: Sheet, options: ManifestOptions, add_note
             remedy="give the correct one a unique name",
         )
     if missing := [rule.column for rule in rules if not rule.column or rule.column not in header]:
-        raise _missing_column_error(location, missing[0], header, options)
+        raise _missing_column_error(location, missing[0], header, numbered_rows, options)
     ignored = {columns["date"] if columns["file"] else "", "" if options.classes.is_multilabel else columns["reader"]}
     _reject_error_cells(location, error_cells, ({*columns.values()} - ignored) | {rule.column for rule in rules})
-    warn_of_unread_consent(header, rules, add_note)
+    check_unread_consent(location, numbered_rows, rules, options, add_note)
     judged = judge_rows(location, numbered_rows, rules, columns, add_note)
     numbered_rows = judged.accepted
     if not numbered_rows:
@@ -536,7 +540,7 @@ def _parse_sheet(location: str, sheet: Sheet, options: ManifestOptions, add_note
         classes = [] if columns["label"] else _one_hot_columns(location, header, numbered_rows, columns, options)
         label_format = SingleLabelFormat(columns["label"], classes, options)
     if label_format is None:
-        raise _missing_column_error(location, "label", header, options)
+        raise _missing_column_error(location, "label", header, numbered_rows, options)
     subgroup_columns = find_subgroup_columns(location, header, options.subgroup_columns).values()
     _reject_error_cells(location, error_cells, {*label_format.columns, *subgroup_columns})
     return ManifestSheet(location, header, judged, sheet.hidden_rows, columns, label_format)
@@ -653,7 +657,7 @@ def _match_columns(
             columns["study"] = ""  # there is a file column, under an unrecognized name
     missing = [name for name in options.columns.values() if name and normalize_name(name) not in header_names]
     if missing or not (columns["file"] or columns["study"]):
-        raise _missing_column_error(location, [*missing, "file"][0], header, options)
+        raise _missing_column_error(location, [*missing, "file"][0], header, numbered_rows, options)
     return columns
 
 
@@ -710,11 +714,13 @@ def _one_hot_columns(
                 "here",
                 remedy=SINGLE_LABEL_REMEDY,
             )
-        raise _missing_column_error(location, "label", header, options)
+        raise _missing_column_error(location, "label", header, numbered_rows, options)
     return classes
 
 
-def _missing_column_error(location: str, column: str, header: Sequence[str], options: ManifestOptions) -> _NotAManifest:
+def _missing_column_error(
+    location: str, column: str, header: Sequence[str], rows: NumberedRows, options: ManifestOptions
+) -> _NotAManifest:
     """Create the error for a missing column. It quotes the header only if that is unlikely to be a data row."""
     standard_names = {
         normalize_name(name) for name in (*COLUMN_ALIASES["file"], *COLUMN_ALIASES["label"], *options.columns.values())
@@ -728,7 +734,8 @@ def _missing_column_error(location: str, column: str, header: Sequence[str], opt
     ):
         detail = "; the row names an image"
     elif header and not standard_names & set(map(normalize_name, header)):  # it may be a data row with a patient's name
-        detail = ""
+        recurs = any(row[name] == name for _, row in rows for name in row)
+        detail = "" if recurs or not rows or are_labels_redacted() else detail
     if column == "label" and (
         multilabel_columns := [name for name in header if normalize_name(name) in MULTILABEL_COLUMN_ALIASES]
     ):
@@ -746,7 +753,7 @@ def _missing_column_error(location: str, column: str, header: Sequence[str], opt
         f"add that column, or correct its name in {settings[column]}"
         if column in settings
         else "begin the manifest with a header row, such as file,label, or map the columns in data.columns, "
-        "as in label = 'COLUMN'"
+        f"as with --set data.columns.{column if column in COLUMN_ALIASES else 'label'}=COLUMN"
     )
     return _NotAManifest(f"{location}, row 1: column {column!r} is missing{detail}", remedy=remedy)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from datavector.data.index.locate_files import ResolvedRows, RowTarget, narrow_refusals_to_studies
 from datavector.data.index.multilabel import AddNote
-from datavector.data.index.refusing_patients import RefusingPatients
+from datavector.data.index.refusing_patients import Objectors, RefusingPatients
 from datavector.data.index.row_rules import FILTER, JudgedRows
 from datavector.data.index.spreadsheet import cell_text
 from datavector.data.index.study_dates import Headers, narrow_refusal_to_date, plausible_date_orders
@@ -30,7 +30,11 @@ FRAME_NUMBER = re.compile(r"0*[1-9][0-9]{0,8}")
 
 
 class Refusals:
-    """The images that refusals cover, and the accepted rows that have lost images to them."""
+    """The images that refusals cover, and the accepted rows that have lost images to them.
+
+    Attributes:
+        listing_rows: the first accepted row of each file.
+    """
 
     def __init__(self, rows: JudgedRows) -> None:
         self._judged = rows
@@ -39,6 +43,8 @@ class Refusals:
         self._excluded = defaultdict[int, dict[ImageRef, list[int]]](dict)  # by refusal: images, with their rows
         self._filtered_patients: Mapping[int, set[Path]] = {}
         self._anonymous_objections = list[int]()
+        self.objectors = Objectors({}, [])
+        self.listing_rows = dict[Path, int]()
 
     def add(self, row_number: int, target: RowTarget, frame_cell: str) -> None:
         """Add a refusal. It covers whole files, unless it names one file and a valid frame."""
@@ -51,7 +57,8 @@ class Refusals:
         for number, files in patients.files_by_row(self._judged.objections).items():
             self.add(number, RowTarget([(file, 0) for file in files], is_group=True), "")
         self._filtered_patients = patients.files_by_row(filter(self._fails_filter, self._judged.broken_rules))
-        self._anonymous_objections = patients.find_anonymous(self._judged.objections)
+        self._anonymous_objections = patients.find_anonymous()
+        self.objectors = patients.find_objectors()
 
     def rows_against(self, record: ImageRecord) -> list[int]:
         """Return the row numbers of the refusals that cover a record's image, or a part of it."""
@@ -65,6 +72,7 @@ class Refusals:
         for record in records:
             image = record.path, record.frame
             self._listed.add(image)
+            self.listing_rows.setdefault(record.path, row_number)
             if refusing_rows := self.rows_against(record):
                 objections = [number for number in refusing_rows if number in self._judged.objections]
                 self._excluded[min(objections or refusing_rows)].setdefault(image, []).append(row_number)
@@ -96,7 +104,6 @@ class Refusals:
             add_note(note)
         self._warn_of_both_answers(add_note)
         self._warn_of_anonymous_objections(add_note)
-        self._note_unmatched_objections(add_note)
 
     def _require_plausible(self, location: str) -> None:
         heirs = self._judged.heirs
@@ -126,13 +133,6 @@ class Refusals:
             advice = "If the patient has others, give all their rows one ID in a column patient (see data.columns)."
             add_note(WarningNote(f"{text} {advice}"))
 
-    def _note_unmatched_objections(self, add_note: AddNote) -> None:
-        """This is no warning, as the images of a patient who refuses are often not exported at all."""
-        heirs = self._judged.heirs
-        if rows := [f"row {number}" for number in sorted(heirs) if not heirs[number] and number not in self._excluded]:
-            text = f"A refusal without a file excludes no further image: {format_rows(rows)}."
-            add_note(f"{text} If the patient has images, check the ID.")
-
     def _fails_filter(self, number: int) -> bool:
         return self._judged.broken_rules[number].setting == FILTER
 
@@ -152,7 +152,7 @@ def collect_refusals(
     """Limit each refusal to its study, day or frame. One that names only a patient covers that patient's rows.
 
     Args:
-        resolved: the rows' images, before studies or dates have narrowed them.
+        resolved: the rows' images, before studies or dates have narrowed them. Its `refused` begin with the refusals.
         columns: maps each standard column to its name in the header.
     """
     refusals = Refusals(rows)
@@ -172,7 +172,7 @@ def collect_refusals(
         date_orders = plausible_date_orders(names, resolved.targets, dates, headers)
     studies = [cell_text(row, columns["case"]) for _, row in refused]
     for (number, row), target in zip(
-        refused, narrow_refusals_to_studies(resolved.refused, studies, headers), strict=True
+        refused, narrow_refusals_to_studies(resolved.refused[: len(refused)], studies, headers), strict=True
     ):
         covered = target
         if not (target.image_refs or cell_text(row, name_column)):

@@ -22,9 +22,11 @@ from datavector.data.index.study_lookup import SCIENTIFIC_NOTATION
 from datavector.data.input_errors import ROUNDED_ID, UNKNOWN_OBJECTOR, Problem, raise_row_problems
 from datavector.data.io.dicom import hash_identifier
 from datavector.data.io.formats import RASTER_EXTENSIONS, VIDEO_EXTENSIONS, VOLUME_EXTENSIONS, extension
+from datavector.labels import Classes
 from datavector.utils.names import fold_case, normalize_patient_id
 
 HEADERLESS_EXTENSIONS = (*RASTER_EXTENSIONS, *VIDEO_EXTENSIONS, *VOLUME_EXTENSIONS)
+WITH_VOLUMES = Classes(max_images=2)  # only case-level models read volumes and videos
 NUMBER_OR_WORD = re.compile(r"\d+|[^\W\d_]+")
 
 
@@ -37,7 +39,7 @@ class AcceptedFile(NamedTuple):
 
 
 class RefusingRow(NamedTuple):
-    """What a refusal says of its patient. Any cell may be empty.
+    """What a refusal, or any other row of an objector, says of its patient. Any cell may be empty.
 
     Attributes:
         name: its cell for the file or study.
@@ -50,6 +52,18 @@ class RefusingRow(NamedTuple):
     study: str
     target: RowTarget
     other_ids: Set[str] = frozenset()
+
+
+class Objectors(NamedTuple):
+    """The images of the patients who object, in whichever row they are listed.
+
+    Attributes:
+        files: each with the row of its patient's first objection. Some may be gone.
+        unmatched: the rows of the objections whose patients have no existing file.
+    """
+
+    files: Mapping[Path, int]
+    unmatched: Sequence[int]
 
 
 def spelling_keys(patient: str) -> set[str]:
@@ -72,17 +86,18 @@ def find_objectors_rows(patients: Mapping[int, str], objections: Set[int]) -> se
 
 
 class RefusingPatients:
-    """Links refusals to accepted files. It opens no file if the manifest names all patients."""
+    """Links refusals to accepted files. It opens no accepted file if the manifest names all patients."""
 
-    def __init__(self, accepted: Sequence[AcceptedFile], rows: Sequence[RefusingRow]) -> None:
+    def __init__(self, accepted: Sequence[AcceptedFile], rows: Sequence[RefusingRow], objections: Set[int]) -> None:
         self._rows = rows
+        self._objections = objections
         must_infer = not (all(file.patient for file in accepted) and all(row.patient for row in rows))
 
-        # 1. Read the headers. Those of refused files matter only if accepted files have some.
-        targets = {row.name: row.target for row in rows if must_infer}
+        # 1. Read the headers. Those of refused files matter only if accepted files have some, or to find a study.
+        targets = {row.name: row.target for row in rows if must_infer or objections}
         files_by_name = {name: _list_files(target) for name, target in targets.items()}
         self._headers = read_headers(file.path for file in accepted if must_infer)
-        if self._headers:
+        if self._headers or any(row.study for row in rows):
             self._headers |= read_headers(chain.from_iterable(files_by_name.values()))
         self._owners = find_owners(self._headers)
         self._has_ids_from_headers = any(file.path in self._owners and not file.patient for file in accepted)
@@ -119,17 +134,32 @@ class RefusingPatients:
             files[first_rows[key]] |= self._files_by_key[key]
         return files
 
-    def find_anonymous(self, numbers: Set[int]) -> list[int]:
-        """Return those of the refusals that have no patient, although accepted files have some."""
+    def find_objectors(self) -> Objectors:
+        keys = {row.number: self._keys(row) or {f"row {row.number}"} for row in self._rows}
+        first_rows = {key: number for number in sorted(self._objections, reverse=True) for key in keys[number]}
+        existing = {key: {*self._files_by_key.get(key, ())} for key in first_rows}
+        files = dict[Path, int]()
+        for row in self._rows:
+            for key in keys[row.number] & first_rows.keys():
+                existing[key].update(self._files_of_study(row))
+                if row.target.lost_file:
+                    files[row.target.lost_file] = first_rows[key]
+        files |= {file: first_rows[key] for key in first_rows for file in existing[key]}
+        return Objectors(
+            files, sorted(number for number in self._objections if not any(map(existing.get, keys[number])))
+        )
+
+    def find_anonymous(self) -> list[int]:
+        """Return the objections that have no patient, although accepted files have some."""
         if not self._files_by_key:
             return []
-        return [row.number for row in self._rows if row.number in numbers and not self._keys(row)]
+        return [row.number for row in self._rows if row.number in self._objections and not self._keys(row)]
 
-    def require_known(self, location: str, objections: Set[int]) -> None:
+    def require_known(self, location: str) -> None:
         """Raise UnreadableData if the patient of an objection cannot be told."""
         problems = defaultdict[Problem, list[int]](list)
         for row in self._rows:
-            if row.number not in objections:
+            if row.number not in self._objections:
                 continue
             if SCIENTIFIC_NOTATION.fullmatch(row.patient):
                 problems[ROUNDED_ID].append(row.number)
@@ -184,5 +214,5 @@ def _list_files(target: RowTarget) -> set[Path]:
     files = {path for path, _ in target.image_refs}
     for path in target.paths:
         with suppress(OSError):  # `require_known` reports a row without a readable file
-            files.update(list_candidate_files(path) if path.is_dir() else [path])
+            files.update(list_candidate_files(path, WITH_VOLUMES) if path.is_dir() else [path])
     return files

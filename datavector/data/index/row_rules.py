@@ -11,25 +11,43 @@ The last two are *refusals*, and the last is an *objection*. Next, `refusals` an
 
 from __future__ import annotations
 
+import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence, Set
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
+from enum import StrEnum
 from functools import cached_property
 from typing import NamedTuple
 
 from datavector.data.index.multilabel import AddNote, NumberedRows, Row
 from datavector.data.index.spreadsheet import cell_text
 from datavector.data.input_errors import WarningNote
-from datavector.data.records import SERIES_FILTER_KEY, ImageRecord, ManifestOptions
+from datavector.data.records import SERIES_FILTER_KEY, ManifestOptions
 from datavector.errors import DataError
 from datavector.labels import LABEL_SEPARATOR
 from datavector.utils.console import format_count
-from datavector.utils.names import fold_case, normalize_label, normalize_name
+from datavector.utils.names import are_labels_redacted, fold_case, normalize_label, normalize_name
 
 CONSENT = "data.consent"
 SELECT = "data.select"
 FILTER = "data.filter"
 READER_COLUMNS = ("reader", "rad_id")
+MAX_VALUES = 6  # in one list of a column's values
+MAX_VALUE_LENGTH = 20  # characters
+# In a column's normalized name. The date of a consent excludes nobody, but that of a refusal does.
+CONSENT_WORD = re.compile(r"consent|einwilligung|einverst|\bopt(ed)? ?in\b")
+REFUSAL_WORD = re.compile(
+    r"opt(ed)? ?out|withdrawn|objection|widerspruch|widerruf|^(?=.*consent).*(withdraw|revo[ck]|refus)"
+)
+
+
+class Reading(StrEnum):
+    """How a cell of a consent column is read."""
+
+    CONSENT = "consent"
+    INHERITED = "the consent of the patient's own row"
+    OBJECTION = "an objection"
+    NO_ANSWER = "no answer"
 
 
 @dataclass(frozen=True)
@@ -45,10 +63,10 @@ class Rule:
         return f"{self.setting} on {self.column!r}"
 
     def passes(self, row: Row) -> bool:
-        return self._spell(row[self.column]) in self._passing
+        return self._spell(row[self.column]) in self.passing
 
     @cached_property
-    def _passing(self) -> Set[str]:
+    def passing(self) -> Set[str]:
         return {*map(self._spell, self.values.split(LABEL_SEPARATOR))}
 
     def _spell(self, text: str) -> str:
@@ -64,6 +82,7 @@ class JudgedRows(NamedTuple):
         objections: the numbers of the refusals that exclude a patient.
         broken_rules: by the number of each refusal, a rule that it fails.
         heirs: by the number of each patient's first objection without an image, how many rows would inherit a yes.
+        answers: for each rule of `data.consent`, the counts of its column's values, by how they are read.
     """
 
     all: NumberedRows
@@ -73,6 +92,12 @@ class JudgedRows(NamedTuple):
     objections: Set[int]
     broken_rules: Mapping[int, Rule]
     heirs: Mapping[int, int]
+    answers: Mapping[Rule, Mapping[Reading, Counter[str]]]
+
+    def refused_with(self, numbers: Set[int]) -> NumberedRows:
+        """Return the refusals, followed by those of these rows that are none."""
+        others = numbers - self.broken_rules.keys()
+        return [*self.refused, *((number, row) for number, row in self.all if number in others)]
 
 
 def column_rules(options: ManifestOptions, header: Sequence[str] = ()) -> list[Rule]:
@@ -125,14 +150,23 @@ def judge_rows(
     accepted = [(number, row) for number, row in rows if number not in patient_rows]
     objections = set[int]()
     broken_rules = dict[int, Rule]()
+    answers = dict[Rule, dict[Reading, Counter[str]]]()
     for rule in rules:
         failing = {number: row for number, row in rows if not rule.passes(row)}
         if rule.setting == CONSENT:
-            objections |= {number for number, row in failing.items() if row[rule.column]}
             consenting = {cell_text(row, columns["group"]) for row in patient_rows.values() if rule.passes(row)}
-            inheriting = {number for number, row in failing.items() if cell_text(row, columns["group"]) in consenting}
-            for number in inheriting - objections:
-                del failing[number]
+            answers[rule] = {reading: Counter() for reading in Reading}
+            for number, row in rows:
+                reading = Reading.NO_ANSWER
+                if number not in failing:
+                    reading = Reading.CONSENT
+                elif row[rule.column]:
+                    reading = Reading.OBJECTION
+                    objections.add(number)
+                elif cell_text(row, columns["group"]) in consenting:
+                    reading = Reading.INHERITED
+                    del failing[number]
+                answers[rule][reading][row[rule.column]] += 1
         only_chooses = rule.setting == SELECT or (rule.setting == FILTER and rule.column == columns["reader"])
         if not only_chooses:
             broken_rules |= dict.fromkeys(failing, rule)
@@ -144,7 +178,7 @@ def judge_rows(
     for number in sorted(objections & {*patient_rows}):
         first_objections.setdefault(cell_text(patient_rows[number], columns["group"]), number)
     heirs = {number: unanswered[patient] for patient, number in first_objections.items()}
-    return JudgedRows(rows, accepted, refused, consents, objections, broken_rules, heirs)
+    return JudgedRows(rows, accepted, refused, consents, objections, broken_rules, heirs, answers)
 
 
 def _is_patient_row(row: Row, columns: Mapping[str, str]) -> bool:
@@ -158,48 +192,43 @@ def _leave_out(
 ) -> list[tuple[int, Row]]:
     kept = [(number, row) for number, row in rows if number not in failing]
     if rows and not kept:
+        values = format_values(Counter(row[rule.column] for _, row in rows))
+        detail = (
+            "`datavector check` lists its values" if are_labels_redacted() else f"the rows in question have {values}"
+        )
         raise DataError(
-            f"{location} has no row whose {rule.column!r} is {rule.values!r}",
-            remedy=f"write a value of that column in {rule.setting}, or several with | between them",
+            f"{location} has no row whose {rule.column!r} is {rule.values!r} ({detail})",
+            remedy=f"write the value of the rows that may be used in {rule.setting}, or several with | between them",
         )
     if count := len(rows) - len(kept):
         add_note(f"{format_count(count, 'row')} left out, whose {rule.column!r} is not {rule.values!r}.")
     return kept
 
 
-def warn_of_unread_consent(header: Iterable[str], rules: Sequence[Rule], add_note: AddNote) -> None:
-    """Until `data.consent` is set, warn of each unfiltered column whose name suggests consent, but not its date."""
-    if any(rule.setting == CONSENT for rule in rules):
-        return
-    filtered = {rule.column for rule in rules if rule.setting == FILTER}
-    for column in header:
+def format_values(counts: Counter[str]) -> str:
+    """List the commonest short values with their counts. There are limits, since a shifted column can hold names."""
+    values = [value for value, _ in counts.most_common() if len(value) <= MAX_VALUE_LENGTH][:MAX_VALUES]
+    parts = [f"{repr(value) if value else 'empty'}: {counts[value]:,}" for value in values]
+    if other_count := counts.total() - sum(counts[value] for value in values):
+        parts.append(f"{format_count(len(counts) - len(values), 'other value')}: {other_count:,}")
+    return ", ".join(parts)
+
+
+def check_unread_consent(
+    location: str, rows: NumberedRows, rules: Sequence[Rule], options: ManifestOptions, add_note: AddNote
+) -> None:
+    """Warn of each unread column whose name speaks of consent, or raise DataError if `options` ask for that."""
+    read_columns = {rule.column for rule in rules if rule.setting != SELECT}
+    for column in rows[0][1] if rows else ():
         name = normalize_name(column)
-        is_date = "date" in name.replace("consent", " ").split()
-        if "consent" in name and not is_date and column not in filtered:
-            advice = f"If it records refusals, name it in {CONSENT}, with the values that mean yes."
-            add_note(WarningNote(f"The column {column!r} excludes nobody, as it is not read as consent. {advice}"))
-
-
-def describe_consent(rules: Sequence[Rule], records: Sequence[ImageRecord], unused_columns: Collection[str]) -> str:
-    """Say in one line how consent was read. It lists the unused columns, as one of them may record refusals."""
-
-    def conditions(setting: str) -> str:
-        return " and ".join(f"{rule.column!r} is {rule.values!r}" for rule in rules if rule.setting == setting)
-
-    anonymous_count = sum(not record.group for record in records)
-    scope = "for each patient"
-    if anonymous_count == len(records):
-        scope = "for each image, as there are no patient IDs"
-    elif anonymous_count:
-        scope += f", but for each image of the {anonymous_count:,} without a patient ID"
-    if conditions(CONSENT):
-        line = f"Consent is read {scope}: it is given if {conditions(CONSENT)}."
-    elif conditions(FILTER):
-        line = f"{CONSENT} is not set."
-    else:
-        line = f"No consent is read, as {CONSENT} is not set."
-    if conditions(FILTER):
-        line += f" {FILTER} is read for each image, which is used if {conditions(FILTER)}."
-    if unused_columns:
-        line += f" Unused columns: {', '.join(map(repr, unused_columns))}."
-    return line
+        is_date = not {"date", "datum"}.isdisjoint(CONSENT_WORD.sub(" ", name).split())
+        if column in read_columns or not (REFUSAL_WORD.search(name) or (CONSENT_WORD.search(name) and not is_date)):
+            continue
+        values = Counter(row[column] for _, row in rows)
+        if options.unread_consent_remedy and len({*map(normalize_label, values)}) > 1:
+            raise DataError(
+                f"{location}: the column {column!r} may record refusals ({format_values(values)}), and is not read",
+                remedy=options.unread_consent_remedy,
+            )
+        advice = f"If it records refusals, name it in {CONSENT}, with the values that mean yes."
+        add_note(WarningNote(f"The column {column!r} excludes nobody, as it is not read as consent. {advice}"))

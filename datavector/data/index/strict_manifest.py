@@ -13,11 +13,13 @@ import csv
 import io
 import os
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from itertools import chain
 from pathlib import Path
 
 from datavector.data.index.case_grouping import group_into_cases, require_series
+from datavector.data.index.consent_report import report_consent
+from datavector.data.index.copies import exclude_copies
 from datavector.data.index.dicom_headers import list_usable_images, read_headers
 from datavector.data.index.group_columns import separate_studies
 from datavector.data.index.image_folder import list_candidate_files
@@ -35,11 +37,10 @@ from datavector.data.index.refusing_patients import (
 from datavector.data.index.row_rules import (
     READER_COLUMNS,
     JudgedRows,
+    check_unread_consent,
     column_rules,
-    describe_consent,
     judge_rows,
     requested_series,
-    warn_of_unread_consent,
 )
 from datavector.data.index.spreadsheet import require_manifest_size
 from datavector.data.input_errors import UNKNOWN_OBJECTOR, format_rows, raise_row_problems
@@ -68,17 +69,18 @@ def read_strict_manifest(
         options: must have the classes. The options for uncertain, blank and annotated findings are ignored, because
             each row lists exactly what is known.
         add_note: receives a message about skipped rows.
-        tell_consent: receives the line that says how consent was read.
+        tell_consent: receives the report on how consent was read.
     Raises:
         UnreadableData, DataError: the manifest or one of its rows is ambiguous. The message has the row numbers.
     """
     header, names, rows = _read_csv(path, options)
     root = options.root or path.parent
     rules = column_rules(options, header)
-    warn_of_unread_consent(header, rules, add_note)
+    check_unread_consent(str(path), rows, rules, options, add_note)
     reader_names = {normalize_name(options.columns.get("reader", name)) for name in READER_COLUMNS}
     reader = next((rule.column for rule in rules if normalize_name(rule.column) in reader_names), "")
-    judged = judge_rows(str(path), rows, rules, {**names, "group": names["patient"], "reader": reader}, lambda _: None)
+    columns = {"file": names["file"], "label": names["label"], "group": names["patient"], "reader": reader}
+    judged = judge_rows(str(path), rows, rules, columns, lambda _: None)
     cells = {number: _standard_cells(row, names) for number, row in rows}
     objectors_rows = find_objectors_rows({number: row["patient"] for number, row in cells.items()}, judged.objections)
     records_by_row = dict[int, list[ImageRecord]]()
@@ -99,7 +101,9 @@ def read_strict_manifest(
             f"{path}, row {format_rows(row_numbers)}: {problem}",
             remedy="correct the manifest; the header is row 1",
         )
-    refusals = _collect_refusals(path, records_by_row, judged, cells, FileLocator(root, options.classes))
+    refusals = _collect_refusals(
+        path, records_by_row, judged, cells, objectors_rows, FileLocator(root, options.classes)
+    )
     records = [record for number, images in records_by_row.items() for record in refusals.apply(number, images)]
     refusals.report(str(path), add_note, has_images_left=bool(records))
     if not records:
@@ -107,7 +111,8 @@ def read_strict_manifest(
     if skipped_count:
         add_note(f"{format_count(skipped_count, 'row')} left out.")
     used_columns = {"", *names.values(), *(rule.column for rule in rules)}
-    tell_consent(describe_consent(rules, records, [name for name in header if name not in used_columns]))
+    unused_columns = [name for name in header if name not in used_columns]
+    tell_consent(report_consent(rules, judged, columns, unused_columns, records, refusals, add_note))
     if options.classes.is_case_level:
         patients = defaultdict[str, list[ImageRecord]](list)
         for record in records:
@@ -119,7 +124,7 @@ def read_strict_manifest(
             case for images in separated for case in group_into_cases(images, max_images, lambda _: None, series=series)
         ]
         require_series(records, series)
-    return sorted(records)
+    return sorted(exclude_copies(path, records, refusals, options, add_note))
 
 
 def _standard_cells(row: Mapping[str, str], names: Mapping[str, str]) -> dict[str, str]:
@@ -132,6 +137,7 @@ def _collect_refusals(
     records_by_row: Mapping[int, Sequence[ImageRecord]],
     judged: JudgedRows,
     cells_by_row: Mapping[int, Mapping[str, str]],
+    objectors_rows: Set[int],
     locator: FileLocator,
 ) -> Refusals:
     """Find the images that each refusal covers. An objection, or one without a file, covers all its patient's.
@@ -142,7 +148,7 @@ def _collect_refusals(
     """
     if anonymous := sorted(number for number in judged.objections if not cells_by_row[number]["patient"]):
         raise_row_problems(str(path), {UNKNOWN_OBJECTOR: anonymous})
-    refused_rows = {number: cells_by_row[number] for number, _ in judged.refused}
+    refused_rows = {number: cells_by_row[number] for number, _ in judged.refused_with(objectors_rows)}
     files_by_patient = defaultdict[str, set[Path]](set)
     for record in chain.from_iterable(records_by_row.values()):
         files_by_patient[record.group].add(record.path)
@@ -150,6 +156,7 @@ def _collect_refusals(
     names = [cells["file"] for cells in refused_rows.values()]
     targets = locator.locate_refusals(names, set().union(*files_by_patient.values()))
     refusals = Refusals(judged)
+    rows = []
     for (number, cells), target in zip(refused_rows.items(), targets, strict=True):
         patient_files = files_by_patient[patients[number]]
         covered = target
@@ -157,12 +164,13 @@ def _collect_refusals(
             covered = RowTarget([(file, 0) for file in patient_files], is_group=True)
         elif patients[number] and not locator.find(cells["file"]):  # a missing file is not another patient's namesake
             covered = target._replace(image_refs=[ref for ref in target.image_refs if ref[0] in patient_files])
-        refusals.add(number, covered, cells["frame"])
-    refusing_patients = RefusingPatients(
-        [AcceptedFile(file, patient) for patient, files in files_by_patient.items() for file in files],
-        [RefusingRow(number, patient, "", "", RowTarget(())) for number, patient in patients.items() if patient],
-    )
-    refusing_patients.require_known(str(path), judged.objections)
+        if number in judged.broken_rules:
+            refusals.add(number, covered, cells["frame"])
+        if patients[number]:  # without the file's name, in which a folder could name another patient
+            rows.append(RefusingRow(number, patients[number], f"row {number}", "", covered))
+    accepted = [AcceptedFile(file, patient) for patient, files in files_by_patient.items() for file in files]
+    refusing_patients = RefusingPatients(accepted, rows, judged.objections)
+    refusing_patients.require_known(str(path))
     refusals.add_patients(refusing_patients)
 
     def is_own(refusal: int, record: ImageRecord) -> bool:
@@ -202,8 +210,9 @@ def _read_csv(path: Path, options: ManifestOptions) -> tuple[Sequence[str], Mapp
     required = [*(names[name] for name in REQUIRED_COLUMNS), *options.columns.values()]
     required += [rule.column for rule in column_rules(options, header)]
     if missing := [name for name in dict.fromkeys(required) if header.count(name) != 1]:
+        detail = f", found are {format_list(header, 20)}" if {*required} & {*header} else ""  # it may be a data row
         raise DataError(
-            f"{path} needs one column {format_list(missing)}", remedy=f"{remedy}; data.columns has other names"
+            f"{path} needs one column {format_list(missing)}{detail}", remedy=f"{remedy}; data.columns has other names"
         )
     return header, names, rows
 

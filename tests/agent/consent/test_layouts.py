@@ -3,6 +3,9 @@
 Patients A to E have a photograph (XC, image 1) and an ultrasound (US, image 2), but that of E was not exported.
 """
 
+import csv
+import os
+import re
 import shutil
 
 import numpy as np
@@ -13,13 +16,16 @@ from agent.data.dataset_check import run_check
 from agent.participant.preparation import adopt_images, preview_images
 from agent.runtime import Agent
 from agent.settings import Data
+from agent.training.preflight import Preflight, log_check, print_check
 from datavector.apps.simulation.inputs.partition import Sources, read_partition
 from datavector.apps.simulation.options import load_agent_settings
+from datavector.data import ImageDataset
 from datavector.errors import DataError
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 from tests.agent.conftest import make_agent_settings
 from tests.datavector.training.samples import CLASSES, colour_base
 from tests.files.dicom import write_dicom
+from tests.files.workbooks import FAILED_FORMULA, SUFFIXES, write_workbook
 
 ALL = "A1 A2 B1 B2 C1 C2 D1 D2 E1"
 BYSTANDERS = [f"other{number}-" for number in range(50)]
@@ -33,21 +39,24 @@ LAYOUTS = {  # the columns, and the rows as IMAGE:ANSWER; image 0 is a row with 
 }
 YES = {"answer": "yes"}
 XC = {"modality": "XC"}
-ERROR = None
+NO_FILE = re.compile(r"rows 2, 5, .*: no file is named")  # a patient's own row needs data.consent
+NO_YES = re.compile("has no row whose 'answer' is 'yes'")
+NO_XC = re.compile("has no row whose 'modality' is 'XC'")
+NONE_LEFT = re.compile("has no image left: .* a row that fails data.filter on 'modality' wins")
 # fmt: off
 TABLE = [  # the images in use with a row for each image,  examination,         patient,                   and REDCap
-    ({},                                            ALL,              ALL,              ALL,                 ERROR),
-    ({"filter": YES},                               "A1 A2 B1 C1 E1", "A1 A2 B1 C1 E1", "A1 A2 E1",          ERROR),
-    ({"filter": XC},                                "A1 B1 C1 D1 E1", "A1 B1 C1 D1",    "B1 B2 C1 C2 D1 D2", ERROR),
-    ({"filter": YES | XC},                          "A1 B1 C1 E1",    "A1 B1 C1",       "",                  ERROR),
+    ({},                                            ALL,              ALL,              ALL,                 NO_FILE),
+    ({"filter": YES},                               "A1 A2 B1 C1 E1", "A1 A2 B1 C1 E1", "A1 A2 E1",          NO_FILE),
+    ({"filter": XC},                                "A1 B1 C1 D1 E1", "A1 B1 C1 D1",    "B1 B2 C1 C2 D1 D2", NONE_LEFT),
+    ({"filter": YES | XC},                          "A1 B1 C1 E1",    "A1 B1 C1",       "",                  NO_XC),
     ({"select": XC},                                "A1 B1 C1 D1 E1", "A1 B1 C1 D1 E1", ALL.removesuffix(" E1"),
                                                                                                     "A1 B1 C1 D1 E1"),
     ({"consent": YES},                              "A1 A2 C1 E1",    "A1 A2 C1 E1",    "A1 A2 E1",     "A1 A2 E1"),
     ({"consent": {"answer": "yes|"}},               *4 * ["A1 A2 C1 C2 E1"]),
     ({"consent": YES, "select": XC},                "A1 C1 E1",       "A1 C1 E1",       "A1 A2",             "A1 E1"),
-    ({"consent": YES, "filter": XC},                "A1 C1 E1",       "A1 C1",          "",                  ERROR),
-    ({"filter": YES, "select": XC},                 "A1 B1 C1 E1",    "A1 B1 C1 E1",    "A1 A2",             ERROR),
-    ({"filter": YES, "select": XC, "consent": YES}, "A1 C1 E1",       "A1 C1 E1",       "A1 A2",             ERROR),
+    ({"consent": YES, "filter": XC},                "A1 C1 E1",       "A1 C1",          "",                  NONE_LEFT),
+    ({"filter": YES, "select": XC},                 "A1 B1 C1 E1",    "A1 B1 C1 E1",    "A1 A2",             NO_YES),
+    ({"filter": YES, "select": XC, "consent": YES}, "A1 C1 E1",       "A1 C1 E1",       "A1 A2",             NO_YES),
 ]
 # fmt: on
 CELLS = [
@@ -97,7 +106,10 @@ def settings_for(state, path, **rules):
 def check(settings, base):
     summary = settings.state / "summary.txt"  # with it, no training is timed
     result = run_check(settings.data, settings.training, base=base.path, summary_file=summary)
-    return result.decode_report.records if result.decode_report else ()
+    if not result.decode_report:
+        (fault,) = result.remarks
+        raise DataError(fault.text, remedy="")
+    return result.decode_report.records
 
 
 def preflight(settings, base):
@@ -111,25 +123,97 @@ def agent(settings, base):
 def simulate(settings, base):
     rules = settings.data.model_dump(include={"consent", "select", "filter"})
     shared = load_agent_settings(None, {f"data.{name}": table for name, table in rules.items()})
+    shared = shared.model_copy(update={"data": shared.data.model_copy(update={"root": settings.data.root})})
     sources = Sources([settings.data.path], num_hospitals=2, skew=100)
     partition = read_partition(sources, shared.data.manifest_options(base.classes), shared)
     return [record for records in (partition.test, *partition.hospitals.values()) for record in records]
 
 
+def index(settings, base):
+    return ImageDataset.read(settings.data.path, settings.data.manifest_options(base.classes))
+
+
 def splits_of(program, settings, base):
-    try:
-        return {record.path.stem: record.split or "train" for record in program(settings, base)}
-    except DataError:
-        return {}
+    return {record.path.stem: record.split or "train" for record in program(settings, base)}
+
+
+def assert_outcome(programs, settings, base, expected):
+    """Assert that each program uses the expected images, or fails with the expected error. Return their splits."""
+    if isinstance(expected, re.Pattern):
+        for program in programs:
+            with pytest.raises(DataError, match=expected):
+                program(settings, base)
+        return [None] * len(programs)
+    results = [splits_of(program, settings, base) for program in programs]
+    images = {*expected.split(), *(f"{patient}1" for patient in BYSTANDERS)}
+    assert [splits.keys() for splits in results] == [images] * len(programs)
+    return results
 
 
 @pytest.mark.parametrize(("layout", "rules", "expected"), CELLS)
 def test_check_agent_and_simulation_use_the_same_images(export, base, tmp_path, layout, rules, expected):
     settings = settings_for(tmp_path, export / f"{layout}.csv", **rules)
-    checked, used, simulated = (splits_of(program, settings, base) for program in (check, agent, simulate))
-    images = set() if expected is ERROR else {*expected.split(), *(f"{patient}1" for patient in BYSTANDERS)}
-    assert used.keys() == simulated.keys() == images
+    checked, used, _ = assert_outcome((check, agent, simulate), settings, base, expected)
     assert checked == used
+
+
+def as_workbook(export, layout, path, broken_column):
+    """Save a layout's manifest with a further column `notes`, and with an error value in row 3 of one column."""
+    header, *rows = csv.reader((export / f"{layout}.csv").read_text().splitlines())
+    rows = [[*header, "notes"], *([*row, ""] for row in rows)]
+    position = rows[0].index(broken_column)
+    rows[2][position] = FAILED_FORMULA
+    return write_workbook(path, rows), re.compile(rf"'{broken_column}' has an error value.* in {chr(65 + position)}3;")
+
+
+@pytest.mark.parametrize(("layout", "rules", "expected"), CELLS)
+def test_workbook_gives_the_same_unless_a_column_that_is_read_has_an_error(
+    export, base, tmp_path, layout, rules, expected
+):
+    read_columns = {*LAYOUTS[layout][0].split(","), *(column for rule in rules.values() for column in rule)}
+    for suffix in SUFFIXES:
+        for column in (*LAYOUTS[layout][0].split(","), "modality", "answer", "notes"):
+            path, error = as_workbook(export, layout, tmp_path / f"manifest{suffix}", column)
+            settings = settings_for(tmp_path, path, root=export, **rules)
+            assert_outcome([index], settings, base, error if column in read_columns else expected)
+
+
+@pytest.mark.parametrize("suffix", SUFFIXES)
+def test_no_program_reads_an_error_value_as_consent(export, base, tmp_path, suffix):
+    path, error = as_workbook(export, "images", tmp_path / f"manifest{suffix}", "answer")
+    settings = settings_for(tmp_path, path, root=export, consent={"answer": "yes|"})
+    assert_outcome((check, preflight, agent, simulate), settings, base, error)
+
+
+def test_no_program_uses_the_copy_of_an_objectors_image(export, base, tmp_path):
+    copy = os.path.relpath(shutil.copy(export / "B1.dcm", tmp_path / "copy.dcm"), export)
+    path = tmp_path / "manifest.csv"
+    path.write_text(f"{(export / 'images.csv').read_text()}\n{copy},{CLASSES[0]},A,XC,yes")
+    settings = settings_for(tmp_path, path, root=export, consent=YES)
+    assert_outcome((check, preflight, agent, simulate), settings, base, "A1 A2 C1 E1")
+
+
+def test_agent_warns_that_a_removed_row_leaves_its_copy(export, base, tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr("agent.consent.guard.SECOND_LOOK_SECONDS", 0)
+    copy = os.path.relpath(shutil.copy(export / "A1.dcm", tmp_path / "copy.dcm"), export)
+    header, first, *rows = (export / "images.csv").read_text().splitlines()
+    rows.append(f"{copy},{CLASSES[0]},F,XC,yes")
+    settings = settings_for(tmp_path, tmp_path / "manifest.csv", root=export, consent=YES)
+    for listed in ([first, *rows], rows):
+        assert "may still be used" not in caplog.text
+        settings.data.path.write_text("\n".join([header, *listed]))
+        assert "copy" in splits_of(agent, settings, base)
+    assert "1 copy of what was excluded may still be used" in caplog.text
+
+
+def test_preflight_prints_the_values_for_consent_and_the_log_only_counts_them(export, base, tmp_path, capsys, caplog):
+    caplog.set_level("INFO")
+    report = preflight(settings_for(tmp_path, export / "images.csv", consent=YES), base).consent
+    for reporter in (print_check, log_check):
+        Preflight(reporter).check("patients", lambda: report)
+    assert "as an objection in 3 rows ('no': 3), " in capsys.readouterr().out
+    assert "as an objection in 3 rows, " in caplog.text
+    assert "'no'" not in caplog.text
 
 
 def test_all_hold_out_the_same_patients_of_a_doubled_export(export, base, tmp_path):

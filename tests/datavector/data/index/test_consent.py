@@ -1,14 +1,20 @@
 """An objection excludes its patient, however the manifest or the files name that patient."""
 
+import shutil
+from pathlib import Path
+
 import numpy as np
 import pytest
+from PIL import Image
 
 from datavector.data import ImageDataset, ManifestOptions
+from datavector.data.image_identity import ANY_INPUT, KnownFiles
 from datavector.data.index import manifest
 from datavector.data.index.row_rules import requested_series
 from datavector.data.io.dicom import hash_identifier
 from datavector.errors import DataError
 from datavector.labels import Classes
+from datavector.utils import names
 from tests.datavector.data.index.manifests import create_manifest
 from tests.datavector.data.index.test_row_filter import CASES, HEADER, also_for_guests, warnings
 from tests.files.dicom import write_dicom
@@ -32,15 +38,16 @@ def read(tmp_path):
 
 @pytest.fixture
 def dicom_files(tmp_path):
-    for name, patient in {"a": "012", "b": "12", "c": "13", **{name: name for name in BYSTANDERS}}.items():
+    patients = {"a": "012", "b": "12", "c": "13", **{name: name for name in BYSTANDERS}}
+    for colour, (name, patient) in enumerate(patients.items()):
         ids = {"PatientID": patient, "AccessionNumber": f"A{name}", "Modality": "DX"}
-        write_dicom(tmp_path / f"d/{name}/{name}.dcm", np.zeros((8, 8), np.uint8), **ids)
+        write_dicom(tmp_path / f"d/{name}/{name}.dcm", np.full((8, 8), colour, np.uint8), **ids)
 
 
 def kept(dataset):
-    names = [record.path.stem for record in dataset]
-    assert {*BYSTANDERS} <= {*names}
-    return "".join(name for name in names if name not in BYSTANDERS)
+    stems = [record.path.stem for record in dataset]
+    assert {*BYSTANDERS} <= {*stems}
+    return "".join(name for name in stems if name not in BYSTANDERS)
 
 
 @also_for_guests
@@ -181,7 +188,7 @@ def test_without_ids_consent_is_read_for_each_image(read):
 )
 def test_objection_without_an_id_warns_if_other_images_have_one(read, column, rows):
     dataset = read(*rows.split(), header=f"file,label,{column},consent")
-    (warning,) = warnings(dataset)
+    warning, *_ = warnings(dataset)
     assert kept(dataset) == "a"
     assert all(words in warning for words in ("without a patient ID", "row 3"))
 
@@ -189,7 +196,7 @@ def test_objection_without_an_id_warns_if_other_images_have_one(read, column, ro
 @also_for_guests
 def test_line_on_consent_lists_the_unused_columns(read, strict):
     line = read(header=f"{HEADER},opt_out,view", select={"view": ""}, strict=strict).consent
-    assert line == "Consent is read for each patient: it is given if 'consent' is 'yes'. Unused columns: 'opt_out'."
+    assert line.endswith("\nUnused columns: 'opt_out'.")
 
 
 @also_for_guests
@@ -243,4 +250,196 @@ def test_rows_that_would_inherit_a_yes_count_towards_the_fifth(read, refusals):
 def test_refusal_without_a_file_that_matches_nobody_is_named(read):
     dataset = read(",,Q1,no", ",,P2,no", ",,P2,no", ",,P3,no", "a.png,x,P1,yes", "b.png,x,P2,yes", "c.png,x,P3,")
     assert kept(dataset) == "a"
-    assert any("excludes no further image: row 2." in note for note in dataset.notes)
+    assert any("1 objection matches no image: row 2." in note for note in dataset.notes)
+
+
+# --- The report
+
+
+@also_for_guests
+def test_report_counts_each_value_and_its_summary_quotes_none(read, strict):
+    rows = "a.png,x,P1,Y", "b.png,x,P2,no", "c.png,x,P3,", ",,P4,Yes", "patient1/a.png,x,P4,", ",,P5,no"
+    dataset = read(*rows, strict=strict)
+    assert dataset.consent.splitlines() == [
+        "Consent is read for each patient, by the column 'patient': it is given if 'consent' is 'yes'.",
+        "'consent' is read as consent in 11 rows ('yes': 10, 'Yes': 1), as the consent of the patient's own row in "
+        "1 row (empty: 1), as an objection in 3 rows ('no': 2, 'Y': 1), as no answer in 1 row (empty: 1).",
+        "3 objections, of which 2 match an image.",
+    ]
+    assert "as an objection in 3 rows, as no answer in 1 row." in dataset.consent.summary
+    (warning,) = warnings(dataset)
+    assert warning.startswith("1 row counts as an objection")
+    assert "'Y'" not in " ".join([dataset.consent.summary, *dataset.notes])
+
+
+@pytest.mark.parametrize(("yes", "answer", "warns"), [("|no", "FALSE", True), ("|no", "yes", False), ("1", "ja", True)])
+def test_objection_in_another_word_for_consent_causes_a_warning(read, yes, answer, warns):
+    dataset = read(f"a.png,x,P1,{answer}", others=f"{{0}}.png,y,{{0}},{yes.split('|')[0]}", consent={"consent": yes})
+    assert (kept(dataset), bool(warnings(dataset))) == ("", warns)
+
+
+def test_report_shows_few_values_of_a_shifted_column_and_no_long_one(read):
+    rows = [f"a.png,x,P1,Doe {number}" for number in range(40)] + 3 * ["a.png,x,P1,Jane Doe of 12 High Street"]
+    report = read(*rows).consent
+    assert (report.count("Doe"), report.summary.count("Doe")) == (6, 0)
+    assert "35 other values: 37" in report
+
+
+@pytest.mark.usefixtures("dicom_files")
+@pytest.mark.parametrize(
+    ("header", "others", "options", "scope"),
+    [
+        ("file,lesion_id", "{0}.png,{0}", {}, "lesion, by the column 'lesion_id'"),
+        ("file,Fallnummer", "{0}.png,{0}", {"columns": {"patient": "Fallnummer"}}, "examination, by the column 'Fall"),
+        ("file,MRN", "{0}.png,{0}", {"columns": {"patient": "MRN"}}, "patient, by the column 'MRN'"),
+        ("file,lesion,group", "{0}.png,{0},{0}", {"columns": {"patient": "group"}}, "patient, by the column 'group'"),
+        ("file,study", "{0}.png,{0}", {"classes": CASES}, "case, by the column 'study'"),
+        ("file", "d/{0}/{0}.dcm", {}, "patient, by the DICOM PatientID"),
+        ("AccessionNumber", "A{0}", {}, "patient, by the DICOM PatientID"),
+        ("file", "photos/{0}", {}, "folder, by its name"),
+        ("study_id", "photos/{0}", {}, "examination, by the column 'study_id'"),
+    ],
+)
+def test_report_names_what_stands_for_a_patient_and_warns_if_it_is_less(read, tmp_path, header, others, options, scope):
+    create_manifest(tmp_path, "", *(f"photos/{name}/{name}.png" for name in BYSTANDERS))
+    options = {"columns": {"study": "study_id"}} if header == "study_id" else options
+    dataset = read(header=f"{header},label,consent", others=f"{others},y,yes", **options)
+    assert dataset.consent.startswith(f"Consent is read for each {scope}")
+    assert [scope in warning for warning in warnings(dataset)] == ([] if scope.startswith("patient") else [True])
+
+
+def test_report_counts_the_images_without_a_patient_apart(read):
+    report = read("a.png,x,,yes").consent
+    assert "column 'patient' (10 images), and for each image, as there are no patient IDs (1 image):" in report
+
+
+@pytest.mark.usefixtures("dicom_files")
+@pytest.mark.parametrize(
+    ("header", "others", "objection", "options"),
+    [
+        ("file,patient", "{0}.png,{0}", ",{}", {}),
+        ("file,patient", "{0}.png,{0}", ",{}", {"strict": True}),
+        ("file,patient", "d/{0}/{0}.dcm,", ",{}", {}),
+        ("patient", "{0}", "{}", {}),
+        ("patient", "{0}", "{}", {"classes": CASES}),
+    ],
+)
+def test_ten_objections_without_any_match_cause_a_warning(read, header, others, objection, options):
+    def read_objections(*patients):
+        rows = [f"{objection.format(patient)},,no" for patient in patients]
+        return read(*rows, header=f"{header},label,consent", others=f"{others},y,yes", **options)
+
+    strangers = [f"999 {number}" for number in range(10)]
+    (warning,) = warnings(read_objections(*strangers))
+    assert warning.startswith("10 objections, of which 0 match an image")
+    assert not warnings(read_objections(*strangers[:9]))
+    dataset = read_objections(*strangers, "other1", "other1")
+    assert (len(dataset), warnings(dataset)) == (9, [])
+    assert "12 objections, of which 2 match an image" in dataset.consent
+
+
+@also_for_guests
+@pytest.mark.parametrize("column", ["consent_withdrawn", "Date consent withdrawn", "OptOut", "Widerspruch"])
+def test_second_column_keeps_its_warning(read, column, strict):
+    (warning,) = warnings(read(header=f"{HEADER},{column},consent_date,withdrawal_time", strict=strict))
+    assert f"{column!r} excludes nobody" in warning
+
+
+def test_error_for_a_value_that_no_row_has_lists_the_values_but_not_in_a_log(read, monkeypatch):
+    monkeypatch.setattr(names, "_labels_are_redacted", False)
+    with pytest.raises(DataError, match=r"is 'WAHR' \(the rows in question have 'yes': 10, 'Doe': 1\)"):
+        read("a.png,x,P1,Doe", consent={"consent": "WAHR"})
+    names.redact_labels()
+    with pytest.raises(DataError, match="`datavector check` lists its values") as error:
+        read("a.png,x,P1,Doe", consent={"consent": "WAHR"})
+    assert "Doe" not in str(error.value)
+
+
+# --- Copies
+
+
+@pytest.fixture
+def copies(tmp_path):
+    """The DICOM files a and b have the same pixels, as have those of six bystanders."""
+    colours = {"a": 1, "b": 1, "c": 2, "e": 3} | {name: max(15, number + 10) for number, name in enumerate(BYSTANDERS)}
+    for name, colour in colours.items():
+        write_dicom(tmp_path / f"d/{name}.dcm", np.full((8, 8), colour, np.uint8), PatientID=name, Modality="DX")
+
+
+@pytest.mark.usefixtures("copies")
+@pytest.mark.parametrize(
+    ("rows", "expected"),
+    [
+        ("d/a.dcm,x,P1,no,PA", "c"),
+        ("d/a,x,P1,no,PA", "c"),
+        ("d/a.dcm,x,,no,PA", "c"),
+        ("d/a.dcm,x,P1,yes,PA d/e.dcm,x,p-1,no,PA", "c"),
+        ("d/a.dcm,x,P1,,PA ,,P1,no,", "c"),
+        ("d/a,x,P1,yes,LL ,,P1,no,", "c"),
+        ("d/a.dcm,x,,,PA ,,a,no,", "c"),
+        ("d/a.dcm,x,P1,,PA", "bc"),
+        ("d/a.dcm,x,P1,yes,LL", "bc"),
+        ("d/e.dcm,x,P1,no,PA", "bc"),
+    ],
+)
+def test_objection_excludes_a_copy_but_not_its_owners_other_image(read, rows, expected):
+    options = {"header": f"{HEADER},view", "others": "{0}.png,y,{0},yes,PA", "select": {"view": "PA"}}
+    dataset = read("d/b.dcm,x,P2,yes,PA", "d/c.dcm,x,P2,yes,PA", *rows.split(), **options)
+    assert kept(dataset) == expected
+    assert any("objector's: row 2 (objection in row" in warning for warning in warnings(dataset)) == (expected == "c")
+
+
+@pytest.mark.usefixtures("copies")
+def test_copy_is_found_in_every_layout_but_not_for_a_filter(read):
+    assert kept(read("a,x,no", "b,x,yes", "c,x,yes", header="patient,label,consent", others="{},y,yes")) == "c"
+    rows = "d/a.dcm,x,P1,no", "d/b.dcm,x,P2,yes", "d/c.dcm,x,P2,yes"
+    assert kept(read(*rows, consent={}, filters={"consent": "yes"})) == "bc"
+
+
+def test_copy_leaves_its_case_and_no_ids_are_needed(read, tmp_path):
+    for name, colour in {"p/a": 1, "q/b": 1, "q/c": 2}.items():
+        Image.new("L", (8, 8), colour).save(create_manifest(tmp_path, "", f"{name}.png").parent / f"{name}.png")
+    dataset = read("p,x,P1,no", "q,x,P2,yes", classes=CASES)
+    assert [record.image_refs for record in dataset if record.group == "P2"] == [((tmp_path / "q/c.png", 0),)]
+    rows = "p/a.png,x,no", "q/b.png,x,yes", "q/c.png,x,yes"
+    assert kept(read(*rows, header="file,label,consent", others="{}.png,y,yes")) == "c"
+
+
+@pytest.mark.usefixtures("copies")
+@pytest.mark.parametrize(("sharing", "left"), [(5, 5), (6, 9)])
+def test_image_of_more_than_five_patients_has_no_copies(read, tmp_path, sharing, left):
+    for name in BYSTANDERS[sharing:6]:
+        shutil.copy(tmp_path / "d/c.dcm", tmp_path / f"d/{name}.dcm")
+    assert len(read(",,other0,no", others="d/{0}.dcm,y,{0},yes")) == left
+
+
+@pytest.mark.usefixtures("copies")
+def test_guests_copy_under_another_id_is_an_error(read):
+    with pytest.raises(DataError, match=r"same pixels .* row 3 \(objection in row 2\)"):
+        read("d/a.dcm,x,P1,no", "d/b.dcm,x,P2,yes", strict=True)
+
+
+@pytest.mark.usefixtures("copies")
+@pytest.mark.parametrize("spoil", [Path.unlink, lambda path: path.write_bytes(path.read_bytes()[:-9])])
+def test_agent_remembers_the_copy_of_a_file_that_is_deleted_or_damaged(read, tmp_path, spoil):
+    def look(answer):
+        files = KnownFiles.load(tmp_path / "files.json")
+        dataset = read(f"d/a.dcm,x,P1,{answer}", "d/b.dcm,x,P2,yes", digest_files=files.digest_files)
+        dataset.identified(ANY_INPUT, files)
+        files.forget_others()
+        return kept(dataset)
+
+    assert look("yes") == "ab"
+    spoil(tmp_path / "d/a.dcm")
+    assert [look("no"), look("no")] == ["", ""]
+
+
+@pytest.mark.usefixtures("copies")
+def test_image_that_had_the_name_of_a_refused_file_is_no_copy(read, tmp_path):
+    files = KnownFiles.load(tmp_path / "files.json")
+    read("d/a.dcm,x,P1,yes").identified(ANY_INPUT, files)
+    (tmp_path / "d/a.dcm").rename(tmp_path / "d/e.dcm")
+    for _ in range(2):
+        files = KnownFiles.load(tmp_path / "files.json")
+        dataset = read("d/e.dcm,x,P1,yes", "d/a.dcm,x,P2,no", digest_files=files.digest_files)
+        assert kept(dataset.identified(ANY_INPUT, files)) == "e"

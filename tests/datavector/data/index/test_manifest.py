@@ -324,3 +324,19 @@ def test_written_manifest_can_be_moved_with_its_images(tmp_path: Path) -> None:
     (tmp_path / "here").rename(tmp_path / "there")
     paths = {record.path.resolve() for record in read_records(tmp_path / "there/list/manifest.csv")}
     assert paths == {tmp_path / "there/images/a.png", tmp_path / "b.png"}
+
+
+def test_unknown_column_names_are_listed_unless_the_row_looks_like_data(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("datavector.utils.names._labels_are_redacted", False)
+    with pytest.raises(UnreadableData, match=r"found are Image file, Diagnosis; .* --set data.columns.file="):
+        read_records(create_manifest(tmp_path, "Image file,Diagnosis\na.png,x\n"))
+    with pytest.raises(UnreadableData, match="column 'file' is missing;"):
+        read_records(create_manifest(tmp_path, "Jane Doe,x\nJohn Doe,x\n"))
+
+
+@pytest.mark.parametrize(("keys", "warns"), [(("true", "false"), True), (("yes", "no", "maybe"), False)])
+def test_keys_of_the_mapping_that_match_nothing_are_named_beside_unknown_labels(tmp_path: Path, keys, warns) -> None:
+    path = create_manifest(tmp_path, "file,label\na.png,yes\nb.png,no\n", "a.png", "b.png")
+    notes = list[str]()
+    read_records(path, ManifestOptions(labels=dict.fromkeys(keys, "x"), classes=Classes(("x", "y"))), notes.append)
+    assert ["data.labels: 'false', 'true'." in note for note in notes] == [True] * warns
