@@ -23,6 +23,7 @@ from datavector.base_creation.warm_start import (
     read_labelled_split,
     warm_start_base,
     warm_start_settings,
+    with_consent_option,
 )
 from datavector.data import ManifestOptions, is_no_finding_label
 from datavector.data.index.class_list import read_classes
@@ -136,8 +137,8 @@ def _resolve_classes(file: Path | None, images: Path | None, options: ManifestOp
         classes = multilabel_classes(classes, max_images=classes.max_images)
     if images is not None:
         dataset = read_labelled_images(images, replace(options, classes=classes))
-        for note in dataset.notes:
-            print_line(f"{images}: {note}")
+        for note in (*(dataset.consent.splitlines() if options.consent else ()), *dataset.notes):
+            print_line(f"{images}: {with_consent_option(note)}")
         if not classes:
             print_line(dataset.observed_classes.describe())
         return classes or dataset.observed_classes

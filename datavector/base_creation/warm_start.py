@@ -53,9 +53,17 @@ def read_labelled_images(source: Path, options: ManifestOptions) -> ImageDataset
         options: How to interpret the labels. If it names classes, no others are allowed.
 
     Raises:
-        DataError: There are too few images, or they fail the data check.
+        DataError: There are too few images, they fail the data check, or an unread column may record refusals.
     """
-    dataset = ImageDataset.read(source, options)
+    remedy = (
+        "give --consent COLUMN=YES with the values that mean yes, since no withdrawal reaches a base model; if the "
+        "column records no refusals, rename it"
+    )
+    try:
+        dataset = ImageDataset.read(source, replace(options, unread_consent_remedy=remedy))
+    except DataError as error:
+        error.remedy = with_consent_option(error.remedy)
+        raise
     if len(dataset) < MIN_REFERENCE_IMAGES:
         raise DataError(
             f"{source} has {len(dataset)} images",
@@ -64,6 +72,11 @@ def read_labelled_images(source: Path, options: ManifestOptions) -> ImageDataset
         )
     dataset.summary().raise_for_faults()
     return dataset
+
+
+def with_consent_option(message: str) -> str:
+    """Reword a message about a manifest for `base create`, which has an option in place of the agent's setting."""
+    return message.replace("data.consent", "--consent")
 
 
 def read_labelled_split(

@@ -94,6 +94,14 @@ def base_create(
         list[str] | None,
         typer.Option(metavar="NAME=YOURS", help="Your name for a manifest column, such as label=diagnosis."),
     ] = None,
+    consent: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="COLUMN=YES",
+            help="A manifest column for consent, and the values that mean yes, such as consent='yes|1'. Any other "
+            "answer excludes the patient.",
+        ),
+    ] = None,
     seed: Annotated[int, typer.Option(help="Seed of the new head and of training.")] = 0,
     epochs: Annotated[
         int | None,
@@ -137,6 +145,7 @@ def base_create(
             uncertain=uncertain,
             blank=blank,
             columns=parse_assignments(column, "--column"),
+            consent=parse_assignments(consent, "--consent"),
         ),
         seed=seed,
         epochs=epochs,
