@@ -7,15 +7,17 @@ from contextlib import suppress
 
 from agent.identity import RENAMING_GUIDE, Identity, SentVector, find_unlisted, record_withdrawn
 from agent.releases.revocation import end_models
-from agent.runtime import connect, open_agent
+from agent.runtime import connect, open_agent, policy_name
 from agent.settings import AgentSettings
 from agent.state_folder import AGENT, UNCLAIMED_FILES, StateFolder
 from agent.transport.disclosure_ledger import EntryKind
 from agent.transport.privacy_budget import PrivacyBudget
+from agent.uploads import describe_withdrawal, list_uploads
 from datavector.artifacts.base_model import DIGEST_PATTERN
+from datavector.artifacts.local_layers import local_layers_path
 from datavector.errors import DataVectorError, DiskFull, Interrupted, UsageError, rebuild_error
 from datavector.utils.console import format_list, print_line
-from datavector.utils.fs import claim_folder
+from datavector.utils.fs import claim_folder, is_empty_folder
 from datavector.wire.v1.exchange_pb2 import WithdrawReply
 
 WITHDRAW_RETRY_SECONDS = 300  # long enough for an aggregator restart, short enough for a waiting person
@@ -74,21 +76,39 @@ def withdraw(
     if reply.revoked_versions:
         print_line("hospitals that have fetched one of these models are told at their next contact to stop using it")
     print_line(f"{nothing_leaves}; to take part again, run `datavector rejoin`")
+    own_model = (state.vector, local_layers_path(state.vector), state.training, state.retrainings)
+    files = [str(path) for path in own_model if path.exists() and not is_empty_folder(path)]
+    if files and base_digest in ("", state.read_announcement().base_digest):
+        print_line(f"these still hold this hospital's own model; unless you rejoin, delete them: {', '.join(files)}")
 
 
 def print_uses(settings: AgentSettings) -> None:
-    """Print the vectors and models to which this hospital's images have contributed."""
+    """Print the vectors and models to which this hospital's images have contributed, and what is withdrawn."""
     state = StateFolder(settings.state)
     state.require_exists()
     with connect(settings, patience_seconds=WITHDRAW_RETRY_SECONDS) as client:
         reply = client.withdraw("", preview=True)
-    if unlisted := find_unlisted(state, client.hospital, reply.vectors):
-        raise _other_name_error(state, client.hospital, unlisted)
-    print_line(
-        f"this hospital's images have contributed to: {_describe_uploads(reply) or 'nothing that the aggregator has'}"
-    )
-    print_line(f"models that contain it, unless revoked: {', '.join(reply.revoked_versions) or 'none'}")
-    print_line("`datavector withdraw` withdraws all of that; `datavector agent ledger` shows everything that was sent")
+        if unlisted := find_unlisted(state, client.hospital, reply.vectors):
+            raise _other_name_error(state, client.hospital, unlisted)
+        uploads = list_uploads(state, client.hospital)
+        versions = reply.revoked_versions
+        if settings.offline_dir or not versions:  # a poll would need another trip, or count as the agent's
+            revoked = versions if uploads and all(upload.confirmed for upload in uploads) else []
+        else:
+            revoked = client.poll(policy_name(settings), versions, trains=False).revoked
+    ended = {upload.name for upload in uploads if upload.confirmed}
+    reply.vectors[:] = [name for name in reply.vectors if name not in ended]
+    in_force = _describe_uploads(reply)
+    print_line(f"this hospital's images have contributed to: {in_force or 'nothing that the aggregator has'}")
+    models = [version for version in versions if version not in revoked]
+    print_line(f"models that contain it, unless revoked: {', '.join(models) or 'none'}")
+    for upload in uploads:
+        if upload.withdrawn:
+            print_line(f"{upload.kind} {upload.name}: {describe_withdrawal(upload)}")
+    if revoked:
+        print_line(f"revoked: {', '.join(revoked)}")
+    advice = "`datavector withdraw` withdraws what is in force; " if in_force else ""
+    print_line(f"{advice}`datavector agent ledger` shows everything that was sent")
 
 
 def _describe_uploads(reply: WithdrawReply) -> str:

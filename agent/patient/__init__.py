@@ -1,0 +1,1 @@
+"""The commands on one patient: `answer` finds the facts, and `show` prints them."""
