@@ -10,6 +10,7 @@ bases/<hex>/            base models
 images/, training/      cache of decoded images; checkpoints and the training result
 test-part               the fraction of patients that the hospital holds out to evaluate releases
 taught.json             training history: digests of the patients and images that were used in training
+patients.json           keyed digests of the patients of each upload and personalised fit
 roster.json             digests of the images that the agent works with, and their splits: see agent.consent
 files.json              the digests and DICOM headers of the listed files, so that they are not read again
 restarts                how many trainings in a row exclusions have ended
@@ -19,6 +20,7 @@ again/<hash>/           one folder per retraining that the aggregator requests: 
 visit/                  weights of the release that is being evaluated
 frequencies.json        number of patients per class
 releases.json           the folders into which releases were fetched
+revoked/                an empty file for each release that is known to be revoked: see agent.releases.revoked_versions
 evaluation.*            local report on the newest release, as HTML, JSON and CSV
 baselines/              cached outputs of networks, for that report and for the personalised model
 local-heads/            a head for each evaluated release, fitted on the hospital's images; never sent
@@ -57,6 +59,8 @@ BACKUP_FILES = (
     "test-part",
     "uses-manifest",
     "answers.json",
+    "patients.json",
+    f".datavector-{AGENT}",  # without it, older agents refuse a restored folder for the files that they do not know
 )
 UNCLAIMED_FILES = (*BACKUP_FILES, PERSONALISED_FOLDER)  # may precede the first start; a server may have begun earlier
 
@@ -77,6 +81,7 @@ class StateFolder:
         self.training = root / "training"
         self.test_split_marker = root / "test-part"
         self.training_history = root / "taught.json"
+        self.patients = root / "patients.json"
         self.roster = root / "roster.json"
         self.known_files = root / "files.json"
         self.restarts = root / "restarts"

@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
+from google.protobuf.message import Message
 from pydantic import ValidationError
 
 from agent.compat.roster import has_cached_only
@@ -33,6 +34,7 @@ from agent.consent.review import Review, review_images
 from agent.consent.roster import TRAINING_SPLITS, Roster
 from agent.consent.roster_state import Trained, TrainingBegun
 from agent.consent.samples import Sample, list_records
+from agent.data.patient_record import PatientRecord, Use, record_upload
 from agent.data.splits import assign_splits
 from agent.data.training_history import TrainingHistory
 from agent.local_head.files import erase_local_heads
@@ -121,9 +123,30 @@ class ConsentGuard:
 
     @contextmanager
     def sending(self, client: Client, permit: Permit) -> Iterator[None]:
-        """Within the block, the client raises WorkOutdated instead of sending, if the permit no longer holds."""
-        with client.checking(lambda: permit.require_valid(self.check())):
+        """Within the block, the client raises WorkOutdated instead of sending, if the permit no longer holds.
+
+        The patients of each vector and report are recorded before it is sent.
+        """
+
+        def check_and_record(message: Message | None) -> None:
+            review = self.check()
+            permit.require_valid(review)
+            if message:
+                record_upload(self._state, message, review.remaining)
+
+        with client.checking(check_and_record):
             yield
+
+    def record_fit(self, permit: Permit, name: str, vector: str) -> None:
+        """Record the patients of a personalised fit: before it begins, and again before its model is installed.
+
+        Args:
+            name: the release's version at first, and then the model's.
+            vector: the SHA-256 of the vector whose network the model may contain, or "".
+        """
+        record = PatientRecord.read(self._state)
+        record.add_work(name, permit.images, {"train": Use.TRAINING, "test": Use.TEST}, vector)
+        record.write(self._state)
 
     @contextmanager
     def training(self, permit: Permit) -> Iterator[Callable[[], None]]:
@@ -270,6 +293,10 @@ class ConsentGuard:
         if not (state.manifest_marker.exists() or is_image_folder(self._data.path)):
             with atomic_write(state.manifest_marker) as file:
                 file.write(b"While this file exists, the agent does not read its images without a manifest.\n")
+        patients = PatientRecord.read(state)
+        with review.files.serving_headers():
+            if patients.add_patients(review.current.records):
+                patients.write(state)
         if stored.base and not review.read_error:
             self._save_history(review.history)
         if stored.base and review.roster != stored:

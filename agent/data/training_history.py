@@ -112,6 +112,10 @@ class TrainingHistory(BaseModel):
         held_out += recognition.records(Role.HELD_OUT)
         return {record.image_refs[0] for record in trained}, {record.image_refs[0] for record in held_out}
 
+    def trained_patients(self) -> set[str]:
+        """Return digests that include the `history_digests` of each patient who was trained on."""
+        return {digest.rpartition(USE_SEPARATOR)[2] for digest in self.images}
+
     def last_samples(self, records: Iterable[ImageRecord]) -> list[ImageRecord]:
         """Return the records of the newest vector, or none if one of them is gone or relabelled."""
         digests = _label_pixels(records)
@@ -189,6 +193,11 @@ class TrainingHistory(BaseModel):
 
 
 EMPTY = TrainingHistory(format="datavector-taught/1", joins_patients=True)
+
+
+def history_digests(patients: Set[str]) -> set[str]:
+    """Return the digests that the history may have of these IDs: today's, and those of `compat.history`."""
+    return {digest for patient in patients for digest in (short_digest(patient), short_digest("patient", patient))}
 
 
 def delivered_vectors(state: StateFolder) -> set[str]:

@@ -15,7 +15,8 @@ from agent.consent.guard import ConsentGuard, log_warnings
 from agent.consent.mounts import warn_of_network_mount
 from agent.consent.roster import TRAINING_SPLITS
 from agent.consent.roster_state import TrainingBegun
-from agent.data.training_history import has_foreign_vector
+from agent.data.patient_record import record_lost_uploads
+from agent.data.training_history import has_ever_delivered, has_foreign_vector
 from agent.runtime import Agent, connect, last_policy
 from agent.settings import AgentSettings
 from agent.training import preflight
@@ -117,6 +118,11 @@ def adopt_images(agent: Agent, base: BaseModelFolder, policy: PolicyInfo, *, sca
     """
     settings = agent.settings
     guard = ConsentGuard(settings, base, agent.stop, policy.next_update.number)
+    state = agent.state
+    # The aggregator names a vector or a DP query that a restored folder lacks, but no evaluation results.
+    is_restored_evaluator = not state.roster.exists() and not state.ledger.vectors() and has_ever_delivered(state)
+    if is_restored_evaluator or has_foreign_vector(state, policy):
+        record_lost_uploads(state)
     review = guard.check()
     can_fall_back = can_keep_roster(settings, base, policy, review)
     try:

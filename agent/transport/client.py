@@ -347,7 +347,7 @@ class Client(Connection):
             bytes = len(content)
             sha256 = hashlib.sha256(content).hexdigest()
         to = f"{self.address} ({self.server_identity()})"
-        self._check_images()  # after `server_identity`, which waits for the end of an outage
+        self._check_images(message)  # after `server_identity`, which waits for the end of an outage
         return ledger.sending(
             what,
             to=to,

@@ -21,6 +21,7 @@ from typing import Any, Self, TypedDict, TypeVar
 
 import grpc
 from cryptography import x509
+from google.protobuf.message import Message
 
 from agent.transport.disclosure_ledger import Disclosure
 from agent.transport.http_proxy import dial, split_address
@@ -59,6 +60,7 @@ TLS_TIMEOUT_REASON = "it connects, but gets no answer to TLS: a firewall, or pac
 MAX_HANG_UPS = 3  # this many in a row after the handshake mean a refusal; fewer may come from a server shutdown
 
 Result = TypeVar("Result")
+ImageCheck = Callable[[Message | None], None]
 
 _OPTIONS = [
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
@@ -141,7 +143,7 @@ class Connection:
         self._on_retry = on_retry or (lambda _: None)
         self._on_reconnect = on_reconnect or (lambda _: None)
         self._patience_seconds = patience_seconds
-        self._check_images: Callable[[], None] = lambda: None
+        self._check_images: ImageCheck = lambda _: None
         self.retries_while_busy = True  # if False, TryAgain is left to the caller
         self._proxy = proxy
         self._stall_seconds = 3 * keepalive_seconds
@@ -240,8 +242,11 @@ class Connection:
             self._patience_seconds = patience_seconds
 
     @contextmanager
-    def checking(self, check_images: Callable[[], None]) -> Iterator[None]:
-        """Within the block, call `check_images` before each attempt to disclose something. It raises to stop it."""
+    def checking(self, check_images: ImageCheck) -> Iterator[None]:
+        """Within the block, call `check_images` before each attempt to disclose something. It raises to stop it.
+
+        It gets the announcement or the report that is about to enter the ledger, and otherwise None.
+        """
         outer_check = self._check_images
         self._check_images = check_images
         try:
@@ -297,7 +302,7 @@ class Connection:
                 raise Interrupted("stopped while waiting for the aggregator", remedy="start it again to go on")
             delay = min(2 * delay, MAX_RETRY_DELAY_SECONDS)
             if sending is not None:
-                self._check_images()  # an outage can last for days
+                self._check_images(None)  # an outage can last for days
 
     # --- The connection
 

@@ -132,20 +132,20 @@ class Ledger:
         """
         if what not in WITHDRAWALS:
             self.require_consent(base)
-        sending = Disclosure(self, Entry(_now(), "sending", what, bytes, sha256, to, base, version, payload))
+        sending = Disclosure(self, Entry(timestamp(), "sending", what, bytes, sha256, to, base, version, payload))
         self.append(sending.entry)
         try:
             yield sending
         except BaseException:
-            self.append(replace(sending.entry, time=_now(), state="unconfirmed", payload=None))
+            self.append(replace(sending.entry, time=timestamp(), state="unconfirmed", payload=None))
             raise
-        self.append(replace(sending.entry, time=_now(), state=success_state, payload=None))
+        self.append(replace(sending.entry, time=timestamp(), state=success_state, payload=None))
 
     def record_reply(self, sha256: str, *, accepted: bool) -> None:
         """Record the aggregator's reply to a message that was written to an offline bundle."""
         last = next((entry for entry in reversed(self.entries()) if entry.sha256 == sha256), None)
         if last and last.state == "written":
-            self.append(replace(last, time=_now(), state="sent" if accepted else "unconfirmed"))
+            self.append(replace(last, time=timestamp(), state="sent" if accepted else "unconfirmed"))
 
     def may_send(self, sha256: str) -> bool:
         """Whether a queued message may still go into an offline bundle: not if the hospital has withdrawn since."""
@@ -276,7 +276,7 @@ class Ledger:
 
         The decision takes effect immediately, before the aggregator knows of it.
         """
-        self.append(Entry(_now(), "decided", what, 0, "", "nobody", base, payload=payload))
+        self.append(Entry(timestamp(), "decided", what, 0, "", "nobody", base, payload=payload))
 
     def record_missing_queries(self, queries: Iterable[tuple[str, str, int]]) -> None:
         """Record the DP queries that the aggregator reports and this ledger lacks, as after the loss of the ledger.
@@ -289,7 +289,7 @@ class Ledger:
             if sha256 not in recorded and noise > 0:
                 payload = {"guest": {"noise": noise}}
                 self.append(
-                    Entry(_now(), "decided", EntryKind.RECOVERED_QUERY, 0, sha256, "nobody", base, payload=payload)
+                    Entry(timestamp(), "decided", EntryKind.RECOVERED_QUERY, 0, sha256, "nobody", base, payload=payload)
                 )
 
     def record_aggregator_withdrawals(self, vectors: Iterable[tuple[str, str]]) -> list[str]:
@@ -302,7 +302,7 @@ class Ledger:
         """
         newly_withdrawn = self.active_vectors().intersection(vectors)
         for base, sha256 in sorted(newly_withdrawn):
-            self.append(Entry(_now(), "decided", EntryKind.AGGREGATOR_WITHDRAWAL, 0, sha256, "nobody", base))
+            self.append(Entry(timestamp(), "decided", EntryKind.AGGREGATOR_WITHDRAWAL, 0, sha256, "nobody", base))
         return sorted(sha256 for _, sha256 in newly_withdrawn)
 
     def append(self, entry: Entry) -> None:
@@ -401,5 +401,6 @@ def _write_all(descriptor: int, data: bytes) -> None:
         data = data[os.write(descriptor, data) :]
 
 
-def _now() -> str:
+def timestamp() -> str:
+    """Return the time as `Entry.time` has it."""
     return datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -42,7 +42,7 @@ def test_size_and_digest_set_during_send_are_in_final_entry(tmp_path):
 def test_recent_excludes_entries_with_future_timestamps(tmp_path, monkeypatch):
     ledger = Ledger(tmp_path / "ledger.jsonl")
     with monkeypatch.context() as patch:
-        patch.setattr("agent.transport.disclosure_ledger._now", lambda: "2999-12-31T23:59:59.000Z")
+        patch.setattr("agent.transport.disclosure_ledger.timestamp", lambda: "2999-12-31T23:59:59.000Z")
         with ledger.sending("visit", to="ahead"):
             pass
     with ledger.sending("visit", to="today"), ledger.sending("vector", to="today"):
