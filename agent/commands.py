@@ -55,6 +55,8 @@ AGENT_FLAGS = RELEASE_FLAGS | {
 
 agent_app = typer.Typer(cls=with_legacy_flags(TyperGroup, AGENT_FLAGS))
 app.add_typer(agent_app, name="agent", rich_help_panel=HOSPITAL_PANEL)
+patient_app = typer.Typer(help="Answer for one patient.", no_args_is_help=True)
+app.add_typer(patient_app, name="patient", rich_help_panel=HOSPITAL_PANEL)
 
 StateOption = Annotated[Path | None, typer.Option("--state", help="The agent's persistent state folder.")]
 BaseOption = Annotated[str, typer.Option("--base", help="Digest of a base model; apply only to that base model.")]
@@ -234,9 +236,26 @@ def agent_ledger(
         print_ledger(folder, as_json=as_json)
 
 
+@patient_app.command("show")
+def patient_show(
+    patient: Annotated[
+        str, typer.Argument(metavar="ID", help="The ID as in your data; - reads one a line from standard input.")
+    ],
+    config: ConfigOption = None,
+    assignments: SetOption = None,
+    as_json: Annotated[bool, typer.Option("--json", help="One JSON object per patient and line.")] = False,
+) -> None:
+    """Show whether a patient's images were used, and in which uploads. Changes nothing, and contacts nobody."""
+    from agent.patient.show import read_ids, show_patients
+    from agent.settings import PLACEHOLDER_CONNECTION
+
+    settings = _settings(config, PLACEHOLDER_CONNECTION | parse_settings(assignments))
+    show_patients(settings, read_ids(patient), as_json=as_json)
+
+
 @app.command(rich_help_panel=HOSPITAL_PANEL, cls=with_legacy_flags(TyperCommand, FLAGS))
 def lineage(config: ConfigOption = None, assignments: SetOption = None) -> None:
-    """List the data vectors and merged models to which this hospital's images have contributed."""
+    """List the data vectors and merged models to which this hospital has contributed, and what is withdrawn."""
     from agent.withdrawal import print_uses
 
     print_uses(_settings(config, parse_settings(assignments)))

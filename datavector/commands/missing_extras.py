@@ -12,7 +12,7 @@ from datavector.utils.extras import install_remedy
 # The commands that need each extra. `predict` and `verify` need none.
 _COMMANDS_BY_EXTRA = {
     "pacs": ("results",),
-    "agent": ("agent", "check", "evaluate"),
+    "agent": ("agent", "check", "evaluate", "patient"),
     "aggregator": (
         "aggregator", "accept", "approve", "backup", "base import", "restore", "retry", "status", "unblock",
     ),

@@ -1,0 +1,101 @@
+"""`datavector patient show`: the answer for each patient, as text or as JSON. It is printed, and never logged."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import redirect_stdout
+from dataclasses import asdict
+
+from agent.patient.answer import Answer, Finding, PatientLookup, Verdict
+from agent.settings import AgentSettings
+from agent.uploads import describe_withdrawal
+from datavector.errors import UsageError
+from datavector.utils.log import printable
+
+HEADLINES = {
+    Verdict.USED: "used",
+    Verdict.NOT_USED: "not used in any upload or personalised model",
+    Verdict.NEVER_SEEN: "never seen",
+    Verdict.UNKNOWN: "unknown",
+}
+NOT_COVERED = "base models, `datavector simulate`, and this hospital's other state folders"
+
+
+def read_ids(argument: str) -> list[str]:
+    """Return the ID that is given, or for `-` those on standard input."""
+    try:
+        lines = (sys.stdin.buffer.read() if argument == "-" else argument.encode()).decode("utf-8-sig").splitlines()
+    except UnicodeError as error:
+        raise UsageError("the IDs are not in UTF-8", remedy="save them as UTF-8, one a line") from error
+    if patients := [line.strip() for line in lines if line.strip()]:
+        return patients
+    raise UsageError("no ID is given", remedy="give one, or - and one a line on standard input (`kubectl exec -i`)")
+
+
+def show_patients(settings: AgentSettings, patients: Sequence[str], *, as_json: bool) -> None:
+    settings.require_data()
+    with redirect_stdout(sys.stderr):  # the log's warnings must not get into the JSON
+        lookup = PatientLookup(settings)
+    for patient in patients:
+        answer = lookup.answer(patient)
+        if as_json:
+            print(json.dumps(asdict(answer) | {"next_steps": [*_next_steps(answer)], "not_covered": NOT_COVERED}))
+        else:
+            print(*map(printable, _describe(answer)), sep="\n")
+
+
+def _describe(answer: Answer) -> Iterator[str]:
+    yield f"Patient {answer.id}: {HEADLINES[answer.verdict]}"
+    yield from (f"Not certain, because {doubt}" for doubt in answer.doubts)
+    yield from _describe_finding(answer.patient, "none that is known" if answer.doubts else "none")
+    for finding in answer.other_spellings:
+        yield "Another spelling of this ID, which may be another person:"
+        yield from (f"    {line}" for line in _describe_finding(finding, "none that is known"))
+    yield from (f"Next: {step}" for step in [*_next_steps(answer)] or ["nothing is to be done"])
+    yield f"Not covered: {NOT_COVERED}"
+
+
+def _describe_finding(finding: Finding, nothing: str) -> Iterator[str]:
+    def describe_uses(uses: Sequence[str]) -> str:
+        return ", ".join(uses) or "not known whether it has the patient"
+
+    sections = {
+        "Images now": [
+            f"{image.file or 'no file'}{f', frame {image.frame}' if image.frame else ''}: {image.status}"
+            for image in finding.images
+        ],
+        "Uploads that may hold them": [
+            f"{upload.time}  {upload.kind} {upload.name} ({describe_uses(upload.uses)}): {describe_withdrawal(upload)}"
+            for upload in finding.uploads
+        ],
+        "Personalised models that may hold them": [
+            f"{fit.time or 'undated'}  {fit.name} ({describe_uses(fit.uses)}): "
+            + ("in the state folder" if fit.is_stored else "not in the state folder")
+            for fit in finding.personalised_models
+        ],
+    }
+    yield f"Uses: {', '.join(finding.uses) or nothing}"
+    for title, lines in sections.items():
+        yield f"{title}:" if lines else f"{title}: {nothing}"
+        yield from (f"  {line}" for line in lines)
+
+
+def _next_steps(answer: Answer) -> Iterator[str]:
+    finding = answer.patient
+    if not answer.is_seen:
+        yield "check the ID, as the data and the records lack it; `datavector check` says what stands for a patient"
+    if answer.other_spellings:
+        yield "find out whether the other spelling is the same person, and if so, ask for that ID too"
+    if any(image.is_admitted for image in finding.images):
+        yield "to stop further use, exclude the patient: docs/erasure.md#exclude-a-patient"
+    is_held = any(not upload.withdrawn for upload in finding.uploads)
+    if is_held or any(fit.is_stored for fit in finding.personalised_models):
+        yield "to erase the patient from these, and from the models in `datavector lineage`: docs/erasure.md#withdraw"
+    elif answer.verdict is Verdict.UNKNOWN:
+        yield "treat the patient as used, unless your own records show otherwise"
+    elif answer.verdict is Verdict.USED:
+        yield "to finish an erasure, delete the copies: docs/erasure.md#what-still-holds-the-patient"
+    if any(upload.withdrawn and not upload.confirmed for upload in finding.uploads):
+        yield "run the agent, or `datavector withdraw` again, until the aggregator confirms the withdrawal"
