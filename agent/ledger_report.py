@@ -240,7 +240,7 @@ def _describe_feature_statistics(statistics: FeatureSums, base: BaseModelFolder)
     sums, second_moment = (np.reshape(values, (-1, dimensions)) for values in (statistics.sums, statistics.second))
     disclosed = without_padding(FeatureStatistics(np.array(statistics.counts), sums, second_moment)).dimensions
     if disclosed < dimensions:
-        yield f"The images allow only {format_count(disclosed, 'dimension')}. The others are padding."
+        yield f"The hospital's size allows only {format_count(disclosed, 'dimension')}. The others are padding."
 
 
 def describe_guarantee(entries: Sequence[Entry]) -> str:
