@@ -25,6 +25,7 @@ class Scan:
         answers: its rows' cells in the column `consent`.
         side_answers: the same for its rows of a view that is not selected.
         is_of_objector: whether any row of its patient refuses, while consent is read by patient.
+        is_copy: whether it has the pixels of an objector's image, which at most five patients share.
         is_confusable: whether nothing tells it from its twin any more.
     """
 
@@ -34,11 +35,12 @@ class Scan:
     answers: tuple[str, ...] = ("yes",)
     side_answers: tuple[str, ...] = ()
     is_of_objector: bool = False
+    is_copy: bool = False
     is_confusable: bool = False
 
     @property
     def is_excluded(self) -> bool:
-        return self.answers != ("yes",) or self.is_of_objector
+        return self.answers != ("yes",) or self.is_of_objector or self.is_copy
 
 
 class Archive:
@@ -58,7 +60,7 @@ class Archive:
         self.pending = []
         self.failing = []
         self.changes = self.additions = self.objections = 0
-        self.is_away = self.is_by_patient = self.keeps_pseudonyms = False
+        self.is_away = self.is_by_patient = self.is_guest = self.keeps_pseudonyms = False
         self._random = random
         self._is_dicom = is_dicom
         self._pseudonyms = {}
@@ -152,6 +154,14 @@ class Archive:
         for scan in self.consenting:
             scan.is_of_objector = scan.patient in objectors
             self.changes += scan.is_of_objector
+        refused = [scan for scan in self.scans if scan.patient in objectors and (scan.answers or scan.side_answers)]
+        for colour in {scan.colour for scan in refused}:
+            copies = [scan for scan in self.consenting if scan.colour == colour]
+            if len({scan.patient for scan in (*copies, *refused) if scan.colour == colour}) <= 5:
+                self.changes += len(copies)
+                for scan in copies:
+                    scan.is_copy = True
+                    scan.answers = () if self.is_guest else scan.answers  # as the error of a guest's agent advises
 
     def exclude_and_renumber(self, scan):
         """Give the objector's file name to another patient, as an export that numbers its files does."""

@@ -52,6 +52,7 @@ class History:
         is_dicom = self.random.random() < 0.5 or (self.theme == "rolling" and not has_manifest)
         self.archive = Archive(folder / "images", self.random, has_manifest=has_manifest, is_dicom=is_dicom)
         self.archive.keeps_pseudonyms = self.theme == "rolling"
+        self.archive.is_guest = self.mode == "guest"
         self.has_filter = self.theme == "patients" or (has_manifest and self.random.random() < 0.6)
         self.moves_to_consent = self.has_filter and self.theme != "images" and self.random.random() < 0.5
         self.aggregator = serving.receiver
