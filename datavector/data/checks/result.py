@@ -22,6 +22,7 @@ from datavector.data.checks.pixels import (
 from datavector.data.checks.remark_type import Remark, Verdict, compute_verdict
 from datavector.data.checks.unlisted_images import check_unlisted_images
 from datavector.data.dataset import DecodedImages, ImageDataset
+from datavector.data.index.loader import is_image_folder
 from datavector.data.input_errors import DecodeFailure, WarningNote
 from datavector.data.records import ImageRecord, ManifestOptions
 from datavector.errors import DataError
@@ -110,7 +111,7 @@ def check_dataset(
     summary = split_dataset.summary(min_patients)
     if classes.is_case_level:
         note_kind = "cases"
-    elif source.is_dir():
+    elif is_image_folder(source):
         note_kind = "passed over"
     else:
         note_kind = "table"

@@ -58,7 +58,8 @@ class Refusals:
             self.add(number, RowTarget([(file, 0) for file in files], is_group=True), "")
         self._filtered_patients = patients.files_by_row(filter(self._fails_filter, self._judged.broken_rules))
         self._anonymous_objections = patients.find_anonymous()
-        self.objectors = patients.find_objectors()
+        if self._judged.objections:
+            self.objectors = patients.find_objectors()
 
     def rows_against(self, record: ImageRecord) -> list[int]:
         """Return the row numbers of the refusals that cover a record's image, or a part of it."""

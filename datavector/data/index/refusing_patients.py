@@ -135,6 +135,7 @@ class RefusingPatients:
         return files
 
     def find_objectors(self) -> Objectors:
+        """Collect the files of each objector's rows. An objection without a patient stands for one of its own."""
         keys = {row.number: self._keys(row) or {f"row {row.number}"} for row in self._rows}
         first_rows = {key: number for number in sorted(self._objections, reverse=True) for key in keys[number]}
         existing = {key: {*self._files_by_key.get(key, ())} for key in first_rows}
