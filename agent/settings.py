@@ -207,7 +207,7 @@ class PrivacySettings(Section):
         default=MIN_IMAGES_PER_DIMENSION,
         ge=1,
         description="Training images required per projection dimension of the feature statistics. Whatever the "
-        "value, d dimensions also need 4d² images.",
+        "value, d dimensions also need 4d² patients, or without a reference set 4d² images.",
     )
     min_class_size: int = Field(
         default=MIN_CLASS_PATIENTS,

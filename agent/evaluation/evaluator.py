@@ -18,6 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
+from itertools import compress
 from pathlib import Path
 from typing import ClassVar
 
@@ -41,7 +42,7 @@ from datavector.artifacts.base_model import BaseModelFolder, is_batchnorm_statis
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray
 from datavector.artifacts.vector import open_vector
 from datavector.backbones.factory import load_weights
-from datavector.data import DecodedImages, ImageRecord
+from datavector.data import DecodedImages, ImageRecord, patient_keys
 from datavector.errors import ReleaseError, UsageError
 from datavector.evaluation.patient_counts import (
     MAX_SUBGROUPS,
@@ -349,7 +350,7 @@ class ReleaseEvaluator:
         if not np.allclose(projection @ projection.T, np.eye(len(projection)), atol=1e-3):
             raise EvaluationDeclined("its projection is not orthonormal", remedy="ask the aggregator's team")
         is_announced = np.array(self.announced) > 0
-        return statistics_to_upload(outputs, images, projection, self.base.classes, is_announced, self.settings)
+        return statistics_to_upload(outputs, images, projection, self.base, is_announced, self.settings)
 
 
 def score_noise(state: StateFolder, images: DecodedImages) -> ScoreNoise:
@@ -416,20 +417,25 @@ def statistics_to_upload(
     outputs: ModelOutputs,
     images: DecodedImages,
     projection: FloatArray,
-    classes: Classes,
+    base: BaseModelFolder,
     is_announced: NDArray[np.bool_],
     limits: PrivacySettings,
 ) -> FeatureStatistics | None:
     """Compute the disclosable statistics in as many leading dimensions as the hospital's size allows, and pad the rest.
 
+    The size is counted in patients, because an attacker can link a patient's images. Without a reference set it is
+    counted in images, since only the hospitals can then supply the dimensions that the head needs.
+
     Returns:
-        None if the hospital has too few images for a single dimension.
+        None if the hospital is too small for a single dimension.
     """
-    sample_count, statistics = compute_disclosable_statistics(
-        outputs, images, projection, classes, is_announced, limits.min_class_size
+    included, statistics = compute_disclosable_statistics(
+        outputs, images, projection, base.classes, is_announced, limits.min_class_size
     )
-    dimensions = min(allowed_dimensions(sample_count, limits.min_images_per_dimension), len(projection))
-    logger.debug("%d training samples allow %d of %d projection dimensions", sample_count, dimensions, len(projection))
+    patients = len(set(patient_keys(included))) if base.reference_summary else None
+    allowed = allowed_dimensions(len(included), limits.min_images_per_dimension, patients=patients)
+    dimensions = min(allowed, len(projection))
+    logger.debug("the hospital's size allows %d of %d projection dimensions", dimensions, len(projection))
     return pad(leading_dimensions(statistics, dimensions), len(projection)) if dimensions else None
 
 
@@ -440,7 +446,7 @@ def compute_disclosable_statistics(
     classes: Classes,
     is_announced: NDArray[np.bool_],
     min_patients: int,
-) -> tuple[int, FeatureStatistics]:
+) -> tuple[list[ImageRecord], FeatureStatistics]:
     """Compute the feature statistics that a hospital may disclose.
 
     Args:
@@ -448,7 +454,7 @@ def compute_disclosable_statistics(
         is_announced: per class, whether the aggregator already knows that the hospital has it.
         min_patients: classes with fewer patients are left out.
     Returns:
-        The number of images, or cases, that are included, and their statistics.
+        The images, or cases, that are included, and their statistics.
     """
     labels = images.labels.numpy()
     patients = [record.group for record in images.records]
@@ -468,7 +474,8 @@ def compute_disclosable_statistics(
     logits = outputs.image_logits.numpy()[image_mask]
     # One row of features for each known label: the inputs of the regression that fits the head.
     design_matrix, row_labels = features_by_label(features, labels, case_sizes, logits, classes)
-    return int(sample_mask.sum()), compute_row_statistics(design_matrix, row_labels, len(is_announced))
+    statistics = compute_row_statistics(design_matrix, row_labels, len(is_announced))
+    return [*compress(images.records, sample_mask)], statistics
 
 
 def require_near_base(base: BaseModelFolder, vector: Path, weights: Path, max_ratio: float) -> None:

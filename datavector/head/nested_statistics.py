@@ -1,9 +1,9 @@
 """Feature statistics in nested projections: each hospital sends as many leading dimensions as its size allows.
 
-Statistics in d dimensions are about d²/2 numbers, each a mean over n images, so what they reveal about one image grows
-with d²/n. The projection's rows are ordered by usefulness, and a small hospital sends only the first few. It pads the
-others, so that its statistics have the shape that the aggregator asked for. Before pooling, the aggregator replaces the
-padding by regression on the larger participants, as usual for a monotone pattern of missing data.
+Statistics in d dimensions are about d²/2 numbers, each a mean over n patients, so what they reveal about one patient
+grows with d²/n. The projection's rows are ordered by usefulness, and a small hospital sends only the first few. It pads
+the others, so that its statistics have the shape that the aggregator asked for. Before pooling, the aggregator replaces
+the padding by regression on the larger participants, as usual for a monotone pattern of missing data.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from datavector.head.ridge import (
     within_covariance,
 )
 
-IMAGES_PER_SQUARED_DIMENSION = 4
+IMAGES_PER_SQUARED_DIMENSION = 4  # A patient's images count as one where `allowed_dimensions` is given the patients.
 MIN_IMAGES_PER_DIMENSION = 8  # The default of a further, linear limit, and the only one that older agents apply.
 MAX_PROJECTION_DIMENSIONS = 100  # More did not improve the models of large hospitals.
 # Donors need this many images of a class for its imputed means to follow theirs halfway. With 5, the head relied on the
@@ -29,11 +29,16 @@ MAX_PROJECTION_DIMENSIONS = 100  # More did not improve the models of large hosp
 INTERCEPT_PRIOR_IMAGES = 200
 
 
-def allowed_dimensions(images: int, images_per_dimension: int = MIN_IMAGES_PER_DIMENSION) -> int:
-    """Return in how many dimensions a hospital with this many training images, or cases, may send statistics."""
-    return min(
-        math.isqrt(images // IMAGES_PER_SQUARED_DIMENSION), images // images_per_dimension, MAX_PROJECTION_DIMENSIONS
-    )
+def allowed_dimensions(
+    images: int, images_per_dimension: int = MIN_IMAGES_PER_DIMENSION, *, patients: int | None = None
+) -> int:
+    """Return in how many dimensions a hospital with this many training images, or cases, may send statistics.
+
+    Args:
+        patients: those of the images. With None each image counts as one, as for the aggregator's requests.
+    """
+    squared_dimensions = (images if patients is None else patients) // IMAGES_PER_SQUARED_DIMENSION
+    return min(math.isqrt(squared_dimensions), images // images_per_dimension, MAX_PROJECTION_DIMENSIONS)
 
 
 def leading_dimensions(statistics: FeatureStatistics, dimensions: int) -> FeatureStatistics:

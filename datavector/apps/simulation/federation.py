@@ -219,10 +219,10 @@ class Federation:
         return path
 
     def statistics(self, hospital: Hospital, weights: Path, projection: FloatArray) -> FeatureStatistics | None:
-        """The feature statistics that a hospital sends for a network; None if it has too few images for them."""
+        """The feature statistics that a hospital sends for a network; None if it is too small for them."""
         outputs = self.evaluator.outputs(weights, hospital.train)
         return statistics_to_upload(
-            outputs, hospital.train, projection, self.base.classes, hospital.disclosed_classes, self.settings.privacy
+            outputs, hospital.train, projection, self.base, hospital.disclosed_classes, self.settings.privacy
         )
 
     # --- The aggregator

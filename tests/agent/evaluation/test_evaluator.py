@@ -12,16 +12,19 @@ import numpy as np
 import pytest
 import torch
 
-from agent.evaluation.evaluator import ReleaseEvaluator
+from agent.evaluation.evaluator import ReleaseEvaluator, statistics_to_upload
 from agent.settings import PrivacySettings
 from agent.transport.disclosure_ledger import Entry, read_ledger
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FLOAT
 from datavector.backbones.factory import build_model, load_weights
-from datavector.data import DecodedImages
+from datavector.data import DecodedImages, ImageRecord
 from datavector.evaluation.patient_counts import PatientFlow, evaluate_logits
+from datavector.head.nested_statistics import without_padding
 from datavector.head.ridge import compute_feature_statistics
+from datavector.labels import Classes
 from datavector.release.graph.ood import OodDetector
-from datavector.training.inference import run_inference
+from datavector.training.inference import ModelOutputs, run_inference
 from datavector.wire.causes import Cause
 from datavector.wire.names import PollResponse
 from datavector.wire.poll_reply import PollReply
@@ -29,6 +32,7 @@ from tests.agent.conftest import BACKBONE_ID, VERSION, AggregatorWithVector
 from tests.datavector.training.samples import noisy_colours
 
 VALIDATION = noisy_colours(9, 2)
+REFERENCE_SET = {"images": {"red": 9, "green": 9}}
 
 
 @pytest.fixture
@@ -42,6 +46,7 @@ def evaluate(aggregator: AggregatorWithVector, train_set: DecodedImages, tmp_pat
         training: DecodedImages = train_set,
         announced: Sequence[int] = (9, 9, 8),
         max_per_day: int = 24,
+        base: BaseModelFolder = aggregator.base,
         **settings: Any,
     ) -> str:
         images = {"train": training, "val": validation}
@@ -51,7 +56,7 @@ def evaluate(aggregator: AggregatorWithVector, train_set: DecodedImages, tmp_pat
             max_per_day=max_per_day,
             client=aggregator.client,
             ledger=aggregator.client.ledger,
-            base=aggregator.base,
+            base=base,
             vector=aggregator.vector,
             announced=announced,
             load_images=images.__getitem__,
@@ -240,6 +245,72 @@ def test_dimensions_beyond_limit_are_padding_even_if_requested(aggregator, evalu
     assert sums[:, :allowed].all()
     assert not sums[:, allowed:].any()
     np.testing.assert_array_equal(second[allowed:], second[-1, -1] * np.eye(6)[allowed:])
+
+
+@pytest.mark.parametrize(("reference", "allowed"), [(REFERENCE_SET, 1), ({}, 2)], ids=["reference set", "none"])
+def test_aggregator_accepts_statistics_that_are_limited_by_patients(
+    aggregator, evaluate, train_set, reference, allowed
+):
+    records = tuple(replace(record, group=f"p{index // 2}") for index, record in enumerate(train_set.records))
+    base = replace(aggregator.base, reference_summary=reference)
+    evaluate(aggregator.release(), training=replace(train_set, records=records), base=base)
+    stored = aggregator.receiver.store.load_feature_statistics(BACKBONE_ID, "north")
+    assert (stored.dimensions, without_padding(stored).dimensions) == (2, allowed)
+    assert stored.counts.tolist() == [9, 9, 8]
+
+
+def sent_dimensions(base: BaseModelFolder, records: Sequence[ImageRecord], labels: np.ndarray) -> int:
+    """Count the dimensions without padding, if an aggregator with a reference set asks for twelve."""
+    case_sizes = (2,) * len(records) if base.classes.is_case_level else ()
+    features = torch.randn(sum(case_sizes) or len(records), 12, generator=torch.Generator().manual_seed(0))
+    logits = features[:, : len(base.classes)]
+    statistics = statistics_to_upload(
+        ModelOutputs(logits, features, logits),
+        DecodedImages(torch.empty(0), torch.from_numpy(labels), tuple(records), (), case_sizes),
+        np.eye(12, dtype=FLOAT),
+        replace(base, reference_summary=REFERENCE_SET),
+        np.ones(len(base.classes), dtype=np.bool_),
+        PrivacySettings(),
+    )
+    assert statistics is not None
+    return without_padding(statistics).dimensions
+
+
+def records_of(patients: Sequence[object]) -> list[ImageRecord]:
+    return [ImageRecord(Path(f"{index}.png"), (), group=str(patient)) for index, patient in enumerate(patients)]
+
+
+@pytest.mark.parametrize(
+    ("records", "allowed"),
+    [
+        pytest.param(records_of([index % 23 for index in range(348)]), 2, id="23 patients"),
+        pytest.param(records_of([""] * 348), 9, id="no IDs"),
+        pytest.param(records_of(["a"] * 313 + [""] * 35), 3, id="some IDs"),
+        pytest.param([ImageRecord(Path(f"{n % 23}.mp4"), (), frame=n + 1) for n in range(348)], 2, id="23 clips"),
+    ],
+)
+def test_limit_on_dimensions_counts_patients(base, records, allowed):
+    assert sent_dimensions(base, records, np.arange(348) % 3) == allowed
+
+
+@pytest.mark.parametrize(
+    ("classes", "labels"),
+    [
+        pytest.param(Classes(("a", "b", "c"), max_images=2), np.arange(348) % 3, id="cases"),
+        pytest.param(
+            Classes(("no a", "a", "no b", "b"), is_multilabel=True),
+            np.arange(348)[:, None] // [1, 2] % 2,
+            id="findings",
+        ),
+    ],
+)
+def test_patient_with_several_cases_or_findings_counts_once(base, classes, labels):
+    assert sent_dimensions(replace(base, classes=classes), records_of(np.arange(348) % 23), labels) == 2
+
+
+def test_patients_of_suppressed_class_do_not_count_for_dimensions(base):
+    patients = np.arange(144) // 4  # 36 would allow three dimensions
+    assert sent_dimensions(base, records_of(patients), np.where(patients < 4, 2, patients % 2)) == 2
 
 
 def test_no_feature_statistics_if_too_few_images_for_one_dimension(aggregator, evaluate):

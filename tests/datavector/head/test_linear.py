@@ -83,11 +83,11 @@ def test_aggregator_accepts_case_level_feature_statistics_from_agent(classes: Cl
     announced = count_labels(labels, len(classes))
     projection = np.eye(4, FEATURES, dtype=np.float32)
     outputs = ModelOutputs(logits, torch.from_numpy(features), logits)
-    num_samples, statistics = compute_disclosable_statistics(outputs, images, projection, classes, announced > 0, 5)
+    included, statistics = compute_disclosable_statistics(outputs, images, projection, classes, announced > 0, 5)
     received = from_statistics_message(
         to_statistics_message(statistics), 4, one_vs_rest_counts(announced.tolist(), classes)
     )
-    assert num_samples == 60
+    assert included == [*records]
     assert received.counts.tolist() == statistics.counts.tolist() == one_vs_rest_counts(announced.tolist(), classes)
     assert len(received.counts) == 2 * len(classes.output_names)
 

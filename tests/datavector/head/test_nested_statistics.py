@@ -38,6 +38,15 @@ def test_d_projection_dimensions_require_4_d_squared_images(images, dimensions):
     assert allowed_dimensions(images) == dimensions
 
 
+@pytest.mark.parametrize(("patients", "dimensions"), [(3, 0), (23, 2), (99, 4), (100, 5), (348, 9)])
+def test_d_projection_dimensions_require_4_d_squared_patients(patients, dimensions):
+    assert allowed_dimensions(348, patients=patients) == dimensions
+
+
+def test_images_per_dimension_counts_images_even_if_patients_are_known():
+    assert allowed_dimensions(600, 100, patients=300) == 6
+
+
 def test_images_per_dimension_can_only_tighten_the_limit():
     assert [allowed_dimensions(600, images) for images in (1, 8, 100)] == [12, 12, 6]
 
