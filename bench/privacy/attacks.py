@@ -234,7 +234,8 @@ def attack_statistics(target: Target) -> Attack:
     # An aggregator may ask for more: here, for as many principal components as the agent would send.
     known = target.embed(weights, [target.federation.evaluator.test]).features
     components = np.linalg.svd(known - known.mean(axis=0), full_matrices=False)[2].astype(np.float32)
-    projection = components[: allowed_dimensions(len(target.members))]
+    patients = {*map(patient_id, target.members.records)}
+    projection = components[: allowed_dimensions(len(target.members), patients=len(patients))]
     largest = _statistics(target.embed(weights, [target.members]).project(projection), federation.base)
     yield from with_control("Statistics at the limit", largest, projection)
 

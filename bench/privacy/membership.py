@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from bench.common.consortia import draw_patients
 from bench.common.runs import Run
+from datavector.apps.simulation.evaluator import Evaluator
 from datavector.apps.simulation.experiment import Experiment
 from datavector.apps.simulation.federation import Federation
 from datavector.apps.simulation.inputs.deal import patient_id
@@ -41,8 +42,19 @@ class Sample:
     labels: Labels
     patients: NDArray[np.str_]
 
+    @classmethod
+    def embed(cls, evaluator: Evaluator, weights: Path, parts: Iterable[DecodedImages]) -> Sample:
+        parts = [part for part in parts if len(part)]
+        features = [evaluator.outputs(weights, part).features.double().numpy() for part in parts]
+        labels = np.concatenate([part.labels.numpy() for part in parts])
+        patients = np.array([patient_id(record) for part in parts for record in part.records])
+        return cls(np.concatenate(features), labels, patients)
+
     def __add__(self, other: Sample) -> Sample:
         return Sample(*map(np.concatenate, zip(vars(self).values(), vars(other).values(), strict=True)))
+
+    def subset(self, indices: list[int] | NDArray[np.intp]) -> Sample:
+        return Sample(self.features[indices], self.labels[indices], self.patients[indices])
 
     def project(self, projection: NDArray[np.floating]) -> Sample:
         return Sample(self.features @ projection.T, self.labels, self.patients)
@@ -120,11 +132,7 @@ class Target:
         return self.embed(weights, [*self.outsiders, *others])
 
     def embed(self, weights: Path, parts: Iterable[DecodedImages]) -> Sample:
-        parts = [part for part in parts if len(part)]
-        features = [self.federation.evaluator.outputs(weights, part).features.double().numpy() for part in parts]
-        labels = np.concatenate([part.labels.numpy() for part in parts])
-        patients = np.array([patient_id(record) for part in parts for record in part.records])
-        return Sample(np.concatenate(features), labels, patients)
+        return Sample.embed(self.federation.evaluator, weights, parts)
 
     def judge(self, scores: Array, candidates: Sample) -> Result:
         """Judge scores that should be higher for members. The interval is a bootstrap over patients."""
@@ -132,11 +140,11 @@ class Target:
         overall, by_class = self._resample(scores, candidates)
         standardised = standardise(scores, candidates.labels)
         threshold = np.quantile(standardised[~is_member], 1 - FALSE_POSITIVE_RATE, method="higher")
-        return Result(_estimate(overall), by_class, float(np.mean(standardised[is_member] > threshold)))
+        return Result(estimate(overall), by_class, float(np.mean(standardised[is_member] > threshold)))
 
     def gain(self, scores: Array, baseline: Array, candidates: Sample) -> Estimate:
         """Return by how much the AUROC of `scores` exceeds that of `baseline`, with a paired interval."""
-        return _estimate(self._resample(scores, candidates)[0] - self._resample(baseline, candidates)[0])
+        return estimate(self._resample(scores, candidates)[0] - self._resample(baseline, candidates)[0])
 
     def _is_member(self, candidates: Sample) -> NDArray[np.bool_]:
         return np.isin(candidates.patients, [*map(patient_id, self.members.records)])
@@ -158,7 +166,8 @@ class Target:
         return draw_patients(records, len(records) // 2, seed=0)
 
 
-def _estimate(resampled: Array) -> Estimate:
+def estimate(resampled: Array) -> Estimate:
+    """Return the first value, with the 95% interval of the others."""
     return Estimate(resampled[0], *np.nanpercentile(resampled[1:], (2.5, 97.5)))
 
 

@@ -7,6 +7,7 @@ Each draw takes a reference set from all hospitals' training patients, or from o
 hospitals. These send statistics of their other patients, as agents do. Then each hospital in turn swaps each pair of
 its classes. A swap is harmful if, unscreened, it costs the final head over 2 points of AUROC within hospitals on the
 test images. The features are those of the untuned network, or with --simulation those of a merged model.
+With --count-images, the same draws have the dimensions that agents up to version 0.21 send.
 """
 
 from __future__ import annotations
@@ -61,6 +62,7 @@ class Features:
     hospitals: NDArray[np.str_]
     test_values: FloatArray
     test: StratifiedSamples
+    counts_images: bool = False
 
     @classmethod
     def load(cls, data: Path, size: int, simulation: Path | None) -> Features:
@@ -115,7 +117,9 @@ class Draw:
     def _statistics(self, mask: NDArray[np.bool_]) -> FeatureStatistics:
         classes = len(self.data.classes)
         labels = mask_rare_classes(self.data.labels[mask], classes, MIN_CLASS_PATIENTS)
-        projection = self.projection[: allowed_dimensions(int((labels >= 0).sum()))]
+        patients = self.data.patients[mask][labels >= 0]
+        size = len(patients if self.data.counts_images else set(patients))
+        projection = self.projection[: allowed_dimensions(len(patients), patients=size)]
         return compute_feature_statistics(self.data.values[mask] @ projection.T, labels, classes)
 
     def excluded(self, statistics: Statistics, rule: StatisticsRule) -> set[str]:
@@ -170,8 +174,10 @@ def main() -> None:
     parser.add_argument("--size", type=int, default=70)
     parser.add_argument("--draws", type=int, default=100)
     parser.add_argument("--seed", type=int, default=1, help="the rule was chosen with 0")
+    parser.add_argument("--count-images", action="store_true", help="limit the dimensions by images, not by patients")
     arguments = parser.parse_args()
     data = Features.load(arguments.data, arguments.size, arguments.simulation)
+    data = replace(data, counts_images=arguments.count_images)
     rows = {
         f"Reference from {source}, {rule.name.lower()}": cells
         for source in SOURCES

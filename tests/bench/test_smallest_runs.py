@@ -30,6 +30,12 @@ SMALLEST = {
     "chart": ("{data}/recorded {data}/chart.svg", {}, "Merging: "),
     "speed.consent": ("--images 40", {}, "One objection"),
     "speed.cpu": ("", {"STEPS": 4}, "Ratio"),
+    "privacy.dimensions": (
+        "{data}/referenced {data}/referenced/out",
+        {"SHADOWS": 4},
+        "By patients",
+        "Calibrated attack",
+    ),
     "speed.gpu": ("", {"NETWORKS": {"all": TINY, "last": TINY | {"blocks": 2}}, "GPU_ONLY_NETWORKS": {}}, "images/s"),
     "privacy.guarantee": ("--draws 20", {}, "0.7"),
     "safeguards.guards": (RUNS, {}, "distances", "sign-flip"),
@@ -108,6 +114,10 @@ def test_benchmark_prints_its_table(name, data, tiny_release, monkeypatch, capsy
     monkeypatch.setattr("bench.privacy.pool_attack.SOFT_RANK", 8)
     monkeypatch.delitem(DEFAULT_REPOSITORIES, "dinov2_small")
     monkeypatch.setitem(CONSORTIA, "knee", replace(KNEE, aggregator_images=60, sizes={"north": 150, "south": 150}))
+    if name == "privacy.dimensions":
+        manifest = synthesise(data / "referenced", hospitals=3, images=150, test_images=50, size=42)
+        manifest.write_text(manifest.read_text().replace(",train,east,", ",train,,"))  # the reference set
+        simulate(manifest, output=data / "referenced/out", rows="merged", size=42, epochs=1, generations=0)
     if name == "models.personalised":
         simulate(data / "knee/manifest.csv", output=data / "simulation", rows="merged", size=42, epochs=1)
     arguments = arguments.format(data=data, release=tiny_release, image=min(data.rglob("*.jpg")))
