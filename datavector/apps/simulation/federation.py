@@ -299,7 +299,7 @@ class Federation:
     def send_statistics(self, aggregator: VirtualAggregator, name: str, version: ModelVersion) -> None:
         """Send a hospital's feature statistics of a version, as the receiver requests and stores them."""
         projection = aggregator.store.load_projection(version.spec.backbone_id)
-        if projection is None or not len(projection):
+        if projection is None or not len(projection) or aggregator.reuse_statistics(name, version.spec.backbone_id):
             return
         print_line(f"      feature statistics of {name}")
         requested = projection[: allowed_dimensions(version.disclosed_sizes[name])]
