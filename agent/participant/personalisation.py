@@ -31,6 +31,7 @@ from datavector.data.image_identity import short_digest
 from datavector.errors import CertificateError, NotReady
 from datavector.personalisation.choice import METHOD_VERSION
 from datavector.personalisation.fitting import OwnModel, fit_personalised_model
+from datavector.personalisation.write import describe_model
 from datavector.pki.authority import create_agent_signer
 from datavector.pki.certificate import load_chain_and_key
 from datavector.release import REPORT_FILE
@@ -198,9 +199,12 @@ def _fit(agent: Agent, phase: Participating, release: Path, own_model: OwnModel 
     training, test = load_images(agent, replace(phase.inputs, images=permit.images), ("train", "test"))
     if not len(test):
         return release.name, "no image of the test split can be decoded"
+    record_fit = partial(guard.record_fit, permit, vector=own_model.sha256 if own_model else "")
+    record_fit(release.name)
     model = fit_personalised_model(release, base, own_model, training, test, partial(run_cached, agent))
     if reason := model.test.why_unusable():
         return release.name, reason
+    record_fit(describe_model(model)["version"])
     version = install_model(agent.state, model, require_valid)
     logger.info(
         "%s has these scores: %s; and this detector: %s", version, model.choice.scores, model.describe_detector()
