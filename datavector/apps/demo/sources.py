@@ -81,7 +81,8 @@ def divide_manifest(
         max_hospitals: the first hospitals by name take part, up to this number.
         max_images: limits each hospital's training images, and its held-out images. `seed` draws the sample.
     """
-    rows = read_manifest(path, ManifestOptions())
+    remedy = "the demo reads no consent: use `datavector simulate`, or remove that column and its objectors' rows"
+    rows = read_manifest(path, ManifestOptions(unread_consent_remedy=remedy))
     spellings = Spellings.most_frequent(record.label for record, _ in rows)
     rows = [(spellings.respell(record), row) for record, row in rows]
     records_by_value = by_column(rows, column)

@@ -20,9 +20,9 @@ from datavector.apps.simulation.inputs.hospital_column import (
     hospital_cell,
     hospital_key,
 )
-from datavector.artifacts.base_model import Input
 from datavector.artifacts.reference_images import MIN_REFERENCE_IMAGES
 from datavector.data import ImageDataset, ImageRecord, ManifestOptions
+from datavector.data.image_identity import ANY_INPUT
 from datavector.data.index.label_spelling import Spellings
 from datavector.data.index.loader import is_image_folder
 from datavector.data.index.row_rules import column_rules, requested_series
@@ -40,7 +40,6 @@ from datavector.utils.log import printable
 
 DEFAULT_SKEW = 0.5
 TEST_SHARE = 0.2  # of the patients of each class, if there are no test images and `data.test` is 0
-ANY_INPUT = Input(32, (0.5,) * 3, (0.5,) * 3)  # there is no base model yet, and stored pixels depend on none
 MAX_NAME_LENGTH = 60
 RESERVED_NAMES = ("aggregator", "ca", "pooled", "releases")
 
