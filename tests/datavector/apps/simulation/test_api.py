@@ -4,6 +4,7 @@ import json
 import os
 import resource
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -13,6 +14,7 @@ from PIL import Image
 import datavector
 from aggregator.store.files import Store
 from datavector.apps.simulation.federation import Federation
+from datavector.apps.simulation.inputs import hospital as hospital_module
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.local_layers import withhold_local_layers
 from datavector.errors import DataError, GpuBusy, ReleaseError, UsageError
@@ -147,6 +149,27 @@ def test_interrupted_simulation_resumes_and_rejects_changed_settings(simulate, t
     assert (vectors / "north.0.safetensors").stat().st_mtime_ns == mtime
     with pytest.raises(UsageError, match="differs in: settings"):
         simulate(rows="alone", epochs=2)
+
+
+def test_repeated_simulation_keeps_its_model_if_statistics_come_out_otherwise(simulate, tmp_path, monkeypatch):
+    simulate(rows="merged", generations=0)
+    exported = (tmp_path / "out/model.onnx").read_bytes()
+    monkeypatch.setattr(Federation, "statistics", lambda *_: None)
+    simulate(rows="merged", generations=0)
+    assert (tmp_path / "out/model.onnx").read_bytes() == exported
+
+
+def test_folder_whose_hospitals_were_split_otherwise_is_refused(simulate, monkeypatch):
+    simulate(rows="merged", generations=0)
+    split = hospital_module.split_for_training
+
+    def without_first_image(images, *arguments):
+        assigned = split(images, *arguments)
+        return replace(assigned, records=assigned.subset("train").records[1:])
+
+    monkeypatch.setattr(hospital_module, "split_for_training", without_first_image)
+    with pytest.raises(UsageError, match="has trained on"):
+        simulate(rows="merged,pooled", generations=0)
 
 
 def test_simulation_raises_the_limit_of_open_files(simulate):
