@@ -3,7 +3,7 @@
 `datavector check`, the preflight, each start of the agent, `simulate` and `base create` all show `report_consent`:
 
     Consent is read for each patient, by the column 'patient': it is given if 'consent' is 'yes'.
-    'consent' is read as consent in 112 rows ('yes': 112), and as an objection in 8 rows ('no': 6, 'Y': 2).
+    'consent' is read as consent in 112 rows ('yes': 112), as an objection in 8 rows ('no': 6, 'Y': 2).
     8 objections, of which 8 match an image.
 """
 
@@ -18,13 +18,13 @@ from unicodedata import normalize
 from datavector.data.index.dicom_headers import read_headers
 from datavector.data.index.multilabel import AddNote
 from datavector.data.index.refusals import Refusals
-from datavector.data.index.row_rules import CONSENT, FILTER, JudgedRows, Reading, Rule, format_values
+from datavector.data.index.row_rules import CONSENT, FILTER, JudgedRows, Reading, Rule, column_rules, format_values
 from datavector.data.index.spreadsheet import cell_text
 from datavector.data.input_errors import WarningNote, format_rows
 from datavector.data.notes import Note, summary_of
-from datavector.data.records import ImageRecord
+from datavector.data.records import ImageRecord, ManifestOptions
 from datavector.utils.console import format_count
-from datavector.utils.names import fold_case, normalize_label
+from datavector.utils.names import normalize_label, normalize_name
 
 NO_CONSENT = f"No consent is read, as {CONSENT} is not set."
 MIN_SUSPICIOUS_OBJECTIONS = 10  # if none of so many matches an image, their IDs may be of another kind
@@ -38,6 +38,7 @@ UNITS_BY_COLUMN_NAME = {  # the first pattern that is found decides; a column th
     "examination": re.compile("study|exam|accession|series|visit|encounter|admission|case|^fall|untersuchung"),
     "folder": re.compile("folder|directory|ordner"),
 }
+NARROW_KEY = re.compile("lesion|study|accession")  # in `data.columns`
 
 
 class Scope(NamedTuple):
@@ -51,7 +52,7 @@ BY_IMAGE = Scope("image", "as there are no patient IDs")
 
 
 def report_consent(
-    rules: Sequence[Rule],
+    options: ManifestOptions,
     rows: JudgedRows,
     columns: Mapping[str, str],
     unused_columns: Collection[str],
@@ -67,12 +68,14 @@ def report_consent(
         records: one for each image in use, with its patient.
     """
 
+    rules = column_rules(options, [*rows.all[0][1]])
+
     def conditions(setting: str) -> str:
         return " and ".join(f"{rule.column!r} is {rule.values!r}" for rule in rules if rule.setting == setting)
 
     lines = list[str]()
     if conditions(CONSENT):
-        scope = _describe_scope(rows, columns, records, add_note)
+        scope = _describe_scope(options, rows, columns, records, add_note)
         lines.append(f"Consent is read {scope}: it is given if {conditions(CONSENT)}.")
         lines += [_describe_answers(rule, answers, add_note) for rule, answers in rows.answers.items()]
         lines.append(_describe_objections(len(rows.objections), refusals.objectors.unmatched, add_note))
@@ -86,12 +89,19 @@ def report_consent(
 
 
 def _describe_scope(
-    rows: JudgedRows, columns: Mapping[str, str], records: Sequence[ImageRecord], add_note: AddNote
+    options: ManifestOptions,
+    rows: JudgedRows,
+    columns: Mapping[str, str],
+    records: Sequence[ImageRecord],
+    add_note: AddNote,
 ) -> str:
     """Say what stands for a patient. Warn if that is less than a person, as an objection then misses images."""
+    # A column that is mapped to `lesion` or `study` is that. One that is mapped to `patient` may still be less.
+    mapped_names = {normalize_name(column): key for key, column in options.columns.items() if NARROW_KEY.match(key)}
     scope_by_id = dict[str, Scope]()
     for column in filter(None, map(columns.get, ("study", "lesion", "group"))):
-        unit = next((unit for unit, name in UNITS_BY_COLUMN_NAME.items() if name.search(fold_case(column))), "patient")
+        name = mapped_names.get(normalize_name(column), normalize_name(column))
+        unit = next((unit for unit, pattern in UNITS_BY_COLUMN_NAME.items() if pattern.search(name)), "patient")
         ids = {cell_text(row, column) for _, row in rows.all}
         ids |= {normalize("NFKC", text) for text in ids}
         scope_by_id |= dict.fromkeys(ids, Scope(unit, f"by the column {column!r}"))

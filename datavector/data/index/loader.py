@@ -94,8 +94,8 @@ def read_records(
     if in_folders:
         tell_consent(NO_CONSENT)
     else:
-        rules, unused_columns = column_rules(options, header), sheet.unused_columns(options)
-        tell_consent(report_consent(rules, sheet.rows, sheet.columns, unused_columns, records, refusals, add_note))
+        unused_columns = sheet.unused_columns(options)
+        tell_consent(report_consent(options, sheet.rows, sheet.columns, unused_columns, records, refusals, add_note))
     if options.classes.is_case_level:
         series = requested_series(options, header)
         if not in_folders:

@@ -112,7 +112,7 @@ def read_strict_manifest(
         add_note(f"{format_count(skipped_count, 'row')} left out.")
     used_columns = {"", *names.values(), *(rule.column for rule in rules)}
     unused_columns = [name for name in header if name not in used_columns]
-    tell_consent(report_consent(rules, judged, columns, unused_columns, records, refusals, add_note))
+    tell_consent(report_consent(options, judged, columns, unused_columns, records, refusals, add_note))
     if options.classes.is_case_level:
         patients = defaultdict[str, list[ImageRecord]](list)
         for record in records:

@@ -297,12 +297,12 @@ def test_report_shows_few_values_of_a_shifted_column_and_no_long_one(read):
         ("file", "d/{0}/{0}.dcm", {}, "patient, by the DICOM PatientID"),
         ("AccessionNumber", "A{0}", {}, "patient, by the DICOM PatientID"),
         ("file", "photos/{0}", {}, "folder, by its name"),
-        ("study_id", "photos/{0}", {}, "examination, by the column 'study_id'"),
+        ("Auftrag", "photos/{0}", {"columns": {"study": "Auftrag"}}, "examination, by the column 'Auftrag'"),
+        ("file,Naevus", "{0}.png,{0}", {"columns": {"lesion": "Naevus"}}, "lesion, by the column 'Naevus'"),
     ],
 )
 def test_report_names_what_stands_for_a_patient_and_warns_if_it_is_less(read, tmp_path, header, others, options, scope):
     create_manifest(tmp_path, "", *(f"photos/{name}/{name}.png" for name in BYSTANDERS))
-    options = {"columns": {"study": "study_id"}} if header == "study_id" else options
     dataset = read(header=f"{header},label,consent", others=f"{others},y,yes", **options)
     assert dataset.consent.startswith(f"Consent is read for each {scope}")
     assert [scope in warning for warning in warnings(dataset)] == ([] if scope.startswith("patient") else [True])
