@@ -67,7 +67,7 @@ class Data(Section):
     )
     columns: TextMap = Field(
         default_factory=dict,
-        description="Your names for the manifest's columns, such as {label: Diagnose, patient: Fallnummer}. The "
+        description="Your names for the manifest's columns, such as {label: Diagnose, patient: PID}. The "
         "columns are file, label, split, patient, study, date, frame and reader.",
     )
     labels: TextMap = Field(
