@@ -22,6 +22,7 @@ from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.files import Store
 from aggregator.store.inbox import Inbox, effective_withdrawals
+from aggregator.store.marks import read_marks
 from aggregator.store.private_statistics import GuestStore
 from aggregator.store.restore_hold import HOLD_DURATION, RestoreState
 from aggregator.store.result_withdrawals import ResultWithdrawals
@@ -182,6 +183,7 @@ def _read_policy_state(
         state,
         update=records.update(),
         agents=records.agents(),
+        marks=read_marks(store),
         replay_grace_until=snapshot.replay_grace_until,
         reports=reports,
         feature_statistics={backbone: store.feature_statistics(backbone) for backbone in backbones},

@@ -21,6 +21,7 @@ import grpc
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import DecodeError
 
+from aggregator.control.planning.erasures import needed_vectors
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.slot_table import last_generation
 from aggregator.control.planning.trainings import TrainingRequest
@@ -51,6 +52,7 @@ from aggregator.resources.version import ModelVersion, Phase, newest_ready, newe
 from aggregator.settings import Limits, ReceiverSettings
 from aggregator.store.files import Store, find_bases
 from aggregator.store.inbox import VIEW_FILE
+from aggregator.store.marks import read_marks
 from aggregator.store.restore_hold import RestoreHold, RestoreState
 from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.updates import AgentStatus, UpdateRecords
@@ -91,7 +93,9 @@ from datavector.wire.v1.exchange_pb2 import (
     FileInfo,
     ListTasksReply,
     ListTasksRequest,
+    Needed,
     PolicyInfo,
+    SentVector,
     UploadOpen,
     UploadReply,
     VectorInfo,
@@ -398,7 +402,8 @@ class Receiver:
         vector = await self._check_announcement(header.vector, call.hospital)
         base = await self._require_base(vector.spec.base_model_ref)
         call.add_log_fields(vector=vector.name, digest=vector.spec.artifact.digest, base=base.digest)
-        stored = await self._uploads.receive(vector, base.vector_layout, header.offset, call.read)
+        mark = header.vector.erases_through
+        stored = await self._uploads.receive(vector, base.vector_layout, header.offset, call.read, mark=mark)
         return UploadReply(vector=stored.name)
 
     async def _check_announcement(self, info: VectorInfo, hospital: str) -> DataVector:
@@ -413,7 +418,9 @@ class Receiver:
                 remedy="fetch one of those and train again",
             )
         start_version = self._require_start_version(info, hospital) if info.start else None
-        return self._retraining.mark_top_up(parse_announcement(hospital, base, info, start_version))
+        vector = parse_announcement(hospital, base, info, start_version)
+        # A replacement may have the counts of the vector that it lists, but is no top-up of it.
+        return vector if info.erases_through else self._retraining.mark_top_up(vector)
 
     def _require_start_version(self, info: VectorInfo, hospital: str) -> ModelVersion:
         """Return the merged version from which a vector was retrained.
@@ -444,7 +451,7 @@ class Receiver:
             self._restore_hold.confirm(call.hospital, call.written_at)
             self._wake()
             call.add_log_fields(vectors=vectors, revoked=versions, reason=request.reason)
-        return WithdrawReply(vectors=vectors, revoked_versions=versions, results=results)
+        return WithdrawReply(vectors=vectors, revoked_versions=versions, results=results, withdraws_results=True)
 
     async def _stop_waiting_for(self, hospital: str, request: WithdrawRequest) -> None:
         """Tell the planner of a withdrawal, which no vector shows if the hospital only evaluates."""
@@ -488,7 +495,9 @@ class Receiver:
             reply.evaluated.extend(sorted(ResultWithdrawals(self.store.root).versions_with_results(hospital)))
         with_work = deepcopy(reply)
         try:
-            await self._offer_work(with_work, hospital, request, is_agent=is_agent)
+            if hospital and not RestoreState.read(self.store).on_hold:
+                await self._offer_work(with_work, hospital, request, is_agent=is_agent)
+                with_work.needed.CopyFrom(self._needed_vectors(hospital))
         except Exception as error:
             if not reply.revoked or isinstance(error, TryAgain):
                 raise
@@ -496,10 +505,16 @@ class Receiver:
             return reply
         return with_work
 
+    def _needed_vectors(self, hospital: str) -> Needed:
+        """List a hospital's vectors that are still in use under any policy."""
+        needed: set[tuple[str, str]] = set()
+        for policy in self.resources.policies():
+            agents = UpdateRecords(self.store, policy.name).agents()
+            needed.update(needed_vectors(hospital, policy, self._offered_versions(policy.name), agents, utc_now()))
+        return Needed(vectors=[SentVector(base_digest=base, sha256=sha256) for base, sha256 in sorted(needed)])
+
     async def _offer_work(self, reply: PollResponse, hospital: str, request: PollRequest, *, is_agent: bool) -> None:
         """Add to `reply` what a hospital is asked to train and to evaluate."""
-        if not hospital or RestoreState.read(self.store).on_hold:
-            return
         try:
             policy_name = request.policy or self._default_policy_name()
         except NotFound:  # revocations are reported even without a default policy
@@ -603,7 +618,7 @@ class Receiver:
             policy, base, vectors, self.resources.versions(), self.store.released_vectors()
         )
         records = UpdateRecords(self.store, policy_name)
-        state = replace(state, update=records.update(), agents=records.agents())
+        state = replace(state, update=records.update(), agents=records.agents(), marks=read_marks(self.store))
         if state != self._policy_states.get(policy_name):  # an unchanged state keeps its cached properties
             self._policy_states[policy_name] = state
         return self._policy_states[policy_name]

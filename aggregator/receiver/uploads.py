@@ -41,6 +41,7 @@ from aggregator.resources.vector import MAX_SAMPLE_COUNT, DataVector, VectorSpec
 from aggregator.resources.version import ModelVersion
 from aggregator.settings import Limits
 from aggregator.store.files import PARTIAL_FILE, PENDING_RECORD_FILE, Store
+from aggregator.store.marks import save_mark
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import Layout
 from datavector.artifacts.vector import VectorScanner, vector_name
@@ -80,9 +81,9 @@ def parse_announcement(
         raise ProtocolError(
             f"invalid announcement of a vector: SHA-256 {info.sha256[:80]!r}, sequence {info.sequence}, "
             f"{info.sample_count} images, {sum(info.class_counts)} labels in {len(info.class_counts)} classes, "
-            f"generation {info.generation}",
+            f"generation {info.generation}, erasure mark {info.erases_through}",
             remedy="announce a digest of 64 hexadecimal digits, a sequence and an image count of at least 1, one count "
-            "per class, and the generation that the aggregator requested",
+            "per class, the generation that the aggregator requested, and a mark only below a first vector's sequence",
         )
     if info.size != base.vector_layout.size:
         raise WrongLayout(
@@ -100,7 +101,7 @@ def parse_announcement(
             class_counts=tuple(info.class_counts),
             start=start_version.name if start_version else None,
             generation=info.generation,
-            top_up_of=info.top_up_of if 0 < info.top_up_of < info.sequence else None,
+            top_up_of=info.top_up_of if info.erases_through < info.top_up_of < info.sequence else None,
         ),
     )
 
@@ -116,10 +117,10 @@ def _is_valid_announcement(info: VectorInfo, base: BaseModelFolder, start_versio
     if count_images(class_counts, base.classes.softmax_size) > info.sample_count:
         return False
     if start_version is None:
-        return info.generation == 0
+        return info.generation == 0 and info.erases_through < info.sequence
     # Retraining advances the generation by 1, except for a top-up that DataVector 0.15 or older has asked for.
     start_generation = start_version.spec.generation
-    return info.generation in (max(start_generation, 1), start_generation + 1)
+    return info.generation in (max(start_generation, 1), start_generation + 1) and not info.erases_through
 
 
 @dataclass(eq=False)
@@ -172,11 +173,16 @@ class Uploads:
         logger.debug("the upload of %s starts at byte %d of %d", vector.name, offset, vector.spec.artifact.size)
         return BeginUploadReply(offset=offset)
 
-    async def receive(self, vector: DataVector, layout: Layout, offset: int, read: ReadMessage) -> DataVector:
+    async def receive(
+        self, vector: DataVector, layout: Layout, offset: int, read: ReadMessage, *, mark: int = 0
+    ) -> DataVector:
         """Receive a vector's chunks from `offset` up to the final record, and commit the vector.
 
         The received bytes are kept if the stream stalls, ends early, or is taken over by another stream. They are
         discarded after an ArtifactError or DiskFull. If a resumed upload fails validation, the error is TryAgain.
+
+        Args:
+            mark: The vector's erasure mark, or 0. It is recorded first, so that no plan lacks it.
         """
         if stored := await self._find_stored(vector):
             self._metrics.uploads.labels("repeated").inc()
@@ -185,6 +191,8 @@ class Uploads:
         folder = self._store.upload(*vector.blob_key)
         try:
             self._write_pending_record(vector)
+            if mark:
+                save_mark(self._store, vector, mark, self._resources.by_name(DataVector))
             async with abortable() as abort_handle:
                 stream = UploadStream(vector, abort_handle)
                 self._streams[vector.blob_key] = stream

@@ -59,7 +59,7 @@ class Update(FrozenModel):
         revoked: The versions that were Revoked when it began.
         reason, choices, outcome: None in a record of DataVector 0.17. `choices` are those at `merged_at`.
         follows: If it began without notice, as after a withdrawal or a remedy, the last update that did not.
-        interval_start: If it is a repair, the start of the last update that was none.
+        interval_start: If it is a repair or serves an erasure, the start of the last update that did neither.
             The minimum interval counts from then.
         members: The hospitals that had a first vector at `merged_at`, even a quarantined one.
         failed_version: The version whose failure has ended it, until that resource expires.
@@ -107,6 +107,7 @@ class AgentStatus(FrozenModel):
         last_evaluated: The last version on which it reported, even without results.
         version_refusal: Why it declined that version.
         failure: The cause of a failed task. The agent tries again, so updates still wait for it.
+        release: The newest of the policy's versions of which it has a model, such as a personalised one.
     """
 
     connected: int = 0
@@ -117,6 +118,7 @@ class AgentStatus(FrozenModel):
     last_evaluated: str = Field(default="", alias="visited")
     version_refusal: str = Field(default="", alias="visitRefusal")
     failure: str = ""
+    release: str = ""
 
     def refusal_to_train(self, generation: int) -> str:
         is_too_high = self.max_generation is not None and generation > self.max_generation
@@ -140,29 +142,31 @@ class UpdateRecords:
         self._agents_path = store.root / "agents" / f"{policy}.json"
 
     def update(self) -> Update | None:
-        return _read(self._update_path, Update)
+        return read_record(self._update_path, Update)
 
     def agents(self) -> Mapping[str, AgentStatus]:
-        record = _read(self._agents_path, _Agents)
+        record = read_record(self._agents_path, _Agents)
         return record.hospitals if record else {}
 
     def save_update(self, update: Update) -> None:
-        self._write(self._update_path, update)
+        write_record(self._store, self._update_path, update)
 
     def save_agent(self, hospital: str, status: AgentStatus) -> bool:
         """Return whether the status has changed."""
         agents = self.agents()
         has_changed = agents.get(hospital) != status
         if has_changed:
-            self._write(self._agents_path, _Agents(hospitals={**agents, hospital: status}))
+            write_record(self._store, self._agents_path, _Agents(hospitals={**agents, hospital: status}))
         return has_changed
 
-    def _write(self, path: Path, record: FrozenModel) -> None:
-        self._store.check()  # never write into the mount point of a missing volume
-        write_json(path, record.model_dump(mode="json", by_alias=True), mode=0o600)
+
+def write_record(store: Store, path: Path, record: FrozenModel) -> None:
+    store.check()  # never write into the mount point of a missing volume
+    write_json(path, record.model_dump(mode="json", by_alias=True), mode=0o600)
 
 
-def _read(path: Path, kind: type[Record]) -> Record | None:
+def read_record(path: Path, kind: type[Record]) -> Record | None:
+    """Return None if the file is missing or damaged. The fields of newer releases are dropped."""
     try:
         return kind.model_validate_json(path.read_bytes(), extra="ignore")
     except (FileNotFoundError, ValueError):

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
 
+from aggregator.control.planning.erasures import listed_by
 from aggregator.control.planning.vector_index import VectorIndex
 from aggregator.resources.common import MAX_CLOCK_SKEW
 from aggregator.resources.policy import MergePolicy
@@ -25,6 +26,7 @@ class Admission:
         update: None before the first one with the policy's base model. Nothing is deferred then.
         vectors: All vectors of that base model.
         versions: The policy's versions of that base model, by name.
+        marks: The erasure marks, by vector name.
     """
 
     policy: MergePolicy
@@ -32,6 +34,7 @@ class Admission:
     agents: Mapping[str, AgentStatus]
     vectors: VectorIndex
     versions: Mapping[str, ModelVersion]
+    marks: Mapping[str, int]
 
     @property
     def stage(self) -> Stage:
@@ -92,6 +95,27 @@ class Admission:
             if version.status.phase is Phase.READY:
                 taken.update(version.vector_names, (upload.digest for upload in version.spec.feature_statistics))
         return taken
+
+    # --- Erasures
+
+    @cached_property
+    def admitted_erasures(self) -> Mapping[str, set[str]]:
+        """The listed vectors, by hospital, of the open erasures whose marked vectors this update or an earlier took."""
+        return listed_by(self.admitted, self.vectors, self.marks)
+
+    @cached_property
+    def deferred_erasures(self) -> set[str]:
+        """The hospitals whose marked vector calls for an update.
+
+        A hospital's next mark counts only after it has withdrawn what it listed, or marks could replace every update.
+        """
+        return listed_by(self.deferred, self.vectors, self.marks).keys() - self.admitted_erasures.keys()
+
+    @cached_property
+    def unreplaced_erasures(self) -> set[str]:
+        """The hospitals of the `admitted_erasures` whose listed vectors are still in the current model."""
+        in_model = self.current_model.vector_names if self.current_model else frozenset()
+        return {hospital for hospital, listed in self.admitted_erasures.items() if listed & in_model}
 
     # --- Hospitals
 

@@ -83,6 +83,7 @@ class PolicyState:
         is_store_full: Whether the store lacks room for another vector and its version.
         update: The policy's latest update, which may be of another base model.
         agents: What each hospital's agent has done and declined.
+        marks: The erasure marks, by vector name; see `erasures`.
     """
 
     policy: MergePolicy
@@ -111,6 +112,7 @@ class PolicyState:
     is_store_full: bool = False
     update: Update | None = None
     agents: Mapping[str, AgentStatus] = field(default_factory=dict)
+    marks: Mapping[str, int] = field(default_factory=dict)
 
     @classmethod
     def from_resources(
@@ -169,6 +171,14 @@ class PolicyState:
     def revoked_names(self) -> frozenset[str]:
         return frozenset(version.name for version in self.versions if version.status.phase is Phase.REVOKED)
 
+    @property
+    def _replaced_names(self) -> set[str]:
+        """The versions that were Ready before the served one. Revoking them, as an erasure does, needs no update."""
+        served = newest_served(self.ready)
+        served_ready_at = (served.status.ready_at if served else None) or UNIX_EPOCH
+        ready_times = {version.name: version.status.ready_at for version in self.versions}
+        return {name for name, ready_at in ready_times.items() if ready_at and ready_at < served_ready_at}
+
     @cached_property
     def held_at_gate(self) -> tuple[ModelVersion, ...]:
         """The Ready versions that clients do not get yet (see `release_gate`), and are newer than the served one."""
@@ -187,9 +197,8 @@ class PolicyState:
         of_base = (version for version in self.versions if version.spec.base_model_ref == base)
         versions = {version.name: version for version in of_base if version.status.phase is not Phase.REVOKED}
         update = self.update if self.update and self.update.base == base else None
-        return Admission(
-            self.policy, update, self.agents, VectorIndex.wrap(self.vectors if self.base else ()), versions
-        )
+        vectors = VectorIndex.wrap(self.vectors if self.base else ())
+        return Admission(self.policy, update, self.agents, vectors, versions, self.marks)
 
     @cached_property
     def hospitals_awaiting_update(self) -> set[str]:
@@ -203,7 +212,7 @@ class PolicyState:
     @cached_property
     def next_start(self) -> UpdateStart:
         facts = StartFacts(
-            revoked=self.revoked_names,
+            revoked=self.revoked_names - self._replaced_names,
             failed=frozenset(version.name for version in self.versions if version.status.phase is Phase.FAILED),
             lost=self.lost_inputs,
             choices=self.admin_choices,
@@ -240,6 +249,7 @@ class PolicyState:
             self._release_history,
             self.min_cohort_size,
             last_generation(self.policy, self.base) if self.base else 0,
+            self.marks,
         )
 
     @cached_property
@@ -291,7 +301,15 @@ class PolicyState:
     def is_only_start_model(self, version: ModelVersion) -> bool:
         """Whether a version lacks a generation that an earlier model has, and that is about to be added to it."""
         highest = max((other.spec.generation for other in self.ready if other.name in self.table.versions), default=0)
-        return version.spec.generation < min(highest, len(self._rows) - 1)
+        generation = version.spec.generation
+        return generation < highest and (generation < len(self._rows) - 1 or self._will_refill(generation + 1))
+
+    def _will_refill(self, generation: int) -> bool:
+        """Whether an erasure has emptied the slots of a generation, and a cohort of hospitals is willing to retrain."""
+        if not self.table.listed_versions or generation > self.table.last_generation:
+            return False
+        willing = [name for name in self._rows[0].merged if not self.training_plan.refusal(name, generation)]
+        return len(willing) >= self.min_cohort_size
 
     @cached_property
     def version_to_evaluate(self) -> ModelVersion | None:

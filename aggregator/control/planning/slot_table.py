@@ -4,7 +4,8 @@
 
 A newer vector replaces the older one in its slot, as soon as cohorts allow (see `anonymity_cohorts`). A *top-up* is a
 replacement that is trained on the same data with a new seed, only to complete another hospital's cohort. A vector that
-was trained from an earlier model[g - 1] stays until it is replaced, so an absent hospital delays nobody.
+was trained from an earlier model[g - 1] stays until it is replaced, so an absent hospital delays nobody. The
+exception is an erasure: once generation 0 has the marked vector, whatever descends from a listed one leaves its slot.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from fractions import Fraction
 from functools import cached_property
 
 from aggregator.control.planning.anonymity_cohorts import Cohort, select_releasable
+from aggregator.control.planning.erasures import listed_by
 from aggregator.control.planning.vector_index import VectorIndex, replacement_order
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
@@ -69,6 +71,7 @@ class SlotTable:
         vectors: All vectors of the policy's base model.
         versions: The versions of this policy and base model that are not Revoked, by name.
         history: The vectors that each release of any policy added.
+        marks: The erasure marks, by vector name.
     """
 
     vectors: VectorIndex
@@ -76,11 +79,12 @@ class SlotTable:
     history: Sequence[Cohort]
     min_cohort_size: int
     last_generation: int
+    marks: Mapping[str, int]
 
     @cached_property
     def generations(self) -> Sequence[TableRow]:
         """The rows, up to the last generation or to the first that has nothing to merge."""
-        rows = [self._generation([])]
+        rows = [self._first_row]
         while rows[-1].merged and len(rows) <= self.last_generation:
             rows.append(self._generation(rows))
         return rows
@@ -89,9 +93,16 @@ class SlotTable:
     def released_names(self) -> frozenset[str]:
         return frozenset(name for added in self.history for name in added)
 
+    @cached_property
+    def listed_versions(self) -> frozenset[str]:
+        """The names of the versions with a listed vector of a hospital whose marked vector is merged."""
+        listed = set[str]().union(*listed_by(self._first_row.merged.values(), self.vectors, self.marks).values())
+        return frozenset(name for name, version in self.versions.items() if listed and listed & version.vector_names)
+
     def has_valid_start(self, vector: DataVector) -> bool:
-        """False if a vector was retrained for another policy, or from a version that is revoked or deleted."""
-        return vector.spec.start is None or vector.spec.start in self.versions
+        """False if a vector was retrained for another policy, or from a version that is revoked, listed or deleted."""
+        start = vector.spec.start
+        return start is None or (start in self.versions and start not in self.listed_versions)
 
     def in_generation(self, vectors: Iterable[DataVector], number: int) -> list[DataVector]:
         """Filter the vectors that belong in one row."""
@@ -104,6 +115,10 @@ class SlotTable:
             for row in self.generations
             for vector in row.merged.values()
         )
+
+    @cached_property
+    def _first_row(self) -> TableRow:
+        return self._generation([])
 
     def _generation(self, earlier: Sequence[TableRow]) -> TableRow:
         number = len(earlier)

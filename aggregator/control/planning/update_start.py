@@ -22,12 +22,14 @@ class UpdateStart(NamedTuple):
         reason: None while nothing calls for one. The interval is then that which new data would have to wait for.
         interrupts: Whether it replaces the running update, instead of following it.
         min_interval: The time that must have passed since the `last_start`.
+        is_erasure: Whether it builds a model without vectors that are yet to be withdrawn.
     """
 
     reason: UpdateReason | None
     interrupts: bool = False
     min_interval: timedelta = timedelta()
     last_start: datetime = UNIX_EPOCH
+    is_erasure: bool = False
 
     def not_before(self, now: datetime) -> datetime | None:
         """Return when the minimum interval allows the update, or None if it does now."""
@@ -39,7 +41,8 @@ class StartFacts(NamedTuple):
     """The state of a policy's model, which `why_begin` compares with the record of the last update.
 
     Attributes:
-        revoked, failed: The names of the versions in these phases.
+        revoked: The names of the Revoked versions, apart from those that the served one had replaced before.
+        failed: The names of the Failed versions.
         lost: The model's inputs that are lost or quarantined.
         first_backbone: The backbone that the admitted first vectors give; empty while one of them lacks a cohort.
         has_deferred_work: Whether a vector or feature statistics wait for the next update. The receiver knows no
@@ -68,14 +71,18 @@ def why_begin(admission: Admission, facts: StartFacts) -> UpdateStart:
     if not update.is_open and _has_admin_acted(update, facts):  # an open update takes the action in
         return UpdateStart(UpdateReason.ADMIN_ACTION, interrupts=True)
 
-    # 2. Reasons that wait for its end, but not for the minimum interval.
+    # 2. An erasure does so too, unless that would delay another erasure.
     has_ended = update.stage is Stage.ENDED
+    if admission.deferred_erasures:
+        return UpdateStart(UpdateReason.WITHDRAWAL, interrupts=not admission.unreplaced_erasures, is_erasure=True)
+
+    # 3. Reasons that wait for its end, but not for the minimum interval.
     if has_ended and facts.lost - update.lost:  # a running update deals with a loss itself
         return UpdateStart(UpdateReason.INPUT_LOST)
     if admission.joiners:
         return UpdateStart(UpdateReason.JOINING_HOSPITAL)
 
-    # 3. Routine reasons.
+    # 4. Routine reasons.
     has_other_first_vectors = has_ended and facts.first_backbone != update.first_backbone
     reason = None
     if admission.with_new_data:
@@ -83,7 +90,7 @@ def why_begin(admission: Admission, facts: StartFacts) -> UpdateStart:
     elif facts.has_deferred_work or has_other_first_vectors:
         reason = UpdateReason.LATE_WORK
 
-    # 4. These wait for the minimum interval, once there is a model to use meanwhile.
+    # 5. These wait for the minimum interval, once there is a model to use meanwhile.
     if _lacks_first_model(update, admission):
         return UpdateStart(UpdateReason.FIRST_MODEL if reason else None)
     min_interval = timedelta(seconds=admission.policy.spec.trigger.min_interval_seconds or 0)

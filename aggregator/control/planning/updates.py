@@ -47,7 +47,7 @@ def _advance(state: PolicyState, now: datetime) -> Update | None:
         if now >= may_be_deleted_at:
             return update.model_copy(update={"failed_version": ""})
 
-    # 2. A withdrawal or an administrator's action replaces the update, whose model is no longer wanted.
+    # 2. A withdrawal, an erasure or an administrator's action replaces the update, whose model is no longer wanted.
     start = state.next_start
     if start.interrupts:
         return _begin(state, now)
@@ -80,7 +80,7 @@ def _begin(state: PolicyState, now: datetime) -> Update:
     admission = state.admission
     start = state.next_start
     # Only an update whose model can wait asks for new images: clients have a final one, and nothing is wrong with it.
-    is_urgent = start.interrupts or start.reason is UpdateReason.INPUT_LOST
+    is_urgent = start.interrupts or start.is_erasure or start.reason is UpdateReason.INPUT_LOST
     can_wait = admission.has_final_model and not is_urgent
     # A joiner alone is no reason to ask all members for new images, unless their next chance is an interval away.
     has_member_sent_data = bool(admission.with_new_data - admission.joiners)
@@ -101,7 +101,7 @@ def _begin(state: PolicyState, now: datetime) -> Update:
     carried_over = {name: getattr(previous, name) for name in ("first_backbone", "inputs", "members")}
     if is_urgent:  # it begins without notice
         carried_over["follows"] = previous.follows or previous.number
-    if start.reason in REPAIRS:  # it asks for no new images, which would wait for a second interval
+    if start.is_erasure or start.reason in REPAIRS:  # it asks for no new images, which would wait a second interval
         carried_over["interval_start"] = previous.interval_start or previous.started_at
     return update.model_copy(update={**carried_over, "number": previous.number + 1})
 

@@ -22,7 +22,7 @@ UPDATE_FAILED = "UpdateFailed"
 REASONS = {
     UpdateReason.FIRST_MODEL: "to build the first model",
     UpdateReason.JOINING_HOSPITAL: "because a hospital joined",
-    UpdateReason.WITHDRAWAL: "because a withdrawal revoked a version",
+    UpdateReason.WITHDRAWAL: "because a hospital withdrew vectors, or is about to",
     UpdateReason.NEW_BASE_MODEL: "because the policy got a new base model",
     UpdateReason.ADMIN_ACTION: "after an administrator's action",
     UpdateReason.INPUT_LOST: "because an input of the model was lost or quarantined",

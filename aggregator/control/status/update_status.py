@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from datetime import datetime
 
+from aggregator.control.planning.erasures import awaited_followers
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.trainings import Purpose
 from aggregator.control.planning.update_steps import current_step
@@ -51,7 +52,25 @@ def describe_update(state: PolicyState, now: datetime) -> list[str]:
     failures = {name: agent.failure for name, agent in state.agents.items() if name in state.admission.members}
     if failing := [f"{name} ({cause})" for name, cause in failures.items() if cause]:
         clauses.append(f"trying again after a failure: {format_names(failing)}")
-    return clauses
+    return [*clauses, *_describe_erasures(state, now)]
+
+
+def _describe_erasures(state: PolicyState, now: datetime) -> Iterator[str]:
+    """Say whose erasure waits, and for whom."""
+    admission = state.admission
+    for hospital, listed in sorted(admission.admitted_erasures.items()):
+        if hospital in admission.unreplaced_erasures:
+            step = current_step(state, now)
+            plan = state.training_plan
+            awaited = set(step.hospitals if step else ()).union(*(plan.trainers(row.number, now) for row in plan.rows))
+            wait = format_names(awaited) if awaited else "a model without its old vectors to be served"
+        elif followers := awaited_followers(listed, state.policy, state.versions, state.agents, now):
+            wait = f"{format_names(followers)} to move on to the new model"
+        else:
+            wait = "its agent to withdraw the old vectors"
+        yield f"the erasure of {hospital} waits for {wait}"
+    for hospital in sorted(admission.deferred_erasures):
+        yield f"the erasure of {hospital} waits for that of {format_names(admission.unreplaced_erasures)}"
 
 
 def describe_trainings(state: PolicyState, now: datetime) -> list[str]:

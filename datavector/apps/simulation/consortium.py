@@ -49,7 +49,7 @@ class VirtualAgent:
         knows_updates: False for an agent before 0.17, and for offline bundles.
         edition: a number that grows whenever the hospital's images change.
         trained: the base model and the edition of its last first vector.
-        downloads, evaluated: names of versions.
+        downloads, evaluated, held: names of versions.
     """
 
     name: str
@@ -68,6 +68,7 @@ class VirtualAgent:
     connections: int = 0
     downloads: list[str] = field(default_factory=list)
     evaluated: set[str] = field(default_factory=set)
+    held: list[str] = field(default_factory=list)
     evaluated_at: list[datetime] = field(default_factory=list)
     retrained_at: list[datetime] = field(default_factory=list)
 
@@ -165,7 +166,7 @@ class VirtualConsortium(ABC):
         aggregator = self.aggregator
         state = aggregator.state
         now = aggregator.now
-        request = PollRequest(only_looks=not agent.settings.accepts_retraining)
+        request = PollRequest(held=agent.held, only_looks=not agent.settings.accepts_retraining)
         if agent.knows_updates:
             limits = describe_limits(agent.settings, "", VectorInfo(), agent.refusal)
             request.MergeFrom(PollRequest(limits=limits, images_read_for=agent.watch.read_for))

@@ -11,6 +11,7 @@ from aggregator.control.job_runner import MAX_ATTEMPTS, JobFailure
 from aggregator.control.planning.actions import Action, EraseBlob, EraseVersion, RunJob, SaveStatus, SaveUpdate
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.retention import expired_resources
+from aggregator.control.planning.snapshot import Snapshot
 from aggregator.control.planning.trainings import TrainingRequest
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
@@ -54,6 +55,8 @@ class Aggregator(MemoryAggregator):
         self.has_old_agents = False  # which do not say that a vector is a top-up
         self.served: dict[str, str] = {}  # version name by policy
         self.data_sequences: dict[str, int] = {}  # by hospital, of the vector that brought its current data
+        self.marks: dict[str, int] = {}  # by vector
+        self.open_marks: dict[str, int] = {}  # by hospital, for its next first vectors
         self._crashes: Iterator[int] = iter(crashes)
 
     # --- External events
@@ -97,6 +100,8 @@ class Aggregator(MemoryAggregator):
             hospital, sequence, at=self._elapsed_seconds, base=self.base.digest, start=start, top_up_of=top_up_of
         )
         uploaded = self.coordinator.mark_top_up(uploaded)
+        if hospital in self.open_marks and not start:
+            self.marks[uploaded.name] = self.open_marks[hospital]
         self.add_vector(uploaded)
         return uploaded
 
@@ -162,6 +167,11 @@ class Aggregator(MemoryAggregator):
 
     def policy_state(self, merge_policy: MergePolicy) -> PolicyState:
         return self.snapshot().policy_states[merge_policy.name]
+
+    def _take_snapshot(self) -> Snapshot:
+        snapshot = super()._take_snapshot()
+        states = {name: replace(state, marks=dict(self.marks)) for name, state in snapshot.policy_states.items()}
+        return replace(snapshot, policy_states=states)
 
     def settle(self) -> datetime | None:
         due_at = super().settle()

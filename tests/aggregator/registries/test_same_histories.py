@@ -10,6 +10,7 @@ from tests.aggregator.registries.backends import KUBERNETES, MemoryBackend
 from tests.aggregator.store.scripted_aggregator import HOSPITALS, Aggregator, Loss
 
 EVENTS = (*("upload", "retrain", "finish") * 3, "evaluate", "withdraw", "deny", "fail", "retry", "crash", "back up")
+EVENTS += ("erase", "erase", "contact")
 
 
 def play(aggregator: Aggregator, event: str, rng: random.Random) -> None:
@@ -25,6 +26,11 @@ def play(aggregator: Aggregator, event: str, rng: random.Random) -> None:
             aggregator.settle()
         case "withdraw":
             aggregator.withdraw(hospitals[0])
+        case "erase":
+            aggregator.request_erasure(hospitals[0])
+        case "contact":
+            for hospital in hospitals:
+                aggregator.contact(hospital)
         case "deny":
             aggregator.withdraw_on_behalf(hospitals[0])
         case "fail":

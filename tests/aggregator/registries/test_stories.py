@@ -1,4 +1,4 @@
-"""Founding, restore, withdrawal, approval and retry end alike in SQLite and in Kubernetes."""
+"""Founding, restore, withdrawal, erasure, approval and retry end alike in SQLite and in Kubernetes."""
 
 import shutil
 from datetime import timedelta
@@ -109,6 +109,33 @@ def test_withdrawal_also_removes_the_hospital_that_came_last(backend, start_aggr
     aggregator.withdraw("north")
     aggregator.check_settled()
     assert aggregator.served.hospitals == ("south", "west")
+
+
+@pytest.mark.parametrize("lost", ["volume", "cluster"])
+def test_erasure_keeps_a_model_through_a_crash_a_restore_and_a_second_request(backend, start_aggregator, lost):
+    trigger = {"quietPeriodSeconds": 0, "minIntervalSeconds": 86400}
+    aggregator = start_aggregator(backend, *HOSPITALS, generations={"most": 0}, trigger=trigger)
+    aggregator.settle()
+    for _ in range(2):
+        before = aggregator.served
+        aggregator.evaluate("north")
+        aggregator.request_erasure("north")
+        aggregator.crash(after_actions=1)
+        aggregator.back_up()
+        aggregator.lose_and_restore(Loss(lost, backups_ago=0))
+        aggregator.settle()
+        aggregator.contact("north")
+        aggregator.settle()
+        assert aggregator.served.name == before.name
+        assert "the erasure of north waits for south, west" in aggregator.registry.policies()[0].status.waiting_for
+
+        send(aggregator, "south")
+        replacement = aggregator.served
+        aggregator.contact("north")
+        aggregator.settle()
+        assert aggregator.registry.by_name(type(before))[before.name].status.phase is Phase.REVOKED
+        assert (aggregator.served.name, aggregator.served.hospitals) == (replacement.name, HOSPITALS)
+    aggregator.check_settled()
 
 
 def test_version_is_served_after_its_approval(backend, start_aggregator):
