@@ -94,6 +94,9 @@ def _describe_entry(entry: Entry, state: StateFolder) -> Iterator[str]:
     if entry.what == EntryKind.GUARANTEE:
         yield f"The privacy budget was set to a membership inference AUROC of {(entry.payload or {})['auroc']:g}."
         return
+    if entry.what in (EntryKind.ERASURE, EntryKind.ERASURE_WITHDRAWAL, EntryKind.ERASURE_CONFIRMATION):
+        yield from ["A step of an erasure; this line was not sent:", *_format_payload(entry)]
+        return
     if entry.state == "decided":
         yield "A person decided this here; nothing was sent."
         return

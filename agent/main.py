@@ -10,14 +10,15 @@ from contextlib import suppress
 from functools import partial
 
 from agent.consent.mounts import remember_mounts
+from agent.erasures import expect_next_run, repeat_withdrawals, withdraw_due_erasures
 from agent.participant import Loop, Participant
-from agent.participant.polling import repeat_withdrawals
 from agent.participant.preparation import check_this_machine, prepare, preview_images
 from agent.releases.revocation import check_held_models, end_models, held_versions
 from agent.runtime import exit_on_signal, lock_state_folder, open_agent, require_connection
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from agent.training import preflight
+from agent.transport.erasure_request import read_erasures
 from datavector.errors import DataVectorError, Interrupted
 from datavector.utils.console import print_line
 from datavector.utils.log import configure_logging
@@ -61,17 +62,20 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
         logger.info("%s; %s", stopped.message, stopped.remedy)  # a signal is the normal end of a daemon
     except DataVectorError:
         if not has_started:
-            _check_models_without_starting(settings)
+            _check_models_without_starting(settings, once=once)
         raise
 
 
-def _check_models_without_starting(settings: AgentSettings) -> None:
-    """An agent that cannot start, as without its GPU, must not keep a revoked model in use."""
+def _check_models_without_starting(settings: AgentSettings, *, once: bool) -> None:
+    """An agent that cannot start, as without its GPU, must neither keep a revoked model in use, nor miss a deadline."""
     state = StateFolder(settings.state)
     with suppress(DataVectorError, OSError):
         end_models(state)  # a withdrawal needs no valid certificate
-        if held_versions(state):
+        if held_versions(state) or read_erasures(state.ledger):
             with lock_state_folder(state), open_agent(settings) as agent:
+                if once:
+                    agent.next_run_within = expect_next_run(state)
+                withdraw_due_erasures(agent)
                 check_held_models(agent)
 
 

@@ -56,6 +56,11 @@ class Metrics:
             registry=self.registry,
         )
         self.last_poll.set(float("nan"))  # until the first poll; 0 would mean 1970
+        self.erasure_deadline = Gauge(
+            "datavector_agent_erasure_deadline_timestamp_seconds",
+            "Unix time of the earliest deadline of an erasure that the aggregator has not confirmed; 0 for none.",
+            registry=self.registry,
+        )
         self.serving_revoked = Gauge(
             "datavector_agent_revoked_release_answering",
             "1 while the managed Triton server may still serve a revoked release.",

@@ -14,6 +14,7 @@ patients.json           keyed digests of the patients of each upload and persona
 roster.json             digests of the images that the agent works with, and their splits: see agent.consent
 files.json              the digests and DICOM headers of the listed files, so that they are not read again
 restarts                how many trainings in a row exclusions have ended
+runs.json               the times of the recent runs with --once, by which an erasure's deadline is kept
 answers.json            which evaluation reports were sent before the last exclusion of an image
 uses-manifest           exists once the images were read through a manifest
 again/<hash>/           one folder per retraining that the aggregator requests: training/, vector, starting weights
@@ -85,6 +86,7 @@ class StateFolder:
         self.roster = root / "roster.json"
         self.known_files = root / "files.json"
         self.restarts = root / "restarts"
+        self.runs = root / "runs.json"
         self.answers = root / "answers.json"
         self.manifest_marker = root / "uses-manifest"
         self.retrainings = root / "again"

@@ -42,11 +42,12 @@ from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
 from agent.transport.disclosure_ledger import EntryKind
+from agent.transport.erasure_request import open_erasures
 from agent.transport.offline_spool import discard_spooled_work
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import ImageDataset, OverrideWarning, WarningNote, is_image_folder
 from datavector.data.image_identity import short_digest
-from datavector.errors import DataVectorError, ImagesChanged, Interrupted
+from datavector.errors import DataError, DataVectorError, ImagesChanged, Interrupted
 from datavector.training.settings import TrainSettings
 from datavector.utils.console import format_count
 from datavector.utils.fs import atomic_write
@@ -55,7 +56,7 @@ logger = logging.getLogger(__name__)
 
 EARLIER_UPLOADS = (
     "earlier uploads still contain the excluded patients, and so do the models built from them: `datavector lineage` "
-    "lists these, and `datavector withdraw` withdraws them"
+    "lists these, and `datavector patient erase` replaces them"
 )
 UPLOADS_AFTER_OVERRIDE = (
     "earlier uploads still contain the excluded images; only if their patients have refused, see docs/erasure.md"
@@ -189,6 +190,7 @@ class ConsentGuard:
         self._apply(review, stored)
         if review.read_error:
             raise review.read_error
+        self._require_erased_patients_gone(review)
         return review
 
     def preview(self) -> Review:
@@ -276,6 +278,16 @@ class ConsentGuard:
                 raise loss
         return review
 
+    def _require_erased_patients_gone(self, review: Review) -> None:
+        """An export may bring a patient back while an erasure is open, and the replacement would then have them too."""
+        for request in open_erasures(self._state.ledger):
+            if count := PatientRecord.read(self._state).count_images_of({*request.patients}, review.current.records):
+                raise DataError(
+                    f"the data have {format_count(count, 'image')} of a patient of {request} again, so no vector or "
+                    "report is sent",
+                    remedy="exclude the patient again; the erasure's uploads are withdrawn in any case",
+                )
+
     # --- Acting
 
     def _apply(self, review: Review, stored: Roster) -> None:
@@ -295,8 +307,11 @@ class ConsentGuard:
                 file.write(b"While this file exists, the agent does not read its images without a manifest.\n")
         patients = PatientRecord.read(state)
         with review.files.serving_headers():
-            if patients.add_patients(review.current.records):
-                patients.write(state)
+            has_changed = patients.add_patients(review.current.records)
+        if not review.read_error:
+            has_changed |= patients.note_exclusions(review.current.records)
+        if has_changed:
+            patients.write(state)
         if stored.base and not review.read_error:
             self._save_history(review.history)
         if stored.base and review.roster != stored:

@@ -89,6 +89,7 @@ class PatientRecord(BaseModel):
     Attributes:
         ledger_entries: the ledger's length when this was written.
         patients: by the digest of each ID. That of "" stands for all images without one.
+        excluded: for those that the data no longer admit, when the agent first saw that.
         sets: a digest of each distinct set of patients. Most work repeats a set, and so adds little to the file.
     """
 
@@ -99,6 +100,7 @@ class PatientRecord(BaseModel):
     works: list[Work] = []
     sets: list[str] = []
     patients: dict[str, Patient] = {}
+    excluded: dict[str, str] = {}
 
     @classmethod
     def read(cls, state: StateFolder) -> PatientRecord:
@@ -171,6 +173,21 @@ class PatientRecord(BaseModel):
             all_images = sorted({*patient.images, *images[name]})
             self.patients[digests[name]] = Patient(tuple(spellings), tuple(all_images), patient.sets)
         return True
+
+    def note_exclusions(self, records: Sequence[ImageRecord]) -> bool:
+        """Date the patients who are not among all current records. Return whether that has changed anything."""
+        absent = self.patients.keys() - {self.digest(record.group) for record in records}
+        has_changed = absent != self.excluded.keys()
+        self.excluded = {digest: self.excluded.get(digest) or timestamp() for digest in absent}
+        return has_changed
+
+    def count_images_of(self, digests: Set[str], records: Sequence[ImageRecord]) -> int:
+        """Count the records of these patients, under their own IDs or as copies under others."""
+        images = {image for image, owners in self.owners().items() if not digests.isdisjoint(owners)}
+        return sum(
+            self.digest(record.group) in digests or not images.isdisjoint(map(self.digest, record.pixels))
+            for record in records
+        )
 
     def add_gap(self, gap: Gap) -> None:
         self.gaps = sorted({*self.gaps, gap})

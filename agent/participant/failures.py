@@ -40,6 +40,7 @@ class Activity(Enum):
     """A kind of task: its name in the log, and the words that precede its error there."""
 
     POLL = "the poll", "the aggregator could not be asked what is revoked"
+    ERASURE = "the erasure", "the erasure will be retried"
     START = "the start", "the start will be retried"  # a process's first preflight checks
     CONTRIBUTION = "training", "the contribution will be retried"  # later checks; training and sending a first vector
     BASE_CHECK = "the check of the policy", "the policy's base model could not be checked"

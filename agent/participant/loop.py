@@ -15,13 +15,15 @@ from agent.consent.errors import ConsentUnknown
 from agent.consent.mounts import restart_renews_mounts
 from agent.consent.restarts import is_starved
 from agent.data.training_history import has_ever_delivered
+from agent.erasures import RETRYABLE_ERRORS, expect_next_run, repeat_withdrawals, withdraw_due_erasures
 from agent.participant.evaluations import create_evaluator
 from agent.participant.failures import Activity, NotTrained, Reaction, Retry, Task, find_rule
 from agent.participant.phases import Participating, Paused, StandingBy, Starting, Uploading
-from agent.participant.polling import RETRYABLE_ERRORS, poll_aggregator, repeat_withdrawals
+from agent.participant.polling import poll_aggregator
 from agent.participant.tasks import Participant
 from agent.releases.revocation import check_held_models
 from agent.training.retraining import delete_retraining_files
+from agent.transport.erasure_request import open_erasures
 from datavector.errors import (
     AlreadyWithdrawn,
     CertificateError,
@@ -36,7 +38,7 @@ from datavector.wire.poll_reply import PollReply
 logger = logging.getLogger(__name__)
 
 DEFAULT_POLL_SECONDS = 60.0  # until the aggregator has named its interval
-UNREPORTED = (Activity.POLL, Activity.PERSONALISATION)  # their failures hold up no other hospital
+UNREPORTED = (Activity.POLL, Activity.ERASURE, Activity.PERSONALISATION)  # their failures hold up no other hospital
 
 
 class Loop:
@@ -57,14 +59,14 @@ class Loop:
     def run(self) -> None:
         """Run until the agent is stopped; with `once`, until one poll's tasks are done."""
         participant = self._participant
+        if self._once:
+            self._agent.next_run_within = expect_next_run(self._agent.state)
         check_held_models(self._agent)
         polls = self.is_ready()  # the preflight checks come first, and explain a wrong setting better
         while True:
-            # 1. Poll, which acts on revocations.
-            self._reply = None
+            # 1. Poll, which acts on revocations, and withdraw what an erasure has made due.
             participant.outcome = "none"
-            if polls:
-                self._attempt(Task(Activity.POLL, self._poll))
+            self._poll_and_erase(polls=polls)
             # 2. Run the tasks that are due.
             was_participating = isinstance(participant.phase, Participating)
             has_contributed = False
@@ -89,6 +91,16 @@ class Loop:
             elif polls:
                 self._sleep()
             polls = True
+
+    def _poll_and_erase(self, *, polls: bool = True) -> None:
+        """An erasure's deadline holds even without a poll, or its answer."""
+        self._reply = None
+        if polls:
+            self._attempt(Task(Activity.POLL, self._poll))
+        self._attempt(Task(Activity.ERASURE, self._erase))
+
+    def _erase(self) -> None:
+        withdraw_due_erasures(self._agent, self._reply.needed_vectors if self._reply else None)
 
     def _poll(self) -> None:
         agent = self._agent
@@ -140,12 +152,13 @@ class Loop:
         """Tell the aggregator what was left undone, and raise the error of the first task that has failed."""
         phase = self._participant.phase
         settings = self._agent.settings
+        has_open_erasure = bool(open_erasures(self._agent.state.ledger))  # the tasks may have ended its last need
         errors = [retry.error for retry in self._retries.values() if retry.error]
         if self._reply and isinstance(phase, Participating):
             if not (self._retries or (self._reply.version and settings.evaluation.enabled)):
                 logger.info(create_evaluator(self._agent, phase.inputs, phase.vector).IDLE_MESSAGE)
-            if (self._retries or phase.declined_retraining) and not settings.offline_dir:
-                self._attempt(Task(Activity.POLL, self._poll))
+            if (self._retries or phase.declined_retraining or has_open_erasure) and not settings.offline_dir:
+                self._poll_and_erase()
         if errors:
             raise errors[0]
 

@@ -1,4 +1,4 @@
-"""One poll of the aggregator, and what an agent does about revocations and withdrawals whatever else fails."""
+"""One poll of the aggregator, and what an agent does about revocations whatever else fails."""
 
 from __future__ import annotations
 
@@ -12,13 +12,11 @@ from agent.releases.confirmation import write_confirmation
 from agent.releases.personalised_folder import PersonalisedFolder
 from agent.releases.revocation import act_on_revocations, end_models, versions_for_poll
 from agent.runtime import Agent
-from datavector.errors import ArtifactError, DiskFull, InternalError, Refused, TryAgain, Unreachable
+from datavector.errors import DiskFull
 from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import AgentLimits
 
 logger = logging.getLogger(__name__)
-
-RETRYABLE_ERRORS = (ArtifactError, DiskFull, InternalError, Refused, TryAgain, Unreachable)  # a later call may succeed
 
 
 def poll_aggregator(
@@ -69,13 +67,3 @@ def poll_aggregator(
             write_confirmation(agent.state.personalised)
     report_notices(agent, poll.notices)
     return poll
-
-
-def repeat_withdrawals(agent: Agent) -> None:
-    """Send earlier withdrawals again if that is due, as the aggregator may have lost them. Log a changed outcome."""
-    try:
-        if agent.withdrawal_replay.replay_if_due(agent.client):
-            agent.status.update("withdrawal", "the aggregator has confirmed this hospital's withdrawal")
-    except (*RETRYABLE_ERRORS, OSError) as error:
-        message = f"the aggregator did not accept this hospital's withdrawal, which will be sent again: {error}"
-        agent.status.update("withdrawal", message, logging.WARNING)

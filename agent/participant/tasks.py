@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -44,9 +45,11 @@ from agent.training.image_watch import ImageWatch
 from agent.training.limits import describe_limits
 from agent.training.retraining import delete_retraining_files, describe_start, retrain
 from agent.training.time_window import is_within_hours, must_wait
+from agent.transport.erasure_request import read_erasures
 from agent.transport.privacy_budget import PrivacyBudget
 from agent.transport.withdrawal_replay import DAY, HOUR
 from datavector.data import describe_training_minimum
+from datavector.errors import UnreadableData
 from datavector.wire.causes import Cause
 from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import AgentLimits, PolicyInfo, VectorInfo
@@ -79,9 +82,12 @@ class Participant:
         settings = self.agent.settings
         self.trains = self.trains and settings.training.enabled and not settings.privacy.as_guest
         self._base_checked_at = time.monotonic()
+        self._erasure_count = 0
 
     def tasks(self, poll: PollReply | None) -> Iterator[Task]:
         """Yield the due tasks. Each is chosen after the previous one has run. `poll` is None without an answer."""
+        if isinstance(self.phase, Prepared) and self._count_erasures() > self._erasure_count:
+            self.start_over()  # which excludes the patients, and replaces a listed vector
         if isinstance(self.phase, Starting):
             yield Task(Activity.START, self._prepare)
         elif self.agent.settings.data:
@@ -209,6 +215,7 @@ class Participant:
             self.take_part(phase.inputs, phase.vector)
 
     def _prepare(self) -> None:
+        self._erasure_count = self._count_erasures()
         find_policy = partial(find_current_policy, self.agent)
         inputs = prepare(self.agent, find_policy, partial(adopt_images, scans=self.scans), preflight.log_check)
         self._base_checked_at = time.monotonic()
@@ -266,6 +273,11 @@ class Participant:
     def _guard(self, phase: Prepared) -> ConsentGuard:
         update = phase.watch.update.number if isinstance(phase, Participating) else 0  # a first vector may wait for one
         return ConsentGuard(self.agent.settings, phase.inputs.base, self.agent.stop, update)
+
+    def _count_erasures(self) -> int:
+        with suppress(UnreadableData):  # the tasks report an unreadable ledger
+            return len(read_erasures(self.agent.state.ledger))
+        return 0
 
     def _check_base(self, policy: PolicyInfo) -> None:
         """Start over if the policy has another base model, but not if it is gone or has none."""

@@ -21,6 +21,7 @@ from agent.releases.revoked_versions import record_revoked
 from agent.runtime import Agent
 from agent.state_folder import StateFolder, read_stored
 from agent.transport.client import Client
+from agent.transport.erasure_request import read_erasures
 from agent.transport.offline_client import OfflineClient
 from datavector.errors import DataVectorError, UnreadableData
 from datavector.release import CURRENT_LINK, local_model_path
@@ -89,7 +90,7 @@ def _erase_from_served_folder(folder: Path, revoked: Collection[str]) -> None:
 def _act_on_withdrawals(state: StateFolder, personalised: PersonalisedFolder) -> None:
     """Erase the decoded images, the reports, and what was fitted on the patients, even if no release contains them."""
     ledger = state.ledger
-    if not ledger.decisions():
+    if not (ledger.decisions() or read_erasures(ledger)):
         return
     if personalised.erase_withdrawn(ledger):
         with suppress(OSError):

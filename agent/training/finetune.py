@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import compress
@@ -25,9 +26,11 @@ from agent.compat.peers import announced_counts, was_sent_whole
 from agent.consent.restarts import reset_restarts
 from agent.consent.roster import record_training, record_vector
 from agent.data.training_history import TrainingHistory
+from agent.erasures import withdraw_due_erasures
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from agent.training.time_window import StopOrWindowEnd
+from agent.transport.erasure_request import erasure_mark, is_listed
 from agent.transport.upload import Delivery, upload
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.local_layers import withhold_local_layers
@@ -98,6 +101,7 @@ def build_first_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
         # A restored or empty state folder has no earlier training to compare with, so only the result tells.
         replaces_sent_vector = not previous.sha256 and bool(sent) and sha256 not in sent
         needs_new_seed = replaces_sent_vector and history.seed != new_offset
+        needs_new_seed |= is_listed(state.ledger, inputs.base.digest, sha256)  # as after a test patient's erasure
     except OtherResult:
         needs_new_seed = True
     # 2. To replace a sent vector, take a new seed. After a few corrected labels, the old one would give almost the old
@@ -157,6 +161,7 @@ def train_and_subtract(
     def on_epoch(report: EpochReport) -> None:
         nonlocal has_trained
         has_trained = True
+        withdraw_due_erasures(agent)  # no poll comes during a training
         agent.state.ledger.require_consent(base.digest)  # a withdrawal ends the training after this epoch
         metrics.epoch.set(report.epoch)
         metrics.loss.set(report.train_loss)
@@ -231,6 +236,10 @@ def deliver_first_vector(agent: Agent, info: VectorInfo) -> None:
 def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:
     """Upload the vector file `path`, retrying after disconnects. Return None if a newer vector has replaced it."""
     uploads = agent.metrics.uploads
+    mark = erasure_mark(agent.state.ledger, info.base_digest)
+    if not info.generation and 0 < mark < info.sequence:  # on a copy, as older agents could not read it in vector.json
+        info = copy(info)
+        info.erases_through = mark
     with progress("upload") as on_progress:
         try:
             delivery = upload(agent.client, path, info, on_progress=on_progress)

@@ -16,6 +16,7 @@ from agent.data.training_history import TrainingHistory, delivered_vectors, has_
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder, read_stored
 from agent.training.finetune import TrainingInputs
+from agent.transport.erasure_request import is_listed
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import ImageDataset, WarningNote
 from datavector.errors import DataError, DiskFull
@@ -85,7 +86,8 @@ def can_keep_roster(settings: AgentSettings, base: BaseModelFolder, policy: Poli
 
 def _is_current_vector(state: StateFolder, base: BaseModelFolder, policy: PolicyInfo, sha256: str) -> bool:
     is_withdrawn = (base.digest, sha256) in state.ledger.vectors(withdrawn=True)
-    return state.vector.is_file() and not (is_withdrawn or has_foreign_vector(state, policy))
+    is_to_be_replaced = is_withdrawn or is_listed(state.ledger, base.digest, sha256)
+    return state.vector.is_file() and not (is_to_be_replaced or has_foreign_vector(state, policy))
 
 
 def _aggregator_has_vector(state: StateFolder, policy: PolicyInfo) -> bool:

@@ -21,7 +21,7 @@ from google.protobuf.message import Message
 
 from agent.compat.peers import require_withdraw_flags
 from agent.transport.connection import CertificateFiles, Connection, ConnectionOptions
-from agent.transport.disclosure_ledger import Disclosure, EntryKind, EntryState, Ledger
+from agent.transport.disclosure_ledger import WITHDRAWALS, Disclosure, EntryKind, EntryState, Ledger
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import ArtifactError, OtherVersion, ProtocolError
 from datavector.utils.console import ProgressCallback
@@ -248,21 +248,21 @@ class Client(Connection):
             return self._withdraw(EntryKind.WITHDRAWAL_PREVIEW, "PreviewWithdrawal", request)
         return self._withdraw(EntryKind.WITHDRAWAL, "Withdraw", request)
 
-    def replay_withdrawals(self) -> bool:
+    def replay_withdrawals(self) -> WithdrawReply | None:
         """Send earlier withdrawals again, which an aggregator loses if it is restored from an older backup.
 
         Returns:
-            Whether there were any.
+            The aggregator's reply; None if there were none.
         Raises:
             OtherVersion: the aggregator is so old that it would also withdraw later vectors. Nothing was withdrawn.
         """
         ledger = self._require_ledger(EntryKind.WITHDRAWAL)
         vectors = _to_messages(ledger.vectors(withdrawn=True))
         results = ledger.withdrawn_results()
-        if vectors or results:
-            request = WithdrawRequest(sent=vectors, results=results, only_sent=True)
-            self._withdraw(EntryKind.WITHDRAWAL_REPLAY, "RepeatWithdrawal", request)
-        return bool(vectors or results)
+        if not (vectors or results):
+            return None
+        request = WithdrawRequest(sent=vectors, results=results, only_sent=True)
+        return self._withdraw(EntryKind.WITHDRAWAL_REPLAY, "RepeatWithdrawal", request)
 
     def _withdraw(self, what: str, method: str, request: WithdrawRequest) -> WithdrawReply:
         """Send a withdrawal, a preview or a replay.
@@ -347,7 +347,8 @@ class Client(Connection):
             bytes = len(content)
             sha256 = hashlib.sha256(content).hexdigest()
         to = f"{self.address} ({self.server_identity()})"
-        self._check_images(message)  # after `server_identity`, which waits for the end of an outage
+        if what not in WITHDRAWALS:  # an erasure's may fall due during a training, and needs no images
+            self._check_images(message)  # after `server_identity`, which waits for the end of an outage
         return ledger.sending(
             what,
             to=to,

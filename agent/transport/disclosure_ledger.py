@@ -43,6 +43,9 @@ class EntryKind(StrEnum):
     WITHDRAWAL_REPLAY = "withdrawal, again"
     AGGREGATOR_WITHDRAWAL = "withdrawal, by the site"
     WITHDRAWAL_PREVIEW = "withdrawal, preview"
+    ERASURE = "erasure"  # of patients; see `erasure_request` for these three
+    ERASURE_WITHDRAWAL = "erasure, withdrawn"
+    ERASURE_CONFIRMATION = "erasure, confirmed"
 
 
 WITHDRAWALS: Final = (EntryKind.WITHDRAWAL, EntryKind.WITHDRAWAL_REPLAY, EntryKind.WITHDRAWAL_PREVIEW)
@@ -218,6 +221,8 @@ class Ledger:
                 withdrawn_since |= {vector: None for vector in sent if entry.base in ("", vector[0])}
             elif entry.what == EntryKind.AGGREGATOR_WITHDRAWAL:
                 withdrawn_since[entry.base, entry.sha256] = None
+            elif entry.what == EntryKind.ERASURE_WITHDRAWAL and entry.payload:
+                withdrawn_since |= dict.fromkeys(map(tuple, entry.payload["vectors"]))
         return list(withdrawn_since if withdrawn else sent)
 
     def withdrawn_results(self) -> list[str]:
@@ -230,7 +235,15 @@ class Ledger:
                 withdrawn.discard(entry.version)
             elif entry.what == EntryKind.WITHDRAWAL:
                 withdrawn.update(version for version, base in bases.items() if entry.base in ("", base))
+            elif entry.what == EntryKind.ERASURE_WITHDRAWAL and entry.payload:
+                withdrawn.update(entry.payload["results"])
         return sorted(withdrawn)
+
+    def active_results(self) -> list[str]:
+        """Return the versions whose evaluation results may have reached the aggregator, and are not withdrawn."""
+        reports = (entry for entry in self.entries() if entry.what == EntryKind.EVALUATION)
+        versions = {entry.version for entry in reports if "validation" in (entry.payload or ())}
+        return sorted(versions.difference(self.withdrawn_results()))
 
     def announcements(self, base: str) -> list[Mapping[str, Any]]:
         """Return the latest announcement of each active vector of a base model."""
@@ -268,11 +281,11 @@ class Ledger:
 
     def decide(
         self,
-        what: Literal[EntryKind.WITHDRAWAL, EntryKind.REJOIN, EntryKind.GUARANTEE],
+        what: EntryKind,
         base: str = "",
         payload: Mapping[str, Any] | None = None,
     ) -> None:
-        """Record a person's decision for one base model, or for all if `base` is empty.
+        """Record a decision for one base model, or for all if `base` is empty.
 
         The decision takes effect immediately, before the aggregator knows of it.
         """

@@ -7,6 +7,7 @@ import time
 
 from agent.transport.client import Client
 from datavector.errors import Refused
+from datavector.wire.v1.exchange_pb2 import WithdrawReply
 
 logger = logging.getLogger(__name__)
 
@@ -29,18 +30,18 @@ class WithdrawalReplay:
         self._backoff_until = 0.0
         self._backoff_seconds = MINUTE
 
-    def replay_if_due(self, client: Client) -> bool:
-        """Replay the withdrawals if that is due. Return whether the aggregator confirmed any."""
+    def replay_if_due(self, client: Client) -> WithdrawReply | None:
+        """Replay the withdrawals if that is due. Return the aggregator's reply, if there were any."""
         if time.monotonic() < self._due:
-            return False
+            return None
         self._due = time.monotonic() + MINUTE
         try:
-            confirmed = client.replay_withdrawals()
+            reply = client.replay_withdrawals()
         except Refused:
             self._due = time.monotonic() + HOUR
             raise
         self._due = time.monotonic() + DAY
-        return confirmed
+        return reply
 
     def schedule_now(self) -> None:
         """Make the replay due now."""

@@ -1,0 +1,114 @@
+"""Withdraws the uploads that an erasure lists: once nobody needs them, and at its deadline in any case.
+
+The loop calls `withdraw_due_erasures` first in each round, and a training after each epoch. The replacement needs no
+code here: a listed vector is of no use to `image_choice`, so the agent trains another.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import time
+from collections.abc import Set
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+
+from agent.identity import SentVector, find_unlisted, record_withdrawn
+from agent.releases.revocation import end_models
+from agent.runtime import Agent
+from agent.state_folder import StateFolder
+from agent.transport.erasure_request import ErasureRequest, open_erasures, read_erasures
+from agent.transport.withdrawal_replay import DAY
+from datavector.errors import ArtifactError, DiskFull, InternalError, Refused, TryAgain, Unreachable
+from datavector.utils.fs import write_json
+from datavector.wire.v1.exchange_pb2 import WithdrawReply
+
+logger = logging.getLogger(__name__)
+
+RETRYABLE_ERRORS = (ArtifactError, DiskFull, InternalError, Refused, TryAgain, Unreachable)  # a later call may succeed
+ASSUMED_GAP_SECONDS = 7 * DAY  # between runs with --once, if there has been none
+RECENT_SECONDS = 60 * DAY
+WARNING_PERIOD = timedelta(days=3)  # before a withdrawal that would take the clients' model away
+LOSS = "clients may be without a model until its replacement is built"
+
+
+def expect_next_run(state: StateFolder) -> timedelta:
+    """Record a run with --once, and return by when the next is expected: the longest recent gap, plus a day."""
+    now = time.time()
+    try:
+        runs = [float(run) for run in json.loads(state.runs.read_bytes())]
+    except (OSError, ValueError, TypeError):
+        runs = []
+    gaps = [(start, end) for start, end in zip(runs, [*runs[1:], now], strict=False) if end > now - RECENT_SECONDS]
+    with suppress(DiskFull, OSError):  # the next run then sees a longer gap
+        write_json(state.runs, [*(start for start, _ in gaps), now])
+    return timedelta(seconds=max((end - start for start, end in gaps), default=ASSUMED_GAP_SECONDS) + DAY)
+
+
+def withdraw_due_erasures(agent: Agent, needed: Set[SentVector] | None = None) -> None:
+    """Withdraw what is due, with one attempt to tell the aggregator, and warn of what will soon be. It reads no image.
+
+    Args:
+        needed: the vectors that the aggregator's last poll has called needed; None if it has not said.
+    """
+    ledger = agent.state.ledger
+    for request in open_erasures(ledger):
+        time_left = request.deadline - datetime.now(UTC)
+        if needed is not None and needed.isdisjoint(request.vectors):
+            logger.info("%s: withdrawing its uploads, which nobody needs any more", request)
+        elif time_left <= timedelta(0):
+            logger.warning("%s: withdrawing its uploads, as the deadline has come; %s", request, LOSS)
+        elif time_left < agent.next_run_within:
+            logger.warning("%s: withdrawing its uploads now, as the next run may miss the deadline; %s", request, LOSS)
+        else:
+            if time_left < max(2 * agent.next_run_within, WARNING_PERIOD):
+                date = f"{request.deadline:%Y-%m-%d %H:%M}Z"
+                message = f"{request} is due by {date}, and {LOSS}; ask the aggregator's team who is missing"
+                agent.status.update(str(request), message, logging.WARNING)
+            continue
+        begin_withdrawal(agent.state, request)
+        agent.withdrawal_replay.schedule_now()
+    if _unconfirmed(agent.state):
+        with agent.client.single_attempts():
+            repeat_withdrawals(agent)
+
+
+def begin_withdrawal(state: StateFolder, request: ErasureRequest) -> None:
+    """Record that a request's uploads are withdrawn, and end the models here that have them."""
+    request.record_withdrawal(state.ledger)
+    if not (request.vectors or request.results):
+        request.record_confirmation(state.ledger, ())
+    end_models(state)
+
+
+def repeat_withdrawals(agent: Agent) -> None:
+    """Send all withdrawals if that is due, as the aggregator may lack them. Log a changed outcome."""
+    pending = _unconfirmed(agent.state)  # before the call: `patient erase` may add to the ledger meanwhile
+    try:
+        if reply := agent.withdrawal_replay.replay_if_due(agent.client):
+            agent.status.update("withdrawal", "the aggregator has confirmed this hospital's withdrawal")
+            for request in pending:
+                obstacle = confirm(agent, request, reply)
+                message = obstacle or f"{request}: the aggregator has withdrawn its uploads"
+                agent.status.update(str(request), message, logging.ERROR if obstacle else logging.INFO)
+    except (*RETRYABLE_ERRORS, OSError) as error:
+        message = f"the aggregator did not accept this hospital's withdrawal, which will be sent again: {error}"
+        agent.status.update("withdrawal", message, logging.WARNING)
+
+
+def confirm(agent: Agent, request: ErasureRequest, reply: WithdrawReply) -> str:
+    """Record the aggregator's confirmation if its reply covers all that a request lists. Otherwise, return why not."""
+    state = agent.state
+    end_models(state, reply.revoked_versions)
+    remedy = "the erasure is NOT confirmed; run `datavector withdraw`"
+    if find_unlisted(state, agent.client.hospital, reply.vectors).intersection(request.vectors):
+        return f"{request}: the aggregator does not count some listed uploads as this hospital's, so {remedy}"
+    record_withdrawn(state, agent.client.hospital, reply.vectors)
+    if request.results and not (reply.withdraws_results or reply.results):
+        return f"{request}: the aggregator may be too old to withdraw listed evaluation results, so {remedy}"
+    request.record_confirmation(state.ledger, reply.revoked_versions)
+    return ""
+
+
+def _unconfirmed(state: StateFolder) -> list[ErasureRequest]:
+    return [request for request in read_erasures(state.ledger) if request.withdrawn and not request.confirmed]
