@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
@@ -55,7 +56,7 @@ AGENT_FLAGS = RELEASE_FLAGS | {
 
 agent_app = typer.Typer(cls=with_legacy_flags(TyperGroup, AGENT_FLAGS))
 app.add_typer(agent_app, name="agent", rich_help_panel=HOSPITAL_PANEL)
-patient_app = typer.Typer(help="Answer for one patient.", no_args_is_help=True)
+patient_app = typer.Typer(help="Answer a patient's request for access or erasure.", no_args_is_help=True)
 app.add_typer(patient_app, name="patient", rich_help_panel=HOSPITAL_PANEL)
 
 StateOption = Annotated[Path | None, typer.Option("--state", help="The agent's persistent state folder.")]
@@ -251,6 +252,40 @@ def patient_show(
 
     settings = _settings(config, PLACEHOLDER_CONNECTION | parse_settings(assignments))
     show_patients(settings, read_ids(patient), as_json=as_json)
+
+
+@patient_app.command("erase")
+def patient_erase(
+    patients: Annotated[
+        list[str], typer.Argument(metavar="ID...", help="The IDs as in your data; - reads them from standard input.")
+    ],
+    within: Annotated[
+        int,
+        typer.Option(metavar="DAYS", min=0, max=366, help="Withdraw by then, even without a new model; 0 for now."),
+    ],
+    config: ConfigOption = None,
+    assignments: SetOption = None,
+    other_person: Annotated[
+        bool, typer.Option("--other-spelling-is-another-person", help="Go on although the data have a similar ID.")
+    ] = False,
+    unknown_id: Annotated[
+        bool, typer.Option("--accept-unknown-id", help="Go on if the agent cannot tell whether it has seen an ID.")
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation; needed without a terminal.")] = False,
+) -> None:
+    """Erase patients who are out of the data from all models: replace the uploads, and then withdraw them."""
+    from agent.patient.erase import OTHER_PERSON, UNKNOWN_ID, Order, erase_patients
+    from agent.patient.show import read_ids
+
+    def is_confirmed(consequences: str) -> bool:
+        typer.echo(consequences)
+        if not (yes or sys.stdin.isatty()):
+            raise UsageError("nothing was recorded, as there is no terminal to confirm on", remedy="give --yes")
+        return yes or typer.confirm("Erase?")
+
+    options = [OTHER_PERSON] * other_person + [UNKNOWN_ID] * unknown_id
+    ids = [patient for argument in patients for patient in read_ids(argument)]
+    erase_patients(_settings(config, parse_settings(assignments)), Order(ids, timedelta(within), options), is_confirmed)
 
 
 @app.command(rich_help_panel=HOSPITAL_PANEL, cls=with_legacy_flags(TyperCommand, FLAGS))

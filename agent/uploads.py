@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from agent.identity import Identity
 from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import Entry, EntryKind, noise_scales
+from agent.transport.erasure_request import read_erasures
 from datavector.artifacts.vector import vector_name
 
 
@@ -58,6 +59,12 @@ def list_uploads(state: StateFolder, hospital: str = "") -> list[Upload]:
                 # A withdrawal under another name succeeds too, but withdraws no vector. No agent runs under that name.
                 if is_replay or upload.kind == "evaluation" or (upload.base, upload.sha256) in identity.withdrawn:
                     upload.confirmed = upload.confirmed or entry.time
+    for request in read_erasures(state.ledger):
+        for upload in uploads.values():
+            has_listed_results = upload.name.removeprefix("of ") in request.results and upload.time < request.withdrawn
+            if has_listed_results or (upload.base, upload.sha256) in request.vectors:
+                upload.withdrawn = upload.withdrawn or request.withdrawn
+                upload.confirmed = upload.confirmed or request.confirmed
     return [*uploads.values()]
 
 

@@ -76,10 +76,15 @@ def withdraw(
     if reply.revoked_versions:
         print_line("hospitals that have fetched one of these models are told at their next contact to stop using it")
     print_line(f"{nothing_leaves}; to take part again, run `datavector rejoin`")
-    own_model = (state.vector, local_layers_path(state.vector), state.training, state.retrainings)
-    files = [str(path) for path in own_model if path.exists() and not is_empty_folder(path)]
+    files = own_model_files(state)
     if files and base_digest in ("", state.read_announcement().base_digest):
         print_line(f"these still hold this hospital's own model; unless you rejoin, delete them: {', '.join(files)}")
+
+
+def own_model_files(state: StateFolder) -> list[str]:
+    """Return the files and folders that hold the hospital's own model."""
+    paths = (state.vector, local_layers_path(state.vector), state.training, state.retrainings)
+    return [str(path) for path in paths if path.exists() and not is_empty_folder(path)]
 
 
 def print_uses(settings: AgentSettings) -> None:

@@ -12,9 +12,11 @@ from agent.consent.roster import TRAINING_SPLITS, Roster
 from agent.consent.roster_state import Untrained
 from agent.data.patient_record import Gap, PatientRecord, Use
 from agent.data.training_history import TrainingHistory, history_digests
+from agent.patient.erasure_record import ErasureRecord
 from agent.runtime import last_policy
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
+from agent.transport.erasure_request import read_erasures
 from agent.uploads import Upload, list_uploads
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import ImageRecord
@@ -85,14 +87,24 @@ class Answer:
     doubts: list[str]
     patient: Finding
     other_spellings: list[Finding]
+    erasures: list[ErasureRecord]
 
 
 class PatientLookup:
-    """Reads the data and the records once, and then answers for any number of IDs."""
+    """Reads the data and the records once, and then answers for any number of IDs.
+
+    Attributes:
+        read_error: why the data cannot be read, if so.
+    """
 
     def __init__(self, settings: AgentSettings) -> None:
         state = StateFolder(settings.state)
         state.require_exists()
+        self._state = state
+        self._erasures = read_erasures(state.ledger)
+        self._admitted: Sequence[ImageRecord] = ()
+        self._is_exclusion_due = True
+        self.read_error: DataVectorError | None = None
         # A running agent writes the record first, so it is read last.
         self._uploads = list_uploads(state)
         stored = {folder.name for folder in state.personalised.glob("[!.]*") if is_personalised(folder.name)}
@@ -105,6 +117,7 @@ class PatientLookup:
         try:
             self._read_data(settings, state)
         except DataVectorError as error:
+            self.read_error = error
             self._doubts.append(f"the data cannot be read, so the patient may have another ID by now: {error}")
         self._owners = record.owners()
         self._spellings = defaultdict[str, set[str]](set)
@@ -134,6 +147,9 @@ class PatientLookup:
         self._base = BaseModelFolder.load_description(state.base(base_digest))
         review = review_images(state, roster, data, self._base, read_only=True)
         self._history = review.history
+        self._admitted = review.current.records
+        self._is_exclusion_due = bool(review.removals)
+        self.read_error = review.read_error
         splits = {pair.listing.record.image_refs: pair.after.split for pair in review.pairs}
         has_trained = not isinstance(review.roster.state, Untrained)
         listed = list[tuple[ImageRecord, bool, str]]()
@@ -160,6 +176,19 @@ class PatientLookup:
         for image in listed:
             self._images[self._record.digest(image[0].group)].append(image)
 
+    @property
+    def key(self) -> str:
+        """The key of the digests."""
+        return self._record.key
+
+    def digests(self, patient: str) -> set[str]:
+        """Return the digests under which the record may have an ID."""
+        return {*map(self._record.digest, indexed_forms(patient))}
+
+    def count_admitted(self, patient: str) -> int:
+        """Count the patient's samples that the agent may use now, under any ID."""
+        return self._record.count_images_of(self.digests(patient), self._admitted)
+
     def answer(self, patient: str) -> Answer:
         record = self._record
         forms = indexed_forms(patient)
@@ -179,7 +208,13 @@ class PatientLookup:
             verdict = Verdict.UNKNOWN
         else:
             verdict = Verdict.NOT_USED if exact else Verdict.NEVER_SEEN
-        return Answer(patient, verdict, bool(exact) or was_trained_earlier, doubts, finding, others)
+        excluded = max((record.excluded.get(digest, "") for digest in exact), default="")
+        erasures = [
+            ErasureRecord.of(request, finding, self._state, excluded, is_exclusion_due=self._is_exclusion_due)
+            for request in self._erasures
+            if not self.digests(patient).isdisjoint(request.patients)
+        ]
+        return Answer(patient, verdict, bool(exact) or was_trained_earlier, doubts, finding, others, erasures)
 
     def _find(self, digests: Set[str]) -> Finding:
         """An image is its pixels, so the patient is also held wherever an equal image had another ID."""

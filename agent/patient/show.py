@@ -53,6 +53,8 @@ def _describe(answer: Answer) -> Iterator[str]:
     for finding in answer.other_spellings:
         yield "Another spelling of this ID, which may be another person:"
         yield from (f"    {line}" for line in _describe_finding(finding, "none that is known"))
+    for erasure in answer.erasures:
+        yield from erasure.describe()
     yield from (f"Next: {step}" for step in [*_next_steps(answer)] or ["nothing is to be done"])
     yield f"Not covered: {NOT_COVERED}"
 
@@ -84,6 +86,10 @@ def _describe_finding(finding: Finding, nothing: str) -> Iterator[str]:
 
 def _next_steps(answer: Answer) -> Iterator[str]:
     finding = answer.patient
+    if answer.erasures and not any(image.is_admitted for image in finding.images):
+        is_complete = answer.erasures[-1].is_complete
+        yield "delete the copies that are left to people" if is_complete else "let the agent run, and ask again"
+        return
     if not answer.is_seen:
         yield "check the ID, as the data and the records lack it; `datavector check` says what stands for a patient"
     if answer.other_spellings:
@@ -92,7 +98,7 @@ def _next_steps(answer: Answer) -> Iterator[str]:
         yield "to stop further use, exclude the patient: docs/erasure.md#exclude-a-patient"
     is_held = any(not upload.withdrawn for upload in finding.uploads)
     if is_held or any(fit.is_stored for fit in finding.personalised_models):
-        yield "to erase the patient from these, and from the models in `datavector lineage`: docs/erasure.md#withdraw"
+        yield "to erase the patient from these, and from the models built on them: `datavector patient erase`"
     elif answer.verdict is Verdict.UNKNOWN:
         yield "treat the patient as used, unless your own records show otherwise"
     elif answer.verdict is Verdict.USED:
