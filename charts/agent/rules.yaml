@@ -1,4 +1,4 @@
-# Alerting rules for the hospital's server, which Prometheus can load as they are; see docs/monitoring.md.
+# Alerting rules for the hospital's agent and server, which Prometheus can load as they are; see docs/monitoring.md.
 # The chart adds the namespace of its release to each selector with braces.
 groups:
   - name: datavector-hospital
@@ -18,6 +18,20 @@ groups:
             PACS get no predictions. Check why its Pod is not running: `kubectl -n {{ $labels.namespace }} describe pods
             -l app.kubernetes.io/component=serving`. If it was turned off on purpose, this alert ends within a day.
           runbook: docs/troubleshooting.md#serving
+      - alert: DataVectorErasureDue
+        # The inner maximum joins an agent's Pods. The subquery keeps their last word for when none is running.
+        expr: >-
+          0 < last_over_time((max by (namespace, job)
+          (last_over_time(datavector_agent_erasure_deadline_timestamp_seconds{}[5m])))[92d:5m])
+          < time() + 86400
+        labels: {severity: critical}
+        annotations:
+          summary: The deadline of a patient's erasure is near, or has passed.
+          description: >-
+            The agent in namespace {{ $labels.namespace }} must withdraw uploads by {{ $value | humanizeTimestamp }}, and
+            the aggregator has not confirmed that. Only the agent knows this deadline, so make sure that it runs and
+            reaches the aggregator. If no new model is served by then, clients lose theirs.
+          runbook: docs/erasure.md#withdraw
 
   # Both charts have this group. The counters move in steps of 20 requests.
   - name: datavector-predictions

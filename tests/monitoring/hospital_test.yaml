@@ -18,6 +18,20 @@ tests:
       - expr: group by (namespace) (count_over_time(ALERTS{alertname="DataVectorHospitalServerDown", alertstate="firing"}[1h]))
         eval_time: 20m
         exp_samples: [{labels: '{namespace="crashing"}', value: 1}, {labels: '{namespace="pending"}', value: 1}]
+  - name: open erasure of an agent that is gone - fires ErasureDue, unlike one that a later Pod has finished
+    interval: 1m
+    input_series:
+      - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="gone", job="j"}', values: 90000x2 stale}
+      - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="done", job="j", pod="a"}', values: 90000x2 stale}
+      - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="done", job="j", pod="b"}', values: _x20 0x2 stale}
+      - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="none", job="j"}', values: 0x90}
+    promql_expr_test:
+      - expr: ALERTS{alertname="DataVectorErasureDue", alertstate="firing"}
+        eval_time: 50m
+        exp_samples: []
+      - expr: group by (namespace) (ALERTS{alertname="DataVectorErasureDue", alertstate="firing"})
+        eval_time: 90m
+        exp_samples: [{labels: '{namespace="gone"}', value: 1}]
   - name: model that stays lost across a restart - fires ServerLostModel, unlike a replaced one or a wait for the first
     interval: 1m
     input_series:
