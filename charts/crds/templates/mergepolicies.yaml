@@ -186,8 +186,9 @@ spec:
                     minimum: 1
                   waitSeconds:
                     description: How long an update collects first vectors, how long each of its later steps waits
-                      for slow hospitals, and how long a generation waits for expectedMembers. Defaults to one day;
-                      a policy's first update then waits ten days for expectedMembers before hospitals retrain.
+                      for slow hospitals, a generation for expectedMembers, and an erasure for hospitals to leave
+                      the old model. Defaults to one day; a policy's first update then waits ten days for expectedMembers
+                      before hospitals retrain.
                     type: number
                     minimum: 0
                     maximum: 315360000

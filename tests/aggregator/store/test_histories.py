@@ -126,7 +126,7 @@ class Histories(RuleBasedStateMachine):
 
 @pytest.fixture
 def initial_states(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Aggregator]:
-    """Aggregators with a running job: for the first model, for retrained vectors, for a new head, and for an erasure."""
+    """Aggregators with a running job: for the first model, retrained vectors, a new head, and an erasure."""
     skip_slow_parts(monkeypatch)
     base = make_base(tmp_path / "base", trained=("head", "mix"))
     aggregator = Aggregator(tmp_path / "first", base, MemoryBackend())
