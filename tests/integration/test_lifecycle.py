@@ -140,27 +140,23 @@ def assert_ledger_matches_uploads(consortium: Consortium, aggregator: Aggregator
 
 
 def assert_documented_client_matches_predict(consortium: Consortium, release: Path, folder: Path) -> None:
-    """Run the Python client of docs/onnx.md, with only its paths changed."""
+    """Run the Python client of docs/onnx.md up to its inputs. It would stop there, as this release has no detector."""
     image = folder / "on its side.png"
     orientation = Image.Exif()
     orientation[ExifTags.Base.Orientation] = 6
     with Image.open(next((consortium.data / "south" / "melanoma").glob("*.png"))) as upright:
-        upright.save(image, exif=orientation)
-    code = re.search(
-        r"```python\n(import json\nimport os\nimport warnings\n\nimport numpy.*?)```",
-        (ROOT / "docs/onnx.md").read_text(),
-        re.DOTALL,
-    )
+        size = read_description(folder)["input"]["size"]  # of another size, only `predict` would round the pixels
+        upright.resize((size, size)).save(image, exif=orientation)
+    code = re.search(r"```python\n(# decide.py.*?)```", (ROOT / "docs/onnx.md").read_text(), re.DOTALL)
     assert code
     export_release(release, folder / "model.onnx")
-    program = code[1].replace('"image.jpg"', f'"{image}"')
+    program = code[1].replace('"image.jpg"', f'"{image}"').partition("(probabilities,)")[0]
+    program += 'print(session.run(["probabilities"], inputs)[0][0].tolist())'
     assert str(image) in program
     environment = {name: value for name, value in ENVIRONMENT.items() if name != "PYTHONPATH"}
     process = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=True, env=environment, cwd=folder
     )
-    label, probability, _ = process.stdout.splitlines()[0].split()
     predicted = consortium.start("predict", "--ca", consortium.certificates / "ca.crt", release, image, log="predict")
     prediction = json.loads(predicted.succeed().splitlines()[-1])  # the log comes first
-    assert label == prediction["label"]
-    assert float(probability) == pytest.approx(prediction["probabilities"][label], abs=1e-6)
+    assert json.loads(process.stdout) == pytest.approx([*prediction["probabilities"].values()], abs=1e-6)
