@@ -3,7 +3,8 @@
     python -m bench.models.routes RELEASE DATA/knee
 
 It uses the data set's test images. For the last row, each image is cut to 4:5, and the release's network gets a window
-of the percentiles 1 and 99: once, as in `predict`, or twice, as its graph applies it to the batch of `read_case`.
+of the percentiles 1 and 99: once, as in `predict`, or twice, as its graph applies it to the batch
+that `read_case` gives for views of several shapes.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ def main() -> None:
     routes = {
         "The original as a tensor": lambda path: (model.batch_from_file(path), Batch(decode(path, model.input)[None])),
         "`read_case`": lambda path: (model.batch_from_file(path), Batch(read_case([path], model.input, 1).images)),
-        "`read_case`, with percentiles": lambda path: windowed_once_and_twice(model, path),
+        "Windowed twice": lambda path: windowed_once_and_twice(model, path),
     }
     rows = {}
     for name, batches in routes.items():

@@ -5,6 +5,7 @@ augmentation is in `datavector.training`.
 """
 
 from datavector.data.case_input import Case as Case
+from datavector.data.case_input import with_own_values as with_own_values
 from datavector.data.checks.class_counts import DataSummary as DataSummary
 from datavector.data.checks.class_counts import describe_training_minimum as describe_training_minimum
 from datavector.data.checks.pixels import report_decode_failures as report_decode_failures

@@ -8,14 +8,18 @@ from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
+from PIL import Image
 
 from datavector.artifacts.base_model import Input
-from datavector.data.io.resize import to_graph_input
+from datavector.data.decode import read_images
+from datavector.data.io.resize import BILINEAR, to_graph_input
 from datavector.data.notes import Note
 from datavector.data.preprocess import read_pixels
 from datavector.data.records import ImageRef
 from datavector.errors import UnreadableData
 from datavector.utils.console import format_count
+
+MAX_OVERSAMPLING = 4  # images larger than this multiple of the input size add no detail for the network
 
 
 class Case(NamedTuple):
@@ -55,6 +59,23 @@ def load_case(image_refs: Sequence[ImageRef], notes: Sequence[Note], input: Inpu
         notes = [*notes, _note_unreadable(errors)]
     batch = np.stack(network_inputs)
     return Case(to_graph_input(batch, input), batch, decoded_refs, notes)
+
+
+def with_own_values(case: Case, input: Input) -> Case:
+    """Spare a case the second percentile window of `to_graph_input`, if its images have one shape.
+
+    The batch then has their measured values, which the graph windows and resizes as it does any client's tensor.
+    """
+    if not input.percentiles or input.fit == "crop":
+        return case
+    images = []
+    for values in read_images(case.pictures, input):
+        if not isinstance(values, np.ndarray):  # the file has changed since it was read
+            return case
+        scale = min(1.0, MAX_OVERSAMPLING * input.size / max(values.shape))
+        height, width = (max(1, round(side * scale)) for side in values.shape)
+        images.append(np.asarray(Image.fromarray(values).resize((width, height), BILINEAR)))
+    return case._replace(images=np.stack(images)) if len({image.shape for image in images}) == 1 else case
 
 
 def _note_unreadable(errors: Sequence[UnreadableData]) -> Note:

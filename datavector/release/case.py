@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from datavector.artifacts.base_model import Input
-from datavector.data import Case, ImageDataset, Note
+from datavector.data import Case, ImageDataset, Note, with_own_values
 from datavector.labels import Classes
 
 
@@ -24,6 +24,6 @@ def read_case(paths: Iterable[Path], input: Input, most: int, series: str = "") 
         UnreadableData: no image can be read.
     """
     dataset = ImageDataset.from_case_files(paths, Classes(max_images=most), series)
-    case = dataset.load_case(input)
+    case = with_own_values(dataset.load_case(input), input)
     warnings = [Note(warning["message"]) for warning in dataset.input_warnings(case)]
     return case._replace(left_out=[*case.left_out, *warnings])

@@ -60,7 +60,7 @@ SMALLEST = {
     "privacy.release_leak": (f"{RUNS} --hospitals north --recipes default", {}, "+0.000"),
     "safeguards.positive_share": (f"{RECORDED} --draws 1", {}, "False alarms"),
     "safeguards.result_screening": (f"{RECORDED} --draws 1", {}, "Honest left out"),
-    "models.routes": ("{release} {data}/knee", {}, "with percentiles"),
+    "models.routes": ("{release} {data}/knee", {}, "Windowed twice"),
     "speed.runtimes": ("{release} {image}", {"SIZES": [(60, 40)]}, "largest difference"),
     "safeguards.screening": ("{data}/knee --size 42 --draws 1", {"REFERENCE_IMAGES": 40}, "Honest excluded"),
     "speed.serving": ("{release} {image}", {"ROUNDS": 1, "CLIENT_COUNTS": [1]}, "gRPC"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -19,6 +20,7 @@ from datavector.inference.predict import Model, predict
 from datavector.inference.prevalence import Prevalence
 from datavector.labels import Classes
 from datavector.release import DESCRIPTION_FILE, MODEL_FILE
+from datavector.release.case import read_case
 from datavector.release.graph.onnx_session import open_model
 from datavector.release.graph.parity_probes import generate_probes
 from datavector.release.verify import verify_release
@@ -110,7 +112,15 @@ def test_case_prediction_matches_pytorch_network(tmp_path: Path) -> None:
     network = train(tiny())
     logits = network(preprocess(decoded.images, base.input)).detach().numpy()
     expected = softmax(pool_logits(logits, (4,), is_multilabel=False), len(CLASSES))[0]
-    np.testing.assert_allclose([*prediction["probabilities"].values()], expected, atol=0.01)
+    np.testing.assert_allclose([*prediction["probabilities"].values()], expected, atol=1e-5)
+
+
+@pytest.mark.parametrize(("shapes", "batch"), [([(30, 20)] * 2, (2, 30, 20)), ([(30, 20), (20, 30)], (2, 24, 24))])
+def test_read_case_keeps_the_values_of_views_with_one_shape_for_a_percentile_model(tmp_path, shapes, batch) -> None:
+    for number, shape in enumerate(shapes):
+        Image.fromarray(np.arange(600, dtype=np.uint16).reshape(shape)).save(tmp_path / f"{number}.png")
+    images = read_case([tmp_path], replace(INPUT, values="measured", percentiles=(1, 99)), 4).images
+    assert (images.shape, images.max() > 255) == (batch, shapes[0] == shapes[1])
 
 
 def is_case_ood(logits: list[list[float]], is_ood: list[bool]) -> bool:
