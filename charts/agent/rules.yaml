@@ -31,7 +31,7 @@ groups:
             The agent in namespace {{ $labels.namespace }} must withdraw uploads by {{ $value | humanizeTimestamp }}, and
             the aggregator has not confirmed that. Only the agent knows this deadline, so make sure that it runs and
             reaches the aggregator. If no new model is served by then, clients lose theirs.
-          runbook: docs/erasure.md#withdraw
+          runbook: docs/erasure.md#erase-a-patient
 
   # Both charts have this group. The counters move in steps of 20 requests.
   - name: datavector-predictions

@@ -30,7 +30,26 @@ def type_all(text: str, folder) -> str:
     return "".join(map(GuideReader(folder).type, commands(text)))
 
 
-def test_erasure_guide_revokes_the_model_and_replaces_the_own_one(consortium):
+def test_erasure_guide_records_a_request(new_consortium):
+    """The tiny consortium has one vector of north, one version, and no evaluation results."""
+    consortium = new_consortium
+    aggregator = consortium.aggregator(POLICY)
+    north = consortium.folder / "north"
+    north.mkdir(exist_ok=True)
+    images = sorted((consortium.data / "north").glob("*/*.png"))
+    rows = [f"{path},p{number},{path.parent.name}\n" for number, path in enumerate(images)]
+    (north / "manifest.csv").write_text("".join(["file,patient,label\n", *rows]))
+    consortium.agent("south", aggregator.address, "--once", visits=NO_EVALUATION).succeed()
+    changes = {"data": {"path": "manifest.csv"}, "visits": NO_EVALUATION}
+    consortium.agent("north", aggregator.address, "--once", **changes).succeed()
+    aggregator.wait_for("Ready", "north", "south")
+    (north / "manifest.csv").write_text("".join(["file,patient,label\n", *rows[:17], *rows[18:]]))
+    guide, _ = section(page("docs/erasure.md"), "Erase a patient").split("\n3. ")
+    guide = re.sub(r", (demo|north)-[0-9a-f]{10}(?!, before)|, the evaluation results of 3 versions", "", guide)
+    assert_samples_are_printed(re.sub(r"demo-(?=[0-9a-f]{10})", "trial-", guide), GuideReader(north))
+
+
+def test_withdrawal_guide_revokes_the_model_and_replaces_the_own_one(consortium):
     """The tiny consortium's lists of vectors and versions have one name each."""
     north = consortium.folder / "north"
     aggregator = consortium.aggregator(POLICY)
