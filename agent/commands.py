@@ -244,13 +244,15 @@ def patient_show(
     ],
     config: ConfigOption = None,
     assignments: SetOption = None,
+    state: StateOption = None,
     as_json: Annotated[bool, typer.Option("--json", help="One JSON object per patient and line.")] = False,
 ) -> None:
     """Show whether a patient's images were used, and in which uploads. Changes nothing, and contacts nobody."""
     from agent.patient.show import read_ids, show_patients
     from agent.settings import PLACEHOLDER_CONNECTION
 
-    settings = _settings(config, PLACEHOLDER_CONNECTION | parse_settings(assignments))
+    flags = parse_settings(assignments) | ({"state": state} if state else {})
+    settings = _settings(config, PLACEHOLDER_CONNECTION | flags)
     show_patients(settings, read_ids(patient), as_json=as_json)
 
 

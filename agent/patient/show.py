@@ -74,11 +74,11 @@ def _describe_finding(finding: Finding, nothing: str) -> Iterator[str]:
         ],
         "Personalised models that may hold them": [
             f"{fit.time or 'undated'}  {fit.name} ({describe_uses(fit.uses)}): "
-            + ("in the state folder" if fit.is_stored else "not in the state folder")
+            + ("in the state folder" if fit.is_stored else "deleted, or never installed")
             for fit in finding.personalised_models
         ],
     }
-    yield f"Uses: {', '.join(finding.uses) or nothing}"
+    yield f"Used for: {', '.join(finding.uses) or nothing}"
     for title, lines in sections.items():
         yield f"{title}:" if lines else f"{title}: {nothing}"
         yield from (f"  {line}" for line in lines)
