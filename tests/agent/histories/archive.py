@@ -27,6 +27,7 @@ class Scan:
         is_of_objector: whether any row of its patient refuses, while consent is read by patient.
         is_copy: whether it has the pixels of an objector's image, which at most five patients share.
         is_confusable: whether nothing tells it from its twin any more.
+        has_evident_patient: False from a merge of its patient until the agent's next check.
     """
 
     colour: int
@@ -37,6 +38,7 @@ class Scan:
     is_of_objector: bool = False
     is_copy: bool = False
     is_confusable: bool = False
+    has_evident_patient: bool = True
 
     @property
     def is_excluded(self) -> bool:
@@ -78,6 +80,13 @@ class Archive:
     @property
     def consenting(self) -> list[Scan]:
         return [scan for scan in self.scans if not scan.is_excluded]
+
+    @property
+    def has_stable_ids(self) -> bool:
+        return self.has_patient_ids and not self._pseudonyms
+
+    def pseudonym(self, patient) -> str:
+        return f"p{self._pseudonyms.get(patient, patient)}"
 
     def consenting_of(self, patient) -> list[Scan]:
         return [scan for scan in self.consenting if scan.patient == patient]
@@ -182,6 +191,7 @@ class Archive:
         self.changes += 1
         for scan in self._of(patient):
             scan.patient = into
+            scan.has_evident_patient = False
             self._write(scan)
         self._write_manifest()
 
@@ -257,7 +267,7 @@ class Archive:
         return self.folder / label / f"IM{next(self._names):03}{'' if self._is_dicom else '.png'}"
 
     def _pseudonym(self, scan):
-        return f"p{self._pseudonyms.get(scan.patient, scan.patient)}"
+        return self.pseudonym(scan.patient)
 
     def _write(self, scan):
         pixels = np.full((SIZE, SIZE, 3), (scan.colour, 200 * (scan.colour % 2), 90), np.uint8)

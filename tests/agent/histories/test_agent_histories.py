@@ -1,7 +1,7 @@
 """Random histories of the real agent: its loop, state folder, ledger, trainer and transport. HISTORIES=300 runs more.
 
 Events happen while it sleeps, after an epoch, between two looks at its images, during an outage, and
-before a report or a bundle leaves.
+before a report or a bundle leaves. After each, `inquiries` asks what has happened to three patients.
 """
 
 import builtins
@@ -25,6 +25,7 @@ from agent.transport.disclosure_ledger import Ledger
 from datavector.artifacts.base_model import BASE_GRAPH_FILE
 from datavector.errors import DataVectorError, Interrupted, Unreachable
 from tests.agent.histories.archive import BLANK, CLASSES, SIZE, Archive
+from tests.agent.histories.inquiries import Inquiries
 from tests.agent.histories.scripted_receiver import ScriptedReceiver
 from tests.agent.histories.witness import Witness, wrap
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
@@ -78,6 +79,7 @@ class History:
         for name in ("state", "stick"):
             (folder / name).mkdir()
         self.witness = Witness(monkeypatch, self.archive, self.aggregator.backbones, self.happen, self._on_call)
+        self.inquiries = Inquiries(seed, self.archive, self.witness)
         for module in (io, builtins):
             wrap(monkeypatch, module, "open", self.archive.open)
         wrap(monkeypatch, os, "fsync", self._on_write)
@@ -100,6 +102,7 @@ class History:
         if self.events_left:
             self.events_left -= 1
             self.random.choices((self._change_images, self._request, self._begin_trouble), (5, 4, 3))[0]()
+        self.inquiries.ask(self.settings, 3)
         self._agent_thread = agent_thread
 
     def _choose(self, *events):
@@ -275,6 +278,8 @@ class History:
             self.troubles["archive away"] = 3
         while not has_ended():
             self.run_agent(sleep=lambda _: self.happen() or has_ended())
+        self.inquiries.ask(self.settings)
+        print("verdicts:", self.mode, dict(self.inquiries.verdicts))
 
     def _ask_for_everything(self):
         self.aggregator.to_evaluate = self.aggregator.to_train_from = version = self.aggregator.publish()

@@ -135,6 +135,7 @@ class PersonalisedHistory(History):
 
     def _fit(self, fit, release, base, own_model, training, test, run):
         self._fitted = self.witness._scans(test), self.withdrawals
+        self.witness.used |= self.witness._scans(training) | self.witness._scans(test)
         self.happen()
         if self.events_left and self._choose("the fit goes on", "kill soon") == "kill soon":
             self.writes_until_kill = self.random.randint(1, 30)  # up to the switch

@@ -32,10 +32,14 @@ class Witness:
 
     Attributes:
         images_by_work: what each vector and report has read, by its SHA-256.
+        used: the images of all work that has left, and of all personalised fits.
+        checked_patients: those whom a check has found in the data.
     """
 
     def __init__(self, monkeypatch, archive, backbones, meanwhile, on_call):
         self.images_by_work = {}
+        self.used = set()
+        self.checked_patients = set()
         self._archive = archive
         self._backbones = backbones
         self._meanwhile = meanwhile
@@ -118,6 +122,11 @@ class Witness:
         review = check(consent_guard)
         if not self._archive.failing:
             self._changes_at_check = self._archive.changes
+        read = {record.path for record in review.current if record.pixels}
+        for scan in self._archive.consenting:
+            if scan.path in read and scan not in self._archive.failing:
+                scan.has_evident_patient = True
+                self.checked_patients.add(scan.patient)
         return review
 
     def _permit(self, permit, *arguments):
@@ -174,9 +183,11 @@ class Witness:
         if isinstance(message, VectorInfo):
             self._assert_consent(self.images_by_work[message.sha256])
             self._trained |= self.images_by_work[message.sha256]
+            self.used |= self._trained
         elif isinstance(message, EvaluationReport) and not message.refusal:
             images = self.images_by_work[sha256_of(message)]
             self._assert_consent(images)
+            self.used |= images
             if message.HasField("validation"):
                 self._assert_independence(message)
             backbone = self._backbones[message.version]
