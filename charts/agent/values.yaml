@@ -38,8 +38,8 @@ data:
   # Folder inside the volume that the manifest's paths are relative to; by default the manifest's folder. Use a dot for
   # the volume's root.
   root: ""
-  # Your names for the manifest's columns, such as {label: Diagnose, patient: Fallnummer}. The columns are file, label,
-  # split, patient, study, date, frame and reader.
+  # Your names for the manifest's columns, such as {label: Diagnose, patient: PID}. The columns are file, label, split,
+  # patient, study, date, frame and reader.
   columns: {}
   # Maps labels or class folders to classes, such as {MEL: melanoma}. An empty class excludes the images; * matches all
   # labels that are not a class. For multi-label data, maps columns or labels to findings, and an empty finding is
@@ -157,7 +157,7 @@ privacy:
   # releases stay below 3, unless this hospital learnt far less than the others. Default: 10.
   maxUpdateNormRatio: null
   # Training images required per projection dimension of the feature statistics. Whatever the value, d dimensions also
-  # need 4d² images. Default: 8.
+  # need 4d² patients, or without a reference set 4d² images. Default: 8.
   minImagesPerDimension: null
   # Classes with fewer patients are suppressed in announcements, evaluation results, subgroups and feature statistics,
   # and are not trained on. Default: 5.
