@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Self
 
 from datavector.utils.names import display_name
 
@@ -23,7 +24,7 @@ class Note(str):
     summary: str
     _pieces: Sequence[str | Path]
 
-    def __new__(cls, summary: str, *, detail: Sequence[str | Path] = ()) -> Note:
+    def __new__(cls, summary: str, *, detail: Sequence[str | Path] = ()) -> Self:
         pieces = tuple(detail) or (summary,)
         text = "".join(display_name(piece) if isinstance(piece, Path) else piece for piece in pieces)
         note = super().__new__(cls, text)

@@ -51,6 +51,12 @@ class Scope(NamedTuple):
 BY_IMAGE = Scope("image", "as there are no patient IDs")
 
 
+class ConsentReport(Note):
+    """The report. `unit` is what most of the IDs stand for."""
+
+    unit = "patient"
+
+
 def report_consent(
     options: ManifestOptions,
     rows: JudgedRows,
@@ -59,7 +65,7 @@ def report_consent(
     records: Sequence[ImageRecord],
     refusals: Refusals,
     add_note: AddNote,
-) -> Note:
+) -> ConsentReport:
     """Return the report, and add its warnings. Its `summary` is for logs, and quotes no cell.
 
     Args:
@@ -74,8 +80,10 @@ def report_consent(
         return " and ".join(f"{rule.column!r} is {rule.values!r}" for rule in rules if rule.setting == setting)
 
     lines = list[str]()
+    scopes = Counter[Scope]()
     if conditions(CONSENT):
-        scope = _describe_scope(options, rows, columns, records, add_note)
+        scopes = _count_scopes(options, rows, columns, records)
+        scope = _describe_scopes(scopes, add_note)
         lines.append(f"Consent is read {scope}: it is given if {conditions(CONSENT)}.")
         lines += [_describe_answers(rule, answers, add_note) for rule, answers in rows.answers.items()]
         lines.append(_describe_objections(len(rows.objections), refusals.objectors.unmatched, add_note))
@@ -85,17 +93,15 @@ def report_consent(
         lines.append(f"{FILTER} is read for each image, which is used if {conditions(FILTER)}.")
     if unused_columns:
         lines.append(f"Unused columns: {', '.join(map(repr, unused_columns))}.")
-    return Note(" ".join(map(summary_of, lines)), detail=["\n".join(lines)])
+    report = ConsentReport(" ".join(map(summary_of, lines)), detail=["\n".join(lines)])
+    report.unit = next((scope.unit for scope, _ in scopes.most_common() if scope != BY_IMAGE), report.unit)
+    return report
 
 
-def _describe_scope(
-    options: ManifestOptions,
-    rows: JudgedRows,
-    columns: Mapping[str, str],
-    records: Sequence[ImageRecord],
-    add_note: AddNote,
-) -> str:
-    """Say what stands for a patient. Warn if that is less than a person, as an objection then misses images."""
+def _count_scopes(
+    options: ManifestOptions, rows: JudgedRows, columns: Mapping[str, str], records: Sequence[ImageRecord]
+) -> Counter[Scope]:
+    """Count the images by what stands for their patient."""
     # A column that is mapped to `lesion` or `study` is that. One that is mapped to `patient` may still be less.
     mapped_names = {normalize_name(column): key for key, column in options.columns.items() if NARROW_KEY.match(key)}
     scope_by_id = dict[str, Scope]()
@@ -110,7 +116,11 @@ def _describe_scope(
     for header in read_headers(files.values()).values():
         scope_by_id.setdefault(header.patient, Scope("patient", "by the DICOM PatientID"))
         scope_by_id.setdefault(header.study, Scope("examination", "by the DICOM study"))
-    scopes = Counter(scope_by_id.get(record.group, Scope("folder", "by its name")) for record in records)
+    return Counter(scope_by_id.get(record.group, Scope("folder", "by its name")) for record in records)
+
+
+def _describe_scopes(scopes: Counter[Scope], add_note: AddNote) -> str:
+    """Say what stands for a patient. Warn if that is less than a person, as an objection then misses images."""
     for unit, source in (scope for scope in scopes if scope.unit != "patient" and scope != BY_IMAGE):
         text = f"Consent is read for each {unit}, {source}, so an objection may miss the patient's other images."
         add_note(WarningNote(f"{text} Name the column of the patients in data.columns.patient, or call it patient."))
@@ -127,7 +137,7 @@ def _describe_answers(rule: Rule, answers: Mapping[Reading, Counter[str]], add_n
         text = (
             f"{format_count(count, 'row counts as an objection', 'rows count as objections')}, although "
             f"{rule.column!r} has another word for {rule.values!r} there. If those patients consent, add their words "
-            f"to {CONSENT}, with | between them."
+            f"to {CONSENT}, as in 'yes|y'."
         )
         add_note(WarningNote(text))
     counts = {f"as {reading} in {format_count(values.total(), 'row')}": values for reading, values in answers.items()}

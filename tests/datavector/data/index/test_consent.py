@@ -306,6 +306,7 @@ def test_report_names_what_stands_for_a_patient_and_warns_if_it_is_less(read, tm
     dataset = read(header=f"{header},label,consent", others=f"{others},y,yes", **options)
     assert dataset.consent.startswith(f"Consent is read for each {scope}")
     assert [scope in warning for warning in warnings(dataset)] == ([] if scope.startswith("patient") else [True])
+    assert f"10 {scope.partition(',')[0]}s," in str(dataset.summary())
 
 
 def test_report_counts_the_images_without_a_patient_apart(read):
