@@ -108,7 +108,7 @@ class Cost(NamedTuple):
 
     Attributes:
         without_final: Days with no served model, or with a provisional head.
-        interim: Days on which a model was served that has fewer hospitals in its last generation than the last one.
+        interim: Days on which a new model was served for which some hospital had not retrained, unless it is absent.
         replaced_on: When a model without any listed vector was first served.
         erased_on: The last withdrawal.
         forced: Whether a deadline revoked a served model.
@@ -165,15 +165,11 @@ def measure(consortium: ErasingConsortium, *hospitals: str, during: Callable[[],
 
     changes = [(time, served) for time, served, _ in aggregator.timeline]
     spans = [(served, end - start) for (start, served), (end, _) in pairwise([*changes, (aggregator.now, None)])]
-    last = consortium.served
     lacking = (span for served, span in spans if not (served and served.has_final_head))
+    online = consortium.members - consortium.offline
+    new_models = ((served, span) for served, span in spans[1:] if served)
     interim = (
-        span
-        for served, span in spans[1:]
-        if served
-        and last
-        and (served.spec.generation, len(served.latest_contributors))
-        < (last.spec.generation, len(last.latest_contributors))
+        span for served, span in new_models if not (served.spec.generation and served.latest_contributors >= online)
     )
     listed = {vector.name for request in requests for vector in request.listed}
     replaced_at = next((time for time, served in changes if served and not served.vector_names & listed), None)
