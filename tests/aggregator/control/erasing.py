@@ -27,13 +27,17 @@ WITHIN = 28 * DAY
 
 @dataclass
 class Request:
-    """A request of `patient erase`. `is_forced` means that the deadline ended it, while its vectors were needed."""
+    """A request of `patient erase`. `is_forced` means that the deadline ended it, while its vectors were needed.
+
+    `has_revoked_served` means that they were even in the served model.
+    """
 
     hospital: str
     listed: list[DataVector]
     deadline: datetime
     withdrawn_at: datetime | None = None
     is_forced: bool = False
+    has_revoked_served: bool = False
 
 
 class ErasingConsortium(Consortium):
@@ -93,6 +97,10 @@ class ErasingConsortium(Consortium):
         if is_needed and aggregator.now + margin <= request.deadline:
             return
         request.withdrawn_at, request.is_forced = aggregator.now, is_needed
+        served = self.served
+        request.has_revoked_served = bool(served) and any(
+            vector.name in served.vector_names for vector in request.listed
+        )
         for vector in request.listed:
             aggregator.registry.withdraw(vector)
         if all(other.withdrawn_at for other in self.requests if other.hospital == agent.name):
@@ -179,7 +187,7 @@ def measure(consortium: ErasingConsortium, *hospitals: str, during: Callable[[],
         days(sum(interim, timedelta())),
         replaced_at and days(replaced_at - began_at),
         days(erased_at - began_at),
-        replaced_at is None or replaced_at >= erased_at,
+        any(request.has_revoked_served for request in requests),
         max(consortium.trainings.values()),
         len(consortium.lost_models - consortium.offline),
     )

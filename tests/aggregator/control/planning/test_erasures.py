@@ -219,6 +219,16 @@ def test_absent_follower_holds_the_withdrawal_for_wait_seconds_and_the_page_name
     assert "erasure" not in status(consortium)
 
 
+def test_follower_whose_release_is_revoked_anyway_holds_no_withdrawal():
+    consortium = founded()
+    consortium.offline.add("f")
+    request = consortium.erase("a")
+    consortium.run(DAY)
+    consortium.withdraw("e")
+    consortium.run(DAY)
+    assert request.withdrawn_at
+
+
 def test_later_updates_do_not_prolong_the_wait_for_an_absent_follower():
     consortium = founded(trigger={}, historyLimit=1, expectedMembers=[*"abcde"])
     consortium.offline.add("f")
