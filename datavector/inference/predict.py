@@ -398,10 +398,9 @@ def _read_metadata(release: Path, signed_digests: Mapping[str, str] | None) -> _
     """Read `release.json`; None if it is absent and the signature does not list it."""
     if not (release / DESCRIPTION_FILE).is_file() and DESCRIPTION_FILE not in (signed_digests or {}):
         return None
-    if signed_digests is not None:
-        _read_file(release, DESCRIPTION_FILE, signed_digests)
+    content = _read_file(release, DESCRIPTION_FILE, signed_digests)
     try:
-        description = read_description(release)
+        description = read_description(release, content)
         return _InferenceMetadata(
             thresholds(description),
             calibrations(description),

@@ -21,6 +21,7 @@ from typer.testing import CliRunner
 
 from datavector.commands.main import app, command_line
 from datavector.errors import CertificateError, ReleaseError
+from datavector.inference import predict as inference
 from datavector.inference.predict import predict
 from datavector.pki.authority import init_authority, issue_releases
 from datavector.pki.certificate import Identity, load_key
@@ -80,6 +81,23 @@ def test_signature_detects_swapped_classes_despite_rewritten_checksums(sign: Sig
     )
     with pytest.raises(ReleaseError, match="was altered after it was signed"):
         predict(release, [], ca)
+
+
+def test_description_that_is_replaced_after_its_check_is_not_used(sign: Sign, ca: Path, monkeypatch) -> None:
+    release = sign()
+    file = release / "release.json"
+    forged = json.dumps(json.loads(file.read_bytes()) | {"about": {"purpose": "forged"}})
+
+    def read_and_replace(*arguments):
+        content = read_file(*arguments)
+        if arguments[1] == file.name:
+            file.write_text(forged)
+        return content
+
+    read_file = inference._read_file
+    monkeypatch.setattr(inference, "_read_file", read_and_replace)
+    assert inference.Model.open(release, ca, use_gpu=False).intended_use != "forged"
+    assert file.read_text() == forged
 
 
 def test_signature_detects_modified_labels_file(sign: Sign, ca: Path) -> None:
