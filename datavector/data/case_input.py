@@ -62,9 +62,9 @@ def load_case(image_refs: Sequence[ImageRef], notes: Sequence[Note], input: Inpu
 
 
 def with_own_values(case: Case, input: Input) -> Case:
-    """Spare a case the second percentile window of `to_graph_input`, if its images have one shape.
+    """Give a percentile model's batch the images' measured values, if all have one shape.
 
-    The batch then has their measured values, which the graph windows and resizes as it does any client's tensor.
+    The graph windows any batch by its percentiles, so it would window that of `to_graph_input` a second time.
     """
     if not input.percentiles or input.fit == "crop":
         return case

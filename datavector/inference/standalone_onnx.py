@@ -35,7 +35,7 @@ from datavector.release.verify import verify_release
 from datavector.utils.fs import atomic_write, is_empty_folder, user_path
 
 EXPORT_FILE = "model.onnx"  # its name in the output folders of the demo and of a simulation
-NOTICE = "This file is unsigned. It will not notice a revocation or new thresholds. It is not a medical device."
+NOTICE = "This export is unsigned. It will not notice a revocation or new thresholds. It is not a medical device."
 STANDARD_NAMES = {OOD_SCORE: "ood_score", IMAGE_PROBABILITIES: "image_probabilities", IMAGE_WEIGHTS: "image_weights"}
 
 
