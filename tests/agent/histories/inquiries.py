@@ -36,7 +36,7 @@ class Inquiries:
         for entry in StateFolder(settings.state).ledger.entries():
             sha256 = (entry.payload or {}).get("sha256", entry.sha256)
             self._perhaps_used.update(self._witness.images_by_work.get(sha256, ()))
-        has_started = any(settings.state.glob("bases/*/base.json")) and StateFolder(settings.state).policy.exists()
+        has_started = any(not base.suffix for base in settings.state.glob("bases/*"))  # not a partial download
         is_stable = archive.has_stable_ids and has_started and not (archive.is_away or archive.pending)
         lookup = PatientLookup(settings)
         if archive.failing:  # after an export, even the agent may be unable to tell which images it has
