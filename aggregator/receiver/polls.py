@@ -105,7 +105,7 @@ def _status_after_poll(status: AgentStatus, poll: PollRequest, state: PolicyStat
         "max_generation": limits.max_generation if poll.HasField("limits") else None,
         "evaluation_refusal": read_cause(limits.evaluation_refusal),
         "failure": read_cause(limits.failure),
-        "release": _newest_held(poll, state),
+        "releases": tuple(sorted({version.name for version in state.versions} & {*poll.held})),
     }
     is_standing_by = status.evaluation_refusal == Cause.WITHDRAWAL and not poll.HasField("limits")
     if is_standing_by:
@@ -115,8 +115,3 @@ def _status_after_poll(status: AgentStatus, poll: PollRequest, state: PolicyStat
         if update.is_open and (not poll.HasField("images_read_for") or poll.images_read_for == update.number):
             changes["answered"] = update.number
     return status.model_copy(update=changes)
-
-
-def _newest_held(poll: PollRequest, state: PolicyState) -> str:
-    ready_times = {version.name: version.status.ready_at for version in state.versions if version.status.ready_at}
-    return max(ready_times.keys() & set(poll.held), key=ready_times.__getitem__, default="")

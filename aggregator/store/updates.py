@@ -107,7 +107,7 @@ class AgentStatus(FrozenModel):
         last_evaluated: The last version on which it reported, even without results.
         version_refusal: Why it declined that version.
         failure: The cause of a failed task. The agent tries again, so updates still wait for it.
-        release: The newest of the policy's versions of which it has a model, such as a personalised one.
+        releases: The policy's versions of which it has anything, such as a personalised model or a report.
     """
 
     connected: int = 0
@@ -118,7 +118,7 @@ class AgentStatus(FrozenModel):
     last_evaluated: str = Field(default="", alias="visited")
     version_refusal: str = Field(default="", alias="visitRefusal")
     failure: str = ""
-    release: str = ""
+    releases: tuple[str, ...] = ()
 
     def refusal_to_train(self, generation: int) -> str:
         is_too_high = self.max_generation is not None and generation > self.max_generation

@@ -42,7 +42,7 @@ def needed_vectors(
 ) -> Iterator[tuple[str, str]]:
     """Yield base digest and SHA-256 of a hospital's vectors that the policy's clients, or its followers, still use."""
     served = newest_served(versions)
-    held_names = {agent.release for agent in agents.values()}
+    held_names = {name for agent in agents.values() for name in agent.releases}
     for version in (version for version in versions if version is served or version.name in held_names):
         for entry in (entry for entry in version.spec.inputs if entry.hospital == hospital):
             if version is served or awaited_followers({entry.data_vector}, policy, versions, agents, now):
@@ -56,8 +56,9 @@ def awaited_followers(
     agents: Mapping[str, AgentStatus],
     now: datetime,
 ) -> set[str]:
-    """Return the hospitals whose newest release has one of these vectors. Their personalised models would end with it.
+    """Return the hospitals that hold a release with one of these vectors. Their personalised models would end with it.
 
+    Holding a newer one too proves nothing: a hospital evaluates a release before it serves it.
     None is awaited any more once a model without the vectors has been served for the policy's `waitSeconds`.
     """
     unrevoked = [version for version in versions if version.status.phase is not Phase.REVOKED]
@@ -72,7 +73,7 @@ def awaited_followers(
     )
     if any(time + policy.spec.generations.max_wait <= now for time in replaced_at):
         return set()
-    return {hospital for hospital, agent in agents.items() if agent.release in containing}
+    return {hospital for hospital, agent in agents.items() if not containing.isdisjoint(agent.releases)}
 
 
 def _was_served(version: ModelVersion) -> bool:

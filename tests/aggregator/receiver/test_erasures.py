@@ -51,7 +51,9 @@ def test_listed_vectors_are_needed_until_clients_and_followers_have_moved_on(fed
     assert new.is_served
     assert needed(federation, "west", old.name)
     assert listed < needed(federation, "north")
-    assert needed(federation, "west", old.name, new.name)
+    assert needed(federation, "west", old.name, new.name)  # it has evaluated the new one, and still serves the old
+    assert listed < needed(federation, "north")
+    assert needed(federation, "west", new.name)
     assert needed(federation, "north") == set(north.ledger.vectors()) - listed
 
     sent = [SentVector(base_digest=digest, sha256=sha256) for digest, sha256 in listed]
