@@ -16,7 +16,8 @@ QUICK  := -m "not slow and not kubernetes"
 CORE   := tests/agent/training/test_finetune.py tests/datavector/training/test_full_fine_tuning.py \
           tests/agent/transport/test_upload.py tests/aggregator/receiver/test_uploads.py tests/aggregator/test_job.py \
           tests/aggregator/embedded/test_reconciler.py tests/aggregator/control/planning/test_anonymity_cohorts.py \
-          tests/agent/participant tests/agent/histories tests/agent/training/test_retraining.py
+          tests/agent/participant tests/agent/histories tests/agent/training/test_retraining.py \
+          tests/datavector/apps/pacs/test_one_score.py
 RECORDED := $(addprefix tests/released/,test_stored_data.py test_interfaces.py test_api.py)
 
 export UV_CACHE_DIR ?= $(CURDIR)/.cache
