@@ -222,7 +222,7 @@ def read_sheet(
             names, targets, [cell_text(row, columns["date"]) for _, row in numbered_rows], headers, add_note
         )
         numbered_rows, names, targets = _drop_not_exported(numbered_rows, names, targets, add_note)
-    patients = _patient_ids([row for _, row in numbered_rows], names, targets, columns)
+    patients = patient_ids_of_rows([row for _, row in numbered_rows], names, targets, columns)
     studies = [cell_text(row, columns["case"]) for _, row in numbered_rows]
     if judged.refused:
         accepted_files = [
@@ -343,7 +343,7 @@ def _drop_not_exported(
     )
 
 
-def _patient_ids(
+def patient_ids_of_rows(
     rows: Sequence[Row],
     names: Sequence[str],
     targets: Sequence[RowTarget | Problem],

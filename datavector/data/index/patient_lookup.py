@@ -16,7 +16,7 @@ from datavector.data.index.dicom_headers import find_non_diagnostic_files, read_
 from datavector.data.index.image_folder import read_folder
 from datavector.data.index.loader import is_image_folder, manifest_path
 from datavector.data.index.locate_files import narrow_to_studies, resolve_ids, resolve_paths, target_files
-from datavector.data.index.manifest import ManifestSheet, _patient_ids, find_manifest_sheet
+from datavector.data.index.manifest import ManifestSheet, patient_ids_of_rows, find_manifest_sheet
 from datavector.data.index.patient_ids import assign_patients
 from datavector.data.index.refusing_patients import spelling_keys as spelling_keys
 from datavector.data.index.row_rules import column_rules
@@ -129,7 +129,7 @@ def _list_rows(sheet: ManifestSheet, root: Path, options: ManifestOptions) -> li
     named_files = target_files(targets)
     numbers = list[int]()
     records = list[ImageRecord]()
-    patients = _patient_ids([*rows.values()], names, targets, columns)
+    patients = patient_ids_of_rows([*rows.values()], names, targets, columns)
     for number, patient, target, undated in zip(rows, patients, targets, of_any_date, strict=True):
         files = target_files([target]) or {NO_FILE}
         for file in sorted(files | (target_files([undated]) - named_files)):
