@@ -268,7 +268,7 @@ def patient_erase(
     config: ConfigOption = None,
     assignments: SetOption = None,
     other_person: Annotated[
-        bool, typer.Option("--other-spelling-is-another-person", help="Go on although the data have a similar ID.")
+        bool, typer.Option("--another-person", help="Confirm that a similar ID in the data is another person's.")
     ] = False,
     unknown_id: Annotated[
         bool, typer.Option("--accept-unknown-id", help="Go on if the agent cannot tell whether it has seen an ID.")

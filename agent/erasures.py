@@ -13,11 +13,12 @@ from collections.abc import Set
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
-from agent.identity import SentVector, find_unlisted, record_withdrawn
+from agent.identity import SentVector, find_unlisted, has_results_of_former_name, record_withdrawn
+from agent.releases.personalised_folder import PersonalisedFolder
 from agent.releases.revocation import end_models
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
-from agent.transport.erasure_request import ErasureRequest, open_erasures, read_erasures
+from agent.transport.erasure_request import ErasureRequest, open_erasures, read_erasures, unconfirmed_erasures
 from agent.transport.withdrawal_replay import DAY
 from datavector.errors import ArtifactError, DiskFull, InternalError, Refused, TryAgain, Unreachable
 from datavector.utils.fs import write_json
@@ -29,6 +30,7 @@ RETRYABLE_ERRORS = (ArtifactError, DiskFull, InternalError, Refused, TryAgain, U
 ASSUMED_GAP_SECONDS = 7 * DAY  # between runs with --once, if there has been none
 RECENT_SECONDS = 60 * DAY
 WARNING_PERIOD = timedelta(days=3)  # before a withdrawal that would take the clients' model away
+MIN_REFIT_PERIOD = timedelta(days=1)  # a personalised model has this long to be replaced, whatever the deadline
 LOSS = "clients may be without a model until its replacement is built"
 
 
@@ -55,7 +57,7 @@ def withdraw_due_erasures(agent: Agent, needed: Set[SentVector] | None = None) -
     for request in open_erasures(ledger):
         time_left = request.deadline - datetime.now(UTC)
         if needed is not None and needed.isdisjoint(request.vectors):
-            logger.info("%s: withdrawing its uploads, which nobody needs any more", request)
+            logger.info("%s: withdrawing its uploads, as no model that is in use has them", request)
         elif time_left <= timedelta(0):
             logger.warning("%s: withdrawing its uploads, as the deadline has come; %s", request, LOSS)
         elif time_left < agent.next_run_within:
@@ -67,23 +69,30 @@ def withdraw_due_erasures(agent: Agent, needed: Set[SentVector] | None = None) -
                 agent.status.update(str(request), message, logging.WARNING)
             continue
         begin_withdrawal(agent.state, request)
-        agent.withdrawal_replay.schedule_now()
     if _unconfirmed(agent.state):
         with agent.client.single_attempts():
             repeat_withdrawals(agent)
+    _erase_overdue_models(agent.state)
+
+
+def _erase_overdue_models(state: StateFolder) -> None:
+    """Stop serving a personalised model whose refit has missed the deadline. `patient erase` deletes `last_fit`."""
+    for request in () if state.last_fit.exists() else read_erasures(state.ledger):
+        if datetime.now(UTC) > max(request.deadline, datetime.fromisoformat(request.requested) + MIN_REFIT_PERIOD):
+            PersonalisedFolder(state.personalised).erase_models(request.models, f"the deadline of {request} has come")
 
 
 def begin_withdrawal(state: StateFolder, request: ErasureRequest) -> None:
     """Record that a request's uploads are withdrawn, and end the models here that have them."""
-    request.record_withdrawal(state.ledger)
-    if not (request.vectors or request.results):
-        request.record_confirmation(state.ledger, ())
+    if not request.withdrawn:
+        request.record_withdrawal(state.ledger)
     end_models(state)
 
 
 def repeat_withdrawals(agent: Agent) -> None:
     """Send all withdrawals if that is due, as the aggregator may lack them. Log a changed outcome."""
     pending = _unconfirmed(agent.state)  # before the call: `patient erase` may add to the ledger meanwhile
+    agent.withdrawal_replay.schedule_for({request.name for request in pending})
     try:
         if reply := agent.withdrawal_replay.replay_if_due(agent.client):
             agent.status.update("withdrawal", "the aggregator has confirmed this hospital's withdrawal")
@@ -97,12 +106,14 @@ def repeat_withdrawals(agent: Agent) -> None:
 
 
 def confirm(agent: Agent, request: ErasureRequest, reply: WithdrawReply) -> str:
-    """Record the aggregator's confirmation if its reply covers all that a request lists. Otherwise, return why not."""
+    """Record the aggregator's confirmation if a replay's reply covers all that a request lists. Else return why not."""
     state = agent.state
     end_models(state, reply.revoked_versions)
     remedy = "the erasure is NOT confirmed; run `datavector withdraw`"
-    if find_unlisted(state, agent.client.hospital, reply.vectors).intersection(request.vectors):
-        return f"{request}: the aggregator does not count some listed uploads as this hospital's, so {remedy}"
+    if any(pending.name == request.name and not pending.is_answered for pending in _unconfirmed(state)):
+        return f"{request}: the aggregator's last bundle is older than its withdrawal; carry the next one"
+    if has_other_name(state, agent.client.hospital, request, reply):
+        return f"{request}: some listed uploads were sent under another name of this hospital, so {remedy}"
     record_withdrawn(state, agent.client.hospital, reply.vectors)
     if request.results and not (reply.withdraws_results or reply.results):
         return f"{request}: the aggregator may be too old to withdraw listed evaluation results, so {remedy}"
@@ -110,5 +121,19 @@ def confirm(agent: Agent, request: ErasureRequest, reply: WithdrawReply) -> str:
     return ""
 
 
+def confirm_all(agent: Agent, reply: WithdrawReply) -> None:
+    """Finish the requests with the reply to `withdraw`, which covers all uploads under this name."""
+    for request in unconfirmed_erasures(agent.state.ledger):
+        if not has_other_name(agent.state, agent.client.hospital, request, reply):
+            begin_withdrawal(agent.state, request)
+            request.record_confirmation(agent.state.ledger, reply.revoked_versions)
+
+
+def has_other_name(state: StateFolder, hospital: str, request: ErasureRequest, reply: WithdrawReply) -> bool:
+    """Whether a listed upload was sent under another name. A withdrawal then succeeds, but leaves it in force."""
+    has_other_vector = not find_unlisted(state, hospital, reply.vectors).isdisjoint(request.vectors)
+    return has_other_vector or has_results_of_former_name(state, hospital, request.results)
+
+
 def _unconfirmed(state: StateFolder) -> list[ErasureRequest]:
-    return [request for request in read_erasures(state.ledger) if request.withdrawn and not request.confirmed]
+    return [request for request in unconfirmed_erasures(state.ledger) if request.withdrawn]

@@ -86,6 +86,13 @@ def find_unlisted(state: StateFolder, hospital: str, names: Collection[str], bas
     return {vector for vector in sent if vector_name(hospital, *vector) not in names}
 
 
+def has_results_of_former_name(state: StateFolder, hospital: str, versions: Collection[str]) -> bool:
+    """Whether one of these versions was evaluated under another name. No reply of the aggregator shows that."""
+    identity = Identity.read(state)
+    is_renamed = identity.hospital not in ("", hospital)
+    return any(is_renamed or version in identity.former_evaluations for version in versions)
+
+
 def record_withdrawn(state: StateFolder, hospital: str, names: Collection[str]) -> None:
     """Record the aggregator's confirmation that the vectors with these names are withdrawn."""
     identity = Identity.read(state)

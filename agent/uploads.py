@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from agent.identity import Identity
 from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import Entry, EntryKind, noise_scales
-from agent.transport.erasure_request import read_erasures
+from agent.transport.erasure_request import ErasureRequest, read_erasures
 from datavector.artifacts.vector import vector_name
 
 
@@ -38,6 +38,7 @@ def list_uploads(state: StateFolder, hospital: str = "") -> list[Upload]:
     hospital = hospital or identity.hospital
     uploads = dict[str, Upload]()
     requests = dict[str, list[Upload]]()  # by the SHA-256 of each withdrawal: what it covers
+    erasures = {erasure.name: erasure for erasure in read_erasures(state.ledger)}
     for entry in state.ledger.entries():
         kind, sha256 = _identify(entry)
         # Results may be sent again after a rejoin. The aggregator refuses anything else that was withdrawn.
@@ -59,13 +60,18 @@ def list_uploads(state: StateFolder, hospital: str = "") -> list[Upload]:
                 # A withdrawal under another name succeeds too, but withdraws no vector. No agent runs under that name.
                 if is_replay or upload.kind == "evaluation" or (upload.base, upload.sha256) in identity.withdrawn:
                     upload.confirmed = upload.confirmed or entry.time
-    for request in read_erasures(state.ledger):
-        for upload in uploads.values():
-            has_listed_results = upload.name.removeprefix("of ") in request.results and upload.time < request.withdrawn
-            if has_listed_results or (upload.base, upload.sha256) in request.vectors:
-                upload.withdrawn = upload.withdrawn or request.withdrawn
-                upload.confirmed = upload.confirmed or request.confirmed
+        elif entry.what == EntryKind.ERASURE_WITHDRAWAL and (
+            erasure := erasures.get((entry.payload or {}).get("name", ""))
+        ):
+            for upload in uploads.values():
+                if is_listed_by(erasure, upload):
+                    upload.withdrawn = upload.withdrawn or entry.time
+                    upload.confirmed = upload.confirmed or erasure.confirmed
     return [*uploads.values()]
+
+
+def is_listed_by(erasure: ErasureRequest, upload: Upload) -> bool:
+    return (upload.base, upload.sha256) in erasure.vectors or upload.name.removeprefix("of ") in erasure.results
 
 
 def _identify(entry: Entry) -> tuple[str, str]:

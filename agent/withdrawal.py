@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from contextlib import suppress
 
+from agent.erasures import confirm_all
 from agent.identity import RENAMING_GUIDE, Identity, SentVector, find_unlisted, record_withdrawn
 from agent.releases.revocation import end_models
 from agent.runtime import connect, open_agent, policy_name
@@ -66,6 +67,9 @@ def withdraw(
         if reply.vectors:
             print_line(f"withdrawn: {', '.join(reply.vectors)}; revoked: {', '.join(reply.revoked_versions) or 'none'}")
         raise _other_name_error(state, agent.client.hospital, unlisted)
+    if not base_digest:
+        with suppress(DiskFull):  # the agent confirms them then
+            confirm_all(agent, reply)
     print_line(f"withdrawn: {_describe_uploads(reply) or 'nothing was there'}")
     none_revoked = "no model contained it"
     if PrivacyBudget.from_ledger(state.ledger.entries()):  # the hospital sends only differentially private statistics

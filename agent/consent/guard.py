@@ -42,7 +42,7 @@ from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
 from agent.transport.disclosure_ledger import EntryKind
-from agent.transport.erasure_request import open_erasures
+from agent.transport.erasure_request import read_erasures
 from agent.transport.offline_spool import discard_spooled_work
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import ImageDataset, OverrideWarning, WarningNote, is_image_folder
@@ -279,8 +279,10 @@ class ConsentGuard:
         return review
 
     def _require_erased_patients_gone(self, review: Review) -> None:
-        """An export may bring a patient back while an erasure is open, and the replacement would then have them too."""
-        for request in open_erasures(self._state.ledger):
+        """An export may bring a patient back. Until their uploads are withdrawn and replaced, that is no consent."""
+        for request in read_erasures(self._state.ledger):
+            if request.withdrawn and request.replaced:
+                continue
             if count := PatientRecord.read(self._state).count_images_of({*request.patients}, review.current.records):
                 raise DataError(
                     f"the data have {format_count(count, 'image')} of a patient of {request} again, so no vector or "
@@ -344,7 +346,8 @@ class ConsentGuard:
         logger.info("excluded from now on, and erased from the state folder: %s", count)
         log_warnings(review.current)
         ledger = self._state.ledger
-        if ledger.active_vectors() or any(entry.what == EntryKind.EVALUATION for entry in ledger.entries()):
+        has_uploads = ledger.active_vectors() or any(entry.what == EntryKind.EVALUATION for entry in ledger.entries())
+        if has_uploads and all(request.replaced for request in read_erasures(ledger)):  # or a request lists them all
             may_be_a_selection = any(isinstance(note, OverrideWarning) for note in review.current.notes)
             logger.warning(UPLOADS_AFTER_OVERRIDE if may_be_a_selection else EARLIER_UPLOADS)
         if self._state.serves_personalised_model:

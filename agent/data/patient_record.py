@@ -10,7 +10,7 @@ import hashlib
 import logging
 import secrets
 from collections import defaultdict
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Collection, Mapping, Sequence, Set
 from enum import StrEnum
 from functools import reduce
 from operator import or_
@@ -181,9 +181,13 @@ class PatientRecord(BaseModel):
         self.excluded = {digest: self.excluded.get(digest) or timestamp() for digest in absent}
         return has_changed
 
-    def count_images_of(self, digests: Set[str], records: Sequence[ImageRecord]) -> int:
-        """Count the records of these patients, under their own IDs or as copies under others."""
-        images = {image for image, owners in self.owners().items() if not digests.isdisjoint(owners)}
+    def count_images_of(self, digests: Set[str], records: Sequence[ImageRecord], pixels: Collection[str] = ()) -> int:
+        """Count the records of these patients, under their own IDs or as copies under others.
+
+        Args:
+            pixels: the digests of further images of theirs.
+        """
+        images = {image for image, owners in self.owners().items() if image in pixels or not digests.isdisjoint(owners)}
         return sum(
             self.digest(record.group) in digests or not images.isdisjoint(map(self.digest, record.pixels))
             for record in records

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from contextlib import nullcontext, suppress
 
-from agent.consent.errors import ConsentUnknown
+from agent.consent.errors import ConsentUnknown, RosterOutdated
 from agent.consent.mounts import restart_renews_mounts
 from agent.consent.restarts import is_starved
 from agent.data.training_history import has_ever_delivered
@@ -23,7 +23,7 @@ from agent.participant.polling import poll_aggregator
 from agent.participant.tasks import Participant
 from agent.releases.revocation import check_held_models
 from agent.training.retraining import delete_retraining_files
-from agent.transport.erasure_request import open_erasures
+from agent.transport.erasure_request import open_erasures, unconfirmed_erasures
 from datavector.errors import (
     AlreadyWithdrawn,
     CertificateError,
@@ -159,6 +159,9 @@ class Loop:
                 logger.info(create_evaluator(self._agent, phase.inputs, phase.vector).IDLE_MESSAGE)
             if (self._retries or phase.declined_retraining or has_open_erasure) and not settings.offline_dir:
                 self._poll_and_erase()
+        for request in unconfirmed_erasures(self._agent.state.ledger):
+            date = f"{request.deadline:%Y-%m-%d %H:%M}Z"
+            logger.warning("%s is not finished, and due by %s: keep running the agent", request, date)
         if errors:
             raise errors[0]
 
@@ -187,6 +190,8 @@ class Loop:
             error = self._diagnose_gpu(activity.value[0], retry, error)
         if isinstance(error, AlreadyWithdrawn):
             delete_retraining_files(self._agent)
+            if self._participant.has_new_erasure:  # the preflight checks tell whether the hospital has withdrawn too
+                error = RosterOutdated("an erasure has withdrawn what was being sent", remedy="starting again")
         if retry.needs_new_mounts(error) and restart_renews_mounts():
             logger.warning("exiting, so that a restart of the container mounts the images again")
             retry.record(error, Reaction.EXIT)

@@ -86,7 +86,7 @@ class Participant:
 
     def tasks(self, poll: PollReply | None) -> Iterator[Task]:
         """Yield the due tasks. Each is chosen after the previous one has run. `poll` is None without an answer."""
-        if isinstance(self.phase, Prepared) and self._count_erasures() > self._erasure_count:
+        if self.has_new_erasure:
             self.start_over()  # which excludes the patients, and replaces a listed vector
         if isinstance(self.phase, Starting):
             yield Task(Activity.START, self._prepare)
@@ -152,6 +152,11 @@ class Participant:
     @property
     def policy_name(self) -> str:
         return self.phase.inputs.policy.name if isinstance(self.phase, Prepared) else policy_name(self.agent.settings)
+
+    @property
+    def has_new_erasure(self) -> bool:
+        """Whether `patient erase` has run since the images were chosen."""
+        return isinstance(self.phase, Prepared) and self._count_erasures() > self._erasure_count
 
     @property
     def can_train(self) -> bool:

@@ -26,6 +26,7 @@ from datavector.errors import DataVectorError, NotReady
 from datavector.release.personalised import is_personalised
 
 SPLITS = {"train": "in the training split", "val": "in the validation split", "test": "in the test split"}
+SPELLING_USED = "another spelling of the ID was used"
 GAPS = {
     Gap.LOST_UPLOADS: "the state folder was lost or restored, so its records may lack uploads",
     Gap.NEW_IDS: "the patients' IDs have changed, as with new pseudonyms",
@@ -103,7 +104,7 @@ class PatientLookup:
         self._state = state
         self._erasures = read_erasures(state.ledger)
         self._admitted: Sequence[ImageRecord] = ()
-        self._is_exclusion_due = True
+        self._removed_pixels = set[str]()  # of the images that the next check will erase from the state folder
         self.read_error: DataVectorError | None = None
         # A running agent writes the record first, so it is read last.
         self._uploads = list_uploads(state)
@@ -148,7 +149,7 @@ class PatientLookup:
         review = review_images(state, roster, data, self._base, read_only=True)
         self._history = review.history
         self._admitted = review.current.records
-        self._is_exclusion_due = bool(review.removals)
+        self._removed_pixels = {self._record.digest(image) for sample in review.excluded for image in sample.pixels}
         self.read_error = review.read_error
         splits = {pair.listing.record.image_refs: pair.after.split for pair in review.pairs}
         has_trained = not isinstance(review.roster.state, Untrained)
@@ -187,7 +188,9 @@ class PatientLookup:
 
     def count_admitted(self, patient: str) -> int:
         """Count the patient's samples that the agent may use now, under any ID."""
-        return self._record.count_images_of(self.digests(patient), self._admitted)
+        digests = self.digests(patient)
+        pixels = self._find_pixels(digests & self._record.patients.keys())
+        return self._record.count_images_of(digests, self._admitted, pixels)
 
     def answer(self, patient: str) -> Answer:
         record = self._record
@@ -201,7 +204,7 @@ class PatientLookup:
             finding = replace(finding, uses=sorted({*finding.uses, Use.TRAINING}))
         doubts = [*self._doubts]
         if any(other.uses for other in others):
-            doubts.append("another spelling of the ID was used")
+            doubts.append(SPELLING_USED)
         if finding.uses:
             verdict = Verdict.USED
         elif doubts:
@@ -209,21 +212,35 @@ class PatientLookup:
         else:
             verdict = Verdict.NOT_USED if exact else Verdict.NEVER_SEEN
         excluded = max((record.excluded.get(digest, "") for digest in exact), default="")
-        erasures = [
-            ErasureRecord.of(request, finding, self._state, excluded, is_exclusion_due=self._is_exclusion_due)
-            for request in self._erasures
-            if not self.digests(patient).isdisjoint(request.patients)
-        ]
+        requests = [request for request in self._erasures if not self.digests(patient).isdisjoint(request.patients)]
+        obstacles = {
+            "the data admit the patient again": bool(requests and self.count_admitted(patient)),
+            "the data cannot be read": bool(self.read_error),
+            "the agent has yet to erase its copies of the images": bool(requests and self._has_copies(exact)),
+        }
+        erasures = [ErasureRecord.of(request, finding, self._state, excluded, obstacles) for request in requests]
         return Answer(patient, verdict, bool(exact) or was_trained_earlier, doubts, finding, others, erasures)
+
+    def _has_copies(self, digests: Set[str]) -> bool:
+        """Whether the state folder may have images of these IDs that the data no longer admit. Blanks do not count."""
+        pixels = self._find_pixels(digests) & self._owners.keys()
+        return bool(self._removed_pixels & pixels if pixels else self._removed_pixels)
+
+    def _find_pixels(self, digests: Set[str]) -> set[str]:
+        """Return the digests of all images of these IDs, with those that are left out, which no check has read."""
+        record = self._record
+        pixels = {image for digest in digests for image in record.patients[digest].images}
+        samples = (sample for digest in digests for sample, _, _ in self._images.get(digest, ()))
+        if unread := [sample for sample in samples if not sample.ids and sample.path != NO_FILE]:
+            identified = KnownFiles().identify(unread, self._base.input)
+            pixels.update(record.digest(image) for sample in identified for image in sample.pixels)
+        return pixels
 
     def _find(self, digests: Set[str]) -> Finding:
         """An image is its pixels, so the patient is also held wherever an equal image had another ID."""
         record = self._record
         listed = [image for digest in sorted(digests) for image in self._images.get(digest, ())]
-        pixels = {image for digest in digests for image in record.patients[digest].images}
-        if unread := [sample for sample, _, _ in listed if not sample.ids and sample.path != NO_FILE]:
-            identified = KnownFiles().identify(unread, self._base.input)
-            pixels.update(record.digest(image) for sample in identified for image in sample.pixels)
+        pixels = self._find_pixels(digests)
         sets = record.sets_with({*digests, *(owner for image in pixels for owner in self._owners.get(image, ()))})
         uses = record.uses_by_work(sets)
         possible = {*uses, *self._unrecorded, *record.uses_by_work(self._doubtful_sets)}

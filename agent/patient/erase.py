@@ -8,15 +8,16 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
-from agent.data.patient_record import PatientRecord
+from agent.data.patient_record import Gap, PatientRecord
 from agent.erasures import begin_withdrawal, confirm
-from agent.identity import Identity, find_unlisted
-from agent.patient.answer import Answer, PatientLookup, Verdict
+from agent.identity import Identity, find_unlisted, has_results_of_former_name
+from agent.patient.answer import SPELLING_USED, Answer, Finding, PatientLookup, Verdict
+from agent.patient.erasure_record import has_unlisted_upload
 from agent.runtime import connect, open_agent, policy_name
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
-from agent.transport.erasure_request import ErasureRequest, open_erasures
+from agent.transport.erasure_request import ErasureRequest, unconfirmed_erasures
 from agent.uploads import list_uploads
 from agent.withdrawal import WITHDRAW_RETRY_SECONDS
 from datavector.artifacts.vector import vector_name
@@ -24,9 +25,10 @@ from datavector.errors import DataError, DataVectorError, NotReady, Refused, Usa
 from datavector.utils.console import format_count, print_line
 from datavector.wire.poll_reply import PollReply
 
-OTHER_PERSON = "--other-spelling-is-another-person"
+OTHER_PERSON = "--another-person"
 UNKNOWN_ID = "--accept-unknown-id"
 USE_WITHDRAW = "use `datavector withdraw`, which withdraws everything; see docs/erasure.md#withdraw"
+REFIT = "The agent fits the personalised model again, or else deletes it at the deadline, but not within a day."
 SEE_RECORD = "`datavector patient show` prints the record, and says when the erasure is complete"
 
 
@@ -61,43 +63,57 @@ def erase_patients(settings: AgentSettings, order: Order, is_confirmed: Callable
     for number, answer in enumerate(answers, 1):
         subject = f"patient {number} of {len(answers)}" if len(answers) > 1 else "this patient"
         _require_excluded(lookup, answer, subject, order.options)
-    # 2. List the uploads, unless open requests have done so.
+    # 2. Find the unfinished requests for them, and make a new one unless those cover everything.
     deadline = (datetime.now(UTC) + order.within).replace(microsecond=0)
     digests = {digest for patient in order.patients for digest in lookup.digests(patient)}
-    requests = [request for request in open_erasures(state.ledger) if not digests.isdisjoint(request.patients)]
-    is_repeat = digests <= {digest for request in requests for digest in request.patients}
-    if not is_repeat:
-        requests.append(ErasureRequest(name=secrets.token_hex(4), deadline=deadline, patients=sorted(digests)))
-        if any(not upload.withdrawn for answer in answers for upload in answer.patient.uploads):
-            _list_uploads(requests[-1], state)
+    requests = [request for request in unconfirmed_erasures(state.ledger) if not digests.isdisjoint(request.patients)]
+    new_request = ErasureRequest(name=secrets.token_hex(4), deadline=deadline, patients=sorted(digests))
+    has_new_patient = not digests <= {digest for request in requests for digest in request.patients}
+    if has_new_patient or any(has_unlisted_upload(answer.patient, state) for answer in answers):
+        requests.append(new_request)
+        findings = [finding for answer in answers for finding in _findings(answer, order.options)]
+        fits = (fit for finding in findings for fit in finding.personalised_models)
+        new_request.models = [fit.name for fit in fits if fit.is_stored]
+        is_unknown = any(_is_unknown(answer, order.options) for answer in answers)
+        if is_unknown or any(not upload.withdrawn for finding in findings for upload in finding.uploads):
+            _list_uploads(new_request, state)
     for request in requests:
         request.deadline = min(request.deadline, deadline)
         request.options = [*order.options]
-    has_uploads = any(request.vectors or request.results for request in requests)
-    if has_uploads and order.within and not _can_replace(settings, state):
-        raise UsageError(
-            "a guest, an offline hospital or one that does not train cannot have its uploads replaced first",
-            remedy="give --within 0",
-        )
+    if order.within and any(not request.withdrawn and request.has_uploads for request in requests):
+        _require_replaceable(settings, state)
     # 3. Ask the aggregator what that would cost, and the person whether to go on.
-    needs_refit = any(fit.is_stored for answer in answers for fit in answer.patient.personalised_models)
-    consequences = [*_describe_consequences(settings, state, requests[-1], is_immediate=not order.within)]
-    consequences += ["The agent fits the personalised model again."] * needs_refit
+    consequences = [*_describe_consequences(settings, state, requests, is_immediate=not order.within)]
+    consequences += [REFIT] * bool(new_request.models)
     if not is_confirmed("\n".join(consequences)):
         print_line("nothing was recorded")
         return
-    # 4. Record it.
-    if not state.patients.is_file():  # the digests need its key
+    # 4. Record it. A running agent may have sent more while the person was reading.
+    if new_request.has_uploads:
+        _list_uploads(new_request, state)
+    if PatientRecord.read(state).key != lookup.key:  # the file is missing or damaged, and the digests need its key
         PatientRecord(key=lookup.key).write(state)
-    if needs_refit:
+    if new_request.models:
         state.last_fit.unlink(missing_ok=True)
     for request in requests:
         request.record(state.ledger)
-        if order.within and (request.vectors or request.results):
+        if not request.has_uploads:
+            print_line(f"{request} is recorded, and withdraws nothing")
+        elif order.within:
             print_line(f"{request} is recorded, with the deadline {request.deadline:%Y-%m-%d %H:%M}Z")
-        else:
-            _withdraw_now(settings, request)
+    if due := [request for request in requests if request.has_uploads and not order.within]:
+        _withdraw_now(settings, due)
     print_line(f"keep the agent running, or run it at least as often as before; {SEE_RECORD}")
+
+
+def _findings(answer: Answer, options: Sequence[str]) -> list[Finding]:
+    """Another spelling of the ID counts as the same patient, unless a person has said otherwise."""
+    return [answer.patient, *(() if OTHER_PERSON in options else answer.other_spellings)]
+
+
+def _is_unknown(answer: Answer, options: Sequence[str]) -> bool:
+    """Whether the patient may be in uploads that the answer does not name."""
+    return answer.verdict is Verdict.UNKNOWN and not (OTHER_PERSON in options and answer.doubts == [SPELLING_USED])
 
 
 def _require_excluded(lookup: PatientLookup, answer: Answer, subject: str, options: Sequence[str]) -> None:
@@ -112,8 +128,9 @@ def _require_excluded(lookup: PatientLookup, answer: Answer, subject: str, optio
             f"the data still admit images under another spelling of the ID of {subject}",
             remedy=f"see them with `datavector patient show`; exclude them too, or give {OTHER_PERSON}",
         )
-    if answer.verdict is Verdict.NEVER_SEEN:
-        raise DataError(f"the agent has never seen the ID of {subject}", remedy="check its spelling")
+    if not answer.is_seen and answer.doubts in ([], [SPELLING_USED]):
+        similar = ", but has seen another spelling" * bool(answer.other_spellings)
+        raise DataError(f"the agent has never seen the ID of {subject}{similar}", remedy="spell it as the data did")
     if not answer.is_seen and UNKNOWN_ID not in options:
         raise DataError(
             f"the agent cannot tell whether it has seen the ID of {subject}, because {answer.doubts[0]}",
@@ -124,40 +141,51 @@ def _require_excluded(lookup: PatientLookup, answer: Answer, subject: str, optio
 def _list_uploads(request: ErasureRequest, state: StateFolder) -> None:
     ledger = state.ledger
     request.vectors = sorted(ledger.active_vectors())
-    request.results = ledger.active_results()
+    reports = (upload for upload in list_uploads(state) if upload.kind == "evaluation" and not upload.withdrawn)
+    request.results = sorted({report.name.removeprefix("of ") for report in reports})  # some have only statistics
     request.sequences = {base: ledger.last_sequence(base) for base, _ in request.vectors}
 
 
-def _can_replace(settings: AgentSettings, state: StateFolder) -> bool:
+def _require_replaceable(settings: AgentSettings, state: StateFolder) -> None:
     trains = settings.training.enabled and not settings.privacy.as_guest
     has_vector = any(upload.kind == "vector" and not upload.withdrawn for upload in list_uploads(state))
-    return trains and has_vector and not settings.offline_dir
+    if settings.offline_dir or not (trains and has_vector):
+        raise UsageError(
+            "a guest, an offline hospital or one that does not train cannot have its uploads replaced first",
+            remedy="give --within 0",
+        )
 
 
 def _describe_consequences(
-    settings: AgentSettings, state: StateFolder, request: ErasureRequest, *, is_immediate: bool
+    settings: AgentSettings, state: StateFolder, requests: Sequence[ErasureRequest], *, is_immediate: bool
 ) -> Iterator[str]:
     """Raise Refused if the ledger's list would leave an upload in force."""
+    vectors = sorted({vector for request in requests for vector in request.vectors})
+    results = {version for request in requests for version in request.results}
     revoked: Sequence[str] = []
     served = []
-    if settings.offline_dir:  # an answer would take another trip
-        yield "The aggregator cannot be asked what it has, or what this revokes."
-    else:
+    # Offline, a question takes another trip. Only a ledger that is known to have lost uploads is worth that.
+    if not settings.offline_dir or Gap.LOST_UPLOADS in PatientRecord.read(state).gaps:
         with connect(settings, patience_seconds=0) as client:
-            revoked = _preview(client, settings, state)
-            for policy in client.describe().policies:
-                with suppress(NotReady):
-                    served.append((client.describe_release(policy.name).version, policy.base_digest))
-    if not (request.vectors or request.results):
+            _require_same_uploads(client, settings, state)
+            if vectors and not settings.offline_dir:
+                revoked = client.preview_erasure(vectors).revoked_versions
+                for policy in client.describe().policies:
+                    with suppress(NotReady):
+                        served.append((client.describe_release(policy.name).version, policy.base_digest))
+    if not (vectors or results):
         yield "No upload that is in force may hold the patient, so nothing is withdrawn."
         return
     hospital = Identity.read(state).hospital
-    listed = [vector_name(hospital, *vector) for vector in request.vectors]
-    listed += [f"the evaluation results of {format_count(len(request.results), 'version')}"] * bool(request.results)
-    when = "now" if is_immediate else f"once nobody needs them, and by {request.deadline:%Y-%m-%d %H:%M}Z at the latest"
+    listed = [vector_name(hospital, *vector) for vector in vectors]
+    listed += [f"the evaluation results of {format_count(len(results), 'version')}"] * bool(results)
+    deadline = max(request.deadline for request in requests)
+    when = "now" if is_immediate else f"once a new model has replaced them, but by {deadline:%Y-%m-%d %H:%M}Z"
     yield f"This permanently withdraws, {when}: {', '.join(listed)}"
     if revoked:
         yield f"That revokes: {', '.join(revoked)}"
+    if settings.offline_dir:
+        yield "That revokes all models with them, and all hospitals lose the served one if it is among these."
     own_base = state.read_announcement().base_digest
     for version, base in served:
         if version in revoked and is_immediate:
@@ -168,37 +196,38 @@ def _describe_consequences(
             yield f"This agent CANNOT replace the served model {version}, as it trains another base model."
 
 
-def _preview(client: Client, settings: AgentSettings, state: StateFolder) -> Sequence[str]:
-    """Return the versions that have this hospital's vectors. Raise Refused unless both sides list the same uploads."""
+def _require_same_uploads(client: Client, settings: AgentSettings, state: StateFolder) -> None:
+    """Raise Refused unless the ledger has all that the aggregator has, under this hospital's present name."""
     ledger = state.ledger
     reply = client.withdraw("", preview=True)
-    if find_unlisted(state, client.hospital, reply.vectors):
+    has_former_results = has_results_of_former_name(state, client.hospital, ledger.active_results())
+    if has_former_results or find_unlisted(state, client.hospital, reply.vectors):
         raise Refused("some uploads were sent under another name of this hospital", remedy=USE_WITHDRAW)
     unknown = {*reply.vectors} - {vector_name(client.hospital, *vector) for vector in ledger.vectors()}
-    if unknown:  # the preview names withdrawn vectors too
-        withdrawn = PollReply.from_message(client.poll(policy_name(settings), trains=False)).withdrawn_vectors
-        unknown -= {vector_name(client.hospital, *vector) for vector in withdrawn or ()}
+    if unknown and not settings.offline_dir:  # the preview names withdrawn vectors too
+        # A poll that names no version would count as the agent's, and so confirm a restored store.
+        poll = PollReply.from_message(client.poll(policy_name(settings), ["none"], trains=False))
+        unknown -= {vector_name(client.hospital, *vector) for vector in poll.withdrawn_vectors or ()}
     unknown |= {*reply.results} - {*ledger.active_results(), *ledger.withdrawn_results()}
     if unknown:
         message = f"the aggregator has uploads that the ledger lacks, as after a restore: {', '.join(sorted(unknown))}"
         raise Refused(message, remedy=USE_WITHDRAW)
-    return reply.revoked_versions
 
 
-def _withdraw_now(settings: AgentSettings, request: ErasureRequest) -> None:
-    begin_withdrawal(StateFolder(settings.state), request)
-    if not (request.vectors or request.results):
-        print_line(f"{request} is recorded, and withdraws nothing")
-        return
+def _withdraw_now(settings: AgentSettings, requests: Sequence[ErasureRequest]) -> None:
+    for request in requests:
+        begin_withdrawal(StateFolder(settings.state), request)
+    subject = " and ".join(map(str, requests))
     try:
         with open_agent(settings, patience_seconds=WITHDRAW_RETRY_SECONDS) as agent:
             reply = agent.client.replay_withdrawals()
     except DataVectorError as error:
         raise DataVectorError(
-            f"{request} is recorded, but the aggregator has NOT confirmed it yet: {error.message}",
+            f"{subject} is recorded, but the aggregator has NOT confirmed it yet: {error.message}",
             remedy=f"{error.remedy}; the agent repeats the withdrawal, and {SEE_RECORD}",
         ) from error
-    assert reply  # noqa: S101  the request has listed something
-    if obstacle := confirm(agent, request, reply):
-        raise DataVectorError(obstacle, remedy=USE_WITHDRAW)
-    print_line(f"{request}: its uploads are withdrawn; revoked: {', '.join(reply.revoked_versions) or 'no model'}")
+    assert reply  # noqa: S101  the requests have listed something
+    for request in requests:
+        if obstacle := confirm(agent, request, reply):
+            raise DataVectorError(obstacle, remedy=SEE_RECORD)
+    print_line(f"{subject}: its uploads are withdrawn; revoked: {', '.join(reply.revoked_versions) or 'no model'}")

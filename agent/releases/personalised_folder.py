@@ -56,6 +56,9 @@ class PersonalisedFolder:
     def erase_revoked(self, releases: Collection[str]) -> None:
         self._erase(lambda folder: release_of(_version_in(folder)) in releases, "its release is revoked")
 
+    def erase_models(self, versions: Collection[str], reason: str) -> None:
+        self._erase(lambda folder: _version_in(folder) in versions, reason)
+
     def erase_withdrawn(self, ledger: Ledger) -> bool:
         """Erase the personalised models that a withdrawal ends, and return whether there were any.
 

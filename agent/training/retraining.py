@@ -22,6 +22,7 @@ from agent.state_folder import StateFolder
 from agent.training.finetune import TrainingInputs, deliver, train_and_subtract
 from agent.training.time_window import must_wait
 from agent.transport.disclosure_ledger import EntryKind
+from agent.transport.erasure_request import read_erasures
 from datavector.wire.poll_reply import RetrainingRequest
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 
@@ -95,7 +96,8 @@ def _build_and_send(
         agent.client.fetch(start.weights, weights, weights_of=start.version)
         require_near_base(inputs.base, agent.state.vector, weights, agent.settings.privacy.max_update_norm_ratio)
         inputs = replace(inputs, base=inputs.base.starting_from(weights))
-    seed = retraining_seed(agent.settings.training.seed, start.name)
+    # The same request may come again after an erasure, and must not give the vector that this has withdrawn.
+    seed = retraining_seed(agent.settings.training.seed, start.name) + len(read_erasures(agent.state.ledger))
     _, sha256 = train_and_subtract(agent, inputs, files, seed)
     info = VectorInfo(
         base_digest=inputs.base.digest,

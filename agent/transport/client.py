@@ -22,6 +22,7 @@ from google.protobuf.message import Message
 from agent.compat.peers import require_withdraw_flags
 from agent.transport.connection import CertificateFiles, Connection, ConnectionOptions
 from agent.transport.disclosure_ledger import WITHDRAWALS, Disclosure, EntryKind, EntryState, Ledger
+from agent.transport.erasure_request import unconfirmed_erasures
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import ArtifactError, OtherVersion, ProtocolError
 from datavector.utils.console import ProgressCallback
@@ -248,6 +249,11 @@ class Client(Connection):
             return self._withdraw(EntryKind.WITHDRAWAL_PREVIEW, "PreviewWithdrawal", request)
         return self._withdraw(EntryKind.WITHDRAWAL, "Withdraw", request)
 
+    def preview_erasure(self, vectors: Iterable[tuple[str, str]]) -> WithdrawReply:
+        """Ask what the withdrawal of only these vectors would revoke."""
+        request = WithdrawRequest(sent=_to_messages(vectors), only_sent=True, preview=True)
+        return self._withdraw(EntryKind.WITHDRAWAL_PREVIEW, "PreviewWithdrawal", request)
+
     def replay_withdrawals(self) -> WithdrawReply | None:
         """Send earlier withdrawals again, which an aggregator loses if it is restored from an older backup.
 
@@ -258,7 +264,9 @@ class Client(Connection):
         """
         ledger = self._require_ledger(EntryKind.WITHDRAWAL)
         vectors = _to_messages(ledger.vectors(withdrawn=True))
-        results = ledger.withdrawn_results()
+        # An erasure's results stay in the replay until it is confirmed, even if a version was evaluated again.
+        pending = (request.results for request in unconfirmed_erasures(ledger) if request.withdrawn)
+        results = sorted({*ledger.withdrawn_results()}.union(*pending))
         if not (vectors or results):
             return None
         request = WithdrawRequest(sent=vectors, results=results, only_sent=True)

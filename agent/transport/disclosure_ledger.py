@@ -48,6 +48,7 @@ class EntryKind(StrEnum):
     ERASURE_CONFIRMATION = "erasure, confirmed"
 
 
+DECISIONS: Final = (EntryKind.WITHDRAWAL, EntryKind.AGGREGATOR_WITHDRAWAL, EntryKind.REJOIN)
 WITHDRAWALS: Final = (EntryKind.WITHDRAWAL, EntryKind.WITHDRAWAL_REPLAY, EntryKind.WITHDRAWAL_PREVIEW)
 
 
@@ -156,6 +157,8 @@ class Ledger:
         position = max((index for index, entry in enumerate(entries) if entry.sha256 == sha256), default=None)
         if position is None or entries[position].what in WITHDRAWALS:
             return True
+        if any(entry.what == EntryKind.ERASURE_WITHDRAWAL for entry in entries[position:]):
+            return False
         affected_bases = ("", entries[position].base)
         return not any(
             entry.what == EntryKind.WITHDRAWAL and entry.state == "decided" and entry.base in affected_bases
@@ -182,11 +185,15 @@ class Ledger:
         """Return the withdrawal in force for a base model, if any. Cheap while the file is unchanged.
 
         The aggregator's team may also withdraw a vector. That blocks sending only while the hospital has no other
-        active vector for the base model.
+        active vector for the base model, and an erasure that takes those others does not make it block.
         """
         in_force = None
-        for entry in self.decisions():
-            if entry.base in ("", base):
+        for entry in self.entries():
+            if entry.what == EntryKind.ERASURE_WITHDRAWAL and entry.payload and in_force:
+                has_other_vector = any(vector_base == base for vector_base, _ in entry.payload["vectors"])
+                if has_other_vector and in_force.what == EntryKind.AGGREGATOR_WITHDRAWAL:
+                    in_force = None
+            elif entry.what in DECISIONS and entry.base in ("", base):
                 if entry.what == EntryKind.REJOIN:
                     in_force = None
                 elif in_force is None or in_force.what != entry.what:  # a repeated withdrawal keeps its first date
@@ -260,11 +267,7 @@ class Ledger:
 
     def decisions(self) -> list[Entry]:
         """Return the withdrawals and rejoins, oldest first."""
-        return [
-            entry
-            for entry in self.entries()
-            if entry.what in (EntryKind.WITHDRAWAL, EntryKind.AGGREGATOR_WITHDRAWAL, EntryKind.REJOIN)
-        ]
+        return [entry for entry in self.entries() if entry.what in DECISIONS]
 
     def entries(self) -> list[Entry]:
         """Return all entries, oldest first. The file is read again only if it has changed."""

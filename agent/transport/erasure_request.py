@@ -11,11 +11,10 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from contextlib import suppress
-from datetime import datetime
 
-from pydantic import BaseModel, Field
+from pydantic import AwareDatetime, BaseModel, Field, ValidationError
 
-from agent.transport.disclosure_ledger import EntryKind, Ledger
+from agent.transport.disclosure_ledger import Entry, EntryKind, Ledger
 from datavector.errors import UnreadableData
 
 
@@ -27,62 +26,97 @@ class ErasureRequest(BaseModel):
         vectors: the listed vectors and DP reports, each as its base model's digest and its SHA-256.
         results: the versions whose evaluation results are listed.
         sequences: by base model, the highest sequence number of a listed vector.
+        models: the personalised models that may hold the patients.
         options: those that have overridden a check.
-        requested, withdrawn, confirmed: the times of the three entries, or "".
+        requested, withdrawn, confirmed: the times of the three entries, or "". Without uploads, all are the first.
+        replaced: when a first vector was announced after the request, or else a report if it lists no vector.
+        is_answered: whether the aggregator has answered a replay since the withdrawal.
         revoked: the versions that the aggregator has named in its confirmation.
     """
 
     name: str
-    deadline: datetime
+    deadline: AwareDatetime
     patients: list[str]
     vectors: list[tuple[str, str]] = []
     results: list[str] = []
     sequences: dict[str, int] = {}
+    models: list[str] = []
     options: list[str] = []
     requested: str = Field("", exclude=True)
     withdrawn: str = Field("", exclude=True)
     confirmed: str = Field("", exclude=True)
+    replaced: str = Field("", exclude=True)
+    is_answered: bool = Field(False, exclude=True)
     revoked: list[str] = Field([], exclude=True)
 
     def __str__(self) -> str:
         return f"erasure {self.name}"
 
+    @property
+    def has_uploads(self) -> bool:
+        return bool(self.vectors or self.results)
+
     def record(self, ledger: Ledger) -> None:
-        ledger.decide(EntryKind.ERASURE, payload=self.model_dump(mode="json"))
+        """Write the entry twice: the ledger skips a damaged line, and nothing else knows the deadline."""
+        for _ in range(2):
+            ledger.decide(EntryKind.ERASURE, payload=self.model_dump(mode="json"))
 
     def record_withdrawal(self, ledger: Ledger) -> None:
-        payload = self.model_dump(mode="json", include={"name", "vectors", "results"})
+        """Name only the vectors that this withdraws: it must not lift an earlier withdrawal by the aggregator."""
+        vectors = sorted(ledger.active_vectors().intersection(self.vectors))
+        payload = {"name": self.name, "vectors": vectors, "results": self.results}
         ledger.decide(EntryKind.ERASURE_WITHDRAWAL, payload=payload)
 
     def record_confirmation(self, ledger: Ledger, revoked: Sequence[str]) -> None:
         ledger.decide(EntryKind.ERASURE_CONFIRMATION, payload={"name": self.name, "revoked": [*revoked]})
+
+    def follow(self, entry: Entry) -> None:
+        """Take note of a later entry."""
+        payload = entry.payload or {}
+        if entry.what == EntryKind.ERASURE_WITHDRAWAL and payload.get("name") == self.name:
+            self.withdrawn = self.withdrawn or entry.time
+        elif entry.what == EntryKind.ERASURE_CONFIRMATION and payload.get("name") == self.name:
+            self.confirmed = self.confirmed or entry.time
+            self.revoked = self.revoked or payload.get("revoked", [])
+        elif (entry.what, entry.state) == (EntryKind.WITHDRAWAL_REPLAY, "sent"):
+            self.is_answered = bool(self.withdrawn)
+        elif payload and not self.replaced and self._is_replacement(entry):
+            self.replaced = entry.time
+
+    def _is_replacement(self, entry: Entry) -> bool:
+        payload = entry.payload or {}
+        if entry.what == EntryKind.EVALUATION:
+            return not any(self.sequences.values()) and "refusal" not in payload
+        is_first_vector = entry.what == EntryKind.ANNOUNCEMENT and not (entry.version or "topUpOf" in payload)
+        return is_first_vector and (entry.base, payload["sha256"]) not in self.vectors
 
 
 def read_erasures(ledger: Ledger) -> list[ErasureRequest]:
     """Return all requests, oldest first."""
     requests = dict[str, ErasureRequest]()
     for entry in ledger.entries():
-        payload = entry.payload or {}
+        for request in requests.values():
+            request.follow(entry)
         if entry.what == EntryKind.ERASURE:
-            recorded = ErasureRequest(**payload, requested=entry.time)
-            request = requests.setdefault(recorded.name, recorded)
-            request.deadline = min(request.deadline, recorded.deadline)
-            request.options = sorted({*request.options, *recorded.options})
-        elif entry.what == EntryKind.ERASURE_WITHDRAWAL and (known := requests.get(payload["name"])):
-            known.withdrawn = known.withdrawn or entry.time
-        elif entry.what == EntryKind.ERASURE_CONFIRMATION and (known := requests.get(payload["name"])):
-            known.confirmed = known.confirmed or entry.time
-            known.revoked = payload["revoked"]
-        elif (entry.what, entry.state, entry.base) == (EntryKind.WITHDRAWAL, "sent", ""):  # `withdraw` covers them all
-            for request in requests.values():
-                request.withdrawn = request.withdrawn or entry.time
-                request.confirmed = request.confirmed or entry.time
+            with suppress(ValidationError):  # a damaged line
+                recorded = ErasureRequest.model_validate(entry.payload)
+                request = requests.setdefault(recorded.name, recorded)
+                request.requested = request.requested or entry.time
+                request.deadline = min(request.deadline, recorded.deadline)
+                request.options = sorted({*request.options, *recorded.options})
+                if not request.has_uploads:
+                    request.withdrawn = request.confirmed = request.replaced = request.requested
     return [*requests.values()]
 
 
 def open_erasures(ledger: Ledger) -> list[ErasureRequest]:
     """Return the requests whose uploads are not withdrawn yet."""
     return [request for request in read_erasures(ledger) if not request.withdrawn]
+
+
+def unconfirmed_erasures(ledger: Ledger) -> list[ErasureRequest]:
+    """Return the requests, open or not, whose uploads the aggregator may still have."""
+    return [request for request in read_erasures(ledger) if not (request.withdrawn and request.confirmed)]
 
 
 def is_listed(ledger: Ledger, base: str, sha256: str) -> bool:
@@ -98,6 +132,5 @@ def erasure_mark(ledger: Ledger, base: str) -> int:
 def earliest_deadline(ledger: Ledger) -> float:
     """Return the Unix time of the first deadline that is not met for certain; 0 if there is none, NaN if unknown."""
     with suppress(UnreadableData):
-        unconfirmed = (request for request in read_erasures(ledger) if not request.confirmed)
-        return min((request.deadline.timestamp() for request in unconfirmed), default=0)
+        return min((request.deadline.timestamp() for request in unconfirmed_erasures(ledger)), default=0)
     return math.nan

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Set
 
 from agent.transport.client import Client
 from datavector.errors import Refused
@@ -29,6 +30,7 @@ class WithdrawalReplay:
         self._due = due
         self._backoff_until = 0.0
         self._backoff_seconds = MINUTE
+        self._erasures: Set[str] = set()
 
     def replay_if_due(self, client: Client) -> WithdrawReply | None:
         """Replay the withdrawals if that is due. Return the aggregator's reply, if there were any."""
@@ -46,6 +48,12 @@ class WithdrawalReplay:
     def schedule_now(self) -> None:
         """Make the replay due now."""
         self._due = 0
+
+    def schedule_for(self, erasures: Set[str]) -> None:
+        """Make the replay due now if one of these unconfirmed erasures is new. Only its reply can confirm that."""
+        if erasures - self._erasures:
+            self.schedule_now()
+        self._erasures = erasures
 
     def update(self, *, is_missing: bool) -> None:
         """Record whether the aggregator lacks one of this hospital's withdrawals.
