@@ -16,7 +16,7 @@ from datavector.data.index.dicom_headers import find_non_diagnostic_files, read_
 from datavector.data.index.image_folder import read_folder
 from datavector.data.index.loader import is_image_folder, manifest_path
 from datavector.data.index.locate_files import narrow_to_studies, resolve_ids, resolve_paths, target_files
-from datavector.data.index.manifest import ManifestSheet, patient_ids_of_rows, find_manifest_sheet
+from datavector.data.index.manifest import ManifestSheet, find_manifest_sheet, patient_ids_of_rows
 from datavector.data.index.patient_ids import assign_patients
 from datavector.data.index.refusing_patients import spelling_keys as spelling_keys
 from datavector.data.index.row_rules import column_rules
