@@ -19,10 +19,12 @@ groups:
             -l app.kubernetes.io/component=serving`. If it was turned off on purpose, this alert ends within a day.
           runbook: docs/troubleshooting.md#serving
       - alert: DataVectorErasureDue
-        # The inner maximum joins an agent's Pods. The subquery keeps their last word for when none is running.
+        # The inner maximum joins an agent's Pods. The subquery keeps their last word for when none is running,
+        # or the ledger cannot be read. That gives NaN, which the comparison with itself drops.
         expr: >-
           0 < last_over_time((max by (namespace, job)
-          (last_over_time(datavector_agent_erasure_deadline_timestamp_seconds{}[5m])))[92d:5m])
+          (last_over_time(datavector_agent_erasure_deadline_timestamp_seconds{}[5m])
+          == last_over_time(datavector_agent_erasure_deadline_timestamp_seconds{}[5m])))[92d:5m])
           < time() + 86400
         labels: {severity: critical}
         annotations:

@@ -24,6 +24,7 @@ tests:
       - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="gone", job="j"}', values: 90000x2 stale}
       - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="done", job="j", pod="a"}', values: 90000x2 stale}
       - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="done", job="j", pod="b"}', values: _x20 0x2 stale}
+      - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="unreadable", job="j"}', values: 90000x2 NaN NaN NaN NaN stale}
       - {series: 'datavector_agent_erasure_deadline_timestamp_seconds{namespace="none", job="j"}', values: 0x90}
     promql_expr_test:
       - expr: ALERTS{alertname="DataVectorErasureDue", alertstate="firing"}
@@ -31,7 +32,7 @@ tests:
         exp_samples: []
       - expr: group by (namespace) (ALERTS{alertname="DataVectorErasureDue", alertstate="firing"})
         eval_time: 90m
-        exp_samples: [{labels: '{namespace="gone"}', value: 1}]
+        exp_samples: [{labels: '{namespace="gone"}', value: 1}, {labels: '{namespace="unreadable"}', value: 1}]
   - name: model that stays lost across a restart - fires ServerLostModel, unlike a replaced one or a wait for the first
     interval: 1m
     input_series:
