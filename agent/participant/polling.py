@@ -13,6 +13,7 @@ from agent.releases.personalised_folder import PersonalisedFolder
 from agent.releases.revocation import act_on_revocations, end_models, versions_for_poll
 from agent.runtime import Agent
 from datavector.errors import DiskFull
+from datavector.release.personalised import release_of
 from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import AgentLimits
 
@@ -47,6 +48,7 @@ def poll_aggregator(
         images_read_for=images_read_for if is_online else None,
         # A guest sends no evaluation results, so it has none to correct.
         corrected=() if settings.privacy.as_guest else Answers(agent.state).corrected_versions(),
+        serves=release_of(PersonalisedFolder(agent.state.personalised).served) if is_online else None,
     )
     poll = PollReply.from_message(message)
     agent.metrics.last_poll.set_to_current_time()

@@ -97,6 +97,7 @@ class Client(Connection):
         limits: AgentLimits | None = None,
         images_read_for: int | None = None,
         corrected: Iterable[str] = (),
+        serves: str | None = None,
     ) -> PollResponse:
         """Poll for a release to evaluate. The reply's version is empty if there is no new one.
 
@@ -109,6 +110,7 @@ class Client(Connection):
             limits: what the agent declines.
             images_read_for: the update for which it has looked for new images; None if it will not look.
             corrected: versions that it would evaluate again, with corrected labels.
+            serves: the version behind its personalised model, for which an erasure waits; None if it does not say.
         """
         request = PollRequest(
             policy=policy,
@@ -119,6 +121,7 @@ class Client(Connection):
             limits=limits,
             images_read_for=images_read_for,
             corrected=corrected,
+            serves=serves,
         )
         return self.with_retries(lambda: self.unary(POLL, request, PollResponse))
 

@@ -100,12 +100,13 @@ def _must_retrain_first(hospital: str, state: PolicyState, now: datetime) -> boo
 
 def _status_after_poll(status: AgentStatus, poll: PollRequest, state: PolicyState) -> AgentStatus:
     limits = poll.limits
+    in_use = {poll.serves} if poll.HasField("serves") else {*poll.held}
     changes: dict[str, object] = {
         "retraining_refusal": read_cause(limits.retraining_refusal) or ("its settings" if poll.only_looks else ""),
         "max_generation": limits.max_generation if poll.HasField("limits") else None,
         "evaluation_refusal": read_cause(limits.evaluation_refusal),
         "failure": read_cause(limits.failure),
-        "releases": tuple(sorted({version.name for version in state.versions} & {*poll.held})),
+        "releases": tuple(sorted({version.name for version in state.versions} & in_use)),
     }
     is_standing_by = status.evaluation_refusal == Cause.WITHDRAWAL and not poll.HasField("limits")
     if is_standing_by:

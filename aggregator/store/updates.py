@@ -107,7 +107,7 @@ class AgentStatus(FrozenModel):
         last_evaluated: The last version on which it reported, even without results.
         version_refusal: Why it declined that version.
         failure: The cause of a failed task. The agent tries again, so updates still wait for it.
-        releases: The policy's versions of which it has anything, such as a personalised model or a report.
+        releases: The policy's versions that it may be serving, as they are or personalised.
     """
 
     connected: int = 0

@@ -56,9 +56,8 @@ def awaited_followers(
     agents: Mapping[str, AgentStatus],
     now: datetime,
 ) -> set[str]:
-    """Return the hospitals that hold a release with one of these vectors. Their personalised models would end with it.
+    """Return the hospitals that may serve a release with one of these vectors, or a personalised model of it.
 
-    Holding a newer one too proves nothing: a hospital evaluates a release before it serves it.
     None is awaited any more once a model without the vectors has been served for the policy's `waitSeconds`.
     """
     unrevoked = [version for version in versions if version.status.phase is not Phase.REVOKED]

@@ -221,7 +221,7 @@ class WithdrawReply(_message.Message):
     def __init__(self, vectors: _Optional[_Iterable[str]] = ..., revoked_versions: _Optional[_Iterable[str]] = ..., results: _Optional[_Iterable[str]] = ..., withdraws_results: bool = ...) -> None: ...
 
 class BeginVisitRequest(_message.Message):
-    __slots__ = ("policy", "held", "guest", "only_looks", "repeats_withdrawals", "limits", "images_read_for", "corrected")
+    __slots__ = ("policy", "held", "guest", "only_looks", "repeats_withdrawals", "limits", "images_read_for", "corrected", "serves")
     POLICY_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     GUEST_FIELD_NUMBER: _ClassVar[int]
@@ -230,6 +230,7 @@ class BeginVisitRequest(_message.Message):
     LIMITS_FIELD_NUMBER: _ClassVar[int]
     IMAGES_READ_FOR_FIELD_NUMBER: _ClassVar[int]
     CORRECTED_FIELD_NUMBER: _ClassVar[int]
+    SERVES_FIELD_NUMBER: _ClassVar[int]
     policy: str
     held: _containers.RepeatedScalarFieldContainer[str]
     guest: bool
@@ -238,7 +239,8 @@ class BeginVisitRequest(_message.Message):
     limits: AgentLimits
     images_read_for: int
     corrected: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, policy: _Optional[str] = ..., held: _Optional[_Iterable[str]] = ..., guest: bool = ..., only_looks: bool = ..., repeats_withdrawals: bool = ..., limits: _Optional[_Union[AgentLimits, _Mapping]] = ..., images_read_for: _Optional[int] = ..., corrected: _Optional[_Iterable[str]] = ...) -> None: ...
+    serves: str
+    def __init__(self, policy: _Optional[str] = ..., held: _Optional[_Iterable[str]] = ..., guest: bool = ..., only_looks: bool = ..., repeats_withdrawals: bool = ..., limits: _Optional[_Union[AgentLimits, _Mapping]] = ..., images_read_for: _Optional[int] = ..., corrected: _Optional[_Iterable[str]] = ..., serves: _Optional[str] = ...) -> None: ...
 
 class AgentLimits(_message.Message):
     __slots__ = ("retraining_refusal", "max_generation", "evaluation_refusal", "digest", "failure")

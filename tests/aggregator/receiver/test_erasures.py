@@ -32,8 +32,8 @@ def replacement(federation: Federation, hospital: str, mark: int = 2, sequence: 
     return path, info
 
 
-def needed(federation: Federation, hospital: str, *held: str) -> set[tuple[str, str]] | None:
-    return PollReply.from_message(federation.clients[hospital].poll("small", held)).needed_vectors
+def needed(federation: Federation, hospital: str, *held: str, serves=None) -> set[tuple[str, str]] | None:
+    return PollReply.from_message(federation.clients[hospital].poll("small", held, serves=serves)).needed_vectors
 
 
 def test_listed_vectors_are_needed_until_clients_and_followers_have_moved_on(federation):
@@ -51,10 +51,12 @@ def test_listed_vectors_are_needed_until_clients_and_followers_have_moved_on(fed
     assert new.is_served
     assert needed(federation, "west", old.name)
     assert listed < needed(federation, "north")
-    assert needed(federation, "west", old.name, new.name)  # it has evaluated the new one, and still serves the old
-    assert listed < needed(federation, "north")
-    assert needed(federation, "west", new.name)
-    assert needed(federation, "north") == set(north.ledger.vectors()) - listed
+    for serves in (None, old.name):  # west has evaluated both; an older agent does not say which it serves
+        assert needed(federation, "west", old.name, new.name, serves=serves)
+        assert listed < needed(federation, "north")
+    for serves in ("", new.name):
+        assert needed(federation, "west", old.name, new.name, serves=serves)
+        assert needed(federation, "north") == set(north.ledger.vectors()) - listed
 
     sent = [SentVector(base_digest=digest, sha256=sha256) for digest, sha256 in listed]
     reply = north.unary("RepeatWithdrawal", WithdrawRequest(sent=sent), WithdrawReply)
