@@ -52,7 +52,7 @@ def first_in(hospital, split):
 
 def add_patient(hospital, name):
     """Add an image that waits."""
-    draw_images(hospital.folder.with_name("new"), seed=len(hospital.patients), images=2, side=40)
+    draw_images(hospital.folder.with_name("new"), seed=len(hospital.patients), images=2)
     new = min(hospital.folder.with_name("new").rglob("*.png"))
     file = new.rename(hospital.folder / new.parent.name / f"new-{len(hospital.patients)}.png")
     hospital.patients[file.read_bytes()] = name
