@@ -29,6 +29,7 @@ logger = logging.getLogger(__name__)
 RETRYABLE_ERRORS = (ArtifactError, DiskFull, InternalError, Refused, TryAgain, Unreachable)  # a later call may succeed
 ASSUMED_GAP_SECONDS = 7 * DAY  # between runs with --once, if there has been none
 RECENT_SECONDS = 60 * DAY
+HANDOVER_SECONDS = 120.0  # for servers to fetch and load the replacement, before the old model is revoked
 WARNING_PERIOD = timedelta(days=3)  # before a withdrawal that would take the clients' model away
 MIN_REFIT_PERIOD = timedelta(days=1)  # a personalised model has this long to be replaced, whatever the deadline
 LOSS = "clients may be without a model until its replacement is built"
@@ -57,7 +58,10 @@ def withdraw_due_erasures(agent: Agent, needed: Set[SentVector] | None = None) -
     for request in open_erasures(ledger):
         time_left = request.deadline - datetime.now(UTC)
         if needed is not None and needed.isdisjoint(request.vectors):
-            logger.info("%s: withdrawing its uploads, as no model that is in use has them", request)
+            seconds = min(HANDOVER_SECONDS, max(time_left.total_seconds(), 0))
+            logger.info("%s: withdrawing its uploads in %.0f s, as no model that is in use has them", request, seconds)
+            if seconds and agent.stop.wait(seconds):
+                continue  # the next run does it
         elif time_left <= timedelta(0):
             logger.warning("%s: withdrawing its uploads, as the deadline has come; %s", request, LOSS)
         elif time_left < agent.next_run_within:

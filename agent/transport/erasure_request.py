@@ -42,12 +42,12 @@ class ErasureRequest(BaseModel):
     sequences: dict[str, int] = {}
     models: list[str] = []
     options: list[str] = []
-    requested: str = Field("", exclude=True)
-    withdrawn: str = Field("", exclude=True)
-    confirmed: str = Field("", exclude=True)
-    replaced: str = Field("", exclude=True)
-    is_answered: bool = Field(False, exclude=True)
-    revoked: list[str] = Field([], exclude=True)
+    requested: str = Field(default="", exclude=True)
+    withdrawn: str = Field(default="", exclude=True)
+    confirmed: str = Field(default="", exclude=True)
+    replaced: str = Field(default="", exclude=True)
+    is_answered: bool = Field(default=False, exclude=True)
+    revoked: list[str] = Field(default=[], exclude=True)
 
     def __str__(self) -> str:
         return f"erasure {self.name}"

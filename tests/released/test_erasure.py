@@ -45,6 +45,7 @@ def test_rollback_opens_a_finished_and_an_open_erasure_and_keeps_both(recorded: 
     assert "centre-" in run(old_code, "lineage")
     assert [request.deadline for request in read_erasures(ledger)] == [request.deadline for request in before]
 
-    run(ROOT, "agent", "--once")  # no model needs the listed vector
+    run(ROOT, "patient", "erase", "nevus06a", "--within=0", "--yes")
+    run(ROOT, "agent", "--once")
     records = [ask(recorded, "centre", patient)["erasures"] for patient in ("nevus05a", "nevus06a")]
     assert [record["missing"] for (record,) in records] == [[], []]

@@ -202,8 +202,8 @@ def test_deadline_holds_without_a_replacement_even_if_the_data_cannot_be_read(me
     assert not answer(north, patient).erasures[0].is_complete
 
 
-def test_deadline_holds_during_a_training(alone, receiver, pass_days, monkeypatch):
-    north = alone
+def test_deadline_holds_during_a_training(members, pass_days, monkeypatch):
+    north, _ = members
     erase(north, exclude(north), days=1)
 
     def record_training(*_):
@@ -531,6 +531,16 @@ def test_running_agent_confirms_what_a_killed_command_has_withdrawn(alone, monke
         erase(alone, exclude(alone), days=0)
     alone.run(1)
     assert requests(alone)[0].confirmed
+
+
+def test_servers_get_time_to_load_the_replacement_before_an_early_withdrawal(alone, monkeypatch):
+    monkeypatch.setattr(erasures, "HANDOVER_SECONDS", 120)
+    erase(alone, exclude(alone))
+    for is_stopped in (True, False):
+        alone.agent.stop.wait = Mock(return_value=is_stopped)
+        erasures.withdraw_due_erasures(alone.agent, needed=set())
+        alone.agent.stop.wait.assert_called_once_with(120)
+        assert bool(requests(alone)[0].withdrawn) != is_stopped
 
 
 def test_withdraw_finishes_a_request_only_under_the_name_that_sent_its_uploads(alone, hospital):
