@@ -137,6 +137,8 @@ def _describe_announcement(info: VectorInfo, base: BaseModelFolder) -> Iterator[
         yield f"It was retrained from {info.start}, for generation {info.generation}."
     if info.top_up_of:
         yield f"It is a top-up, on the same images as the vector with sequence number {info.top_up_of}."
+    if info.erases_through:
+        yield f"It replaces the vectors up to sequence number {info.erases_through}, which an erasure will withdraw."
 
 
 def _describe_vector(entry: Entry, path: Path, base: BaseModelFolder) -> Iterator[str]:
