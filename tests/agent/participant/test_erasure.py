@@ -311,7 +311,7 @@ def test_personalised_model_ends_although_no_upload_holds_the_patient(members, h
     west.run(2)
     patient = exclude(west, "test")
     assert "fits the personalised model again" in erase(west, patient)
-    assert not answer(west, patient).erasures[0].is_complete
+    assert "the personalised model is not replaced" in missing(west, patient)
     if fails:
         monkeypatch.setattr(personalisation, "fit_personalised_model", Mock(side_effect=DiskFull(west.folder)))
     west.run(2)
@@ -364,8 +364,8 @@ def test_upload_that_the_ledger_lacks_is_left_to_withdraw(members):
     assert requests(north) == []
 
 
-def test_upload_under_a_former_name_is_left_to_withdraw(members):
-    north, south = members
+def test_upload_under_a_former_name_is_left_to_withdraw(alone, hospital):
+    north, south = alone, hospital("south")
     patient = exclude(north)
     north.configure(tls=south.agent.settings.tls)
     with pytest.raises(Refused, match="another name"):
@@ -673,6 +673,7 @@ def test_outage_across_the_deadline_ends_the_personalised_model(members, pass_da
     north.run(1)
     erase(north, exclude(north))
     assert north.agent.state.serves_personalised_model
+    north.agent.state.last_fit.touch()  # as after a refit that still has the listed vector's network
     pass_days(29)
     with outage():
         north.run(1)
