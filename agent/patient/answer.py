@@ -128,6 +128,8 @@ class PatientLookup:
 
         self._unrecorded = {upload.sha256 for upload in self._uploads} | stored
         self._unrecorded -= {work.name for work in record.works}
+        if any(not work.is_fit for work in record.works) and not state.ledger.path.exists():
+            record.add_gap(Gap.LOST_UPLOADS)
         self._doubts += [GAPS[gap] for gap in record.gaps]
         if self._unrecorded:
             self._doubts.append("an older DataVector did not record the patients of some work, or its record is lost")
@@ -252,5 +254,5 @@ class PatientLookup:
             for sample, is_admitted, status in listed
             for path, frame in sample.image_refs
         ]
-        holders: list[Upload | Fit] = [*uploads, *fits]
-        return Finding(images, sorted({use for holder in holders for use in holder.uses}), uploads, fits)
+        # The uses come from the record, since a ledger may have lost its last upload unnoticed.
+        return Finding(images, sorted({use for work_uses in uses.values() for use in work_uses}), uploads, fits)

@@ -170,6 +170,12 @@ def test_lost_file_leaves_the_unfound_unknown(north, lost):
     assert [ask(north, name).verdict for name in (patient, "waiting")] == [Verdict.USED, Verdict.UNKNOWN]
 
 
+def test_ledger_without_its_last_upload_does_not_clear_a_patient(north):
+    north.agent.state.ledger.path.unlink()
+    north.agent.state.ledger.decide(EntryKind.REJOIN)
+    assert ask(north, first_in(north, "train")[1]).verdict is Verdict.USED
+
+
 @pytest.mark.parametrize("is_outdated", [False, True])
 def test_restored_folder_answers_as_before_unless_it_lacks_a_vector(north, is_outdated):
     backup = back_up(north.agent.state)
