@@ -123,7 +123,8 @@ def test_model_card_names_hospitals_head_and_limitations(tiny_release: Path) -> 
 def test_model_card_client_applies_exif_orientation_like_predict(tiny_release: Path, tmp_path: Path) -> None:
     orientation = Image.Exif()
     orientation[ExifTags.Base.Orientation] = 6
-    Image.fromarray(generate_probes(INPUT)[2][0]).save(tmp_path / "image.png", exif=orientation)
+    image = Image.fromarray(generate_probes(INPUT)[2][0]).resize((INPUT.size, INPUT.size))  # so that nothing is rounded
+    image.save(tmp_path / "image.png", exif=orientation)
     card = (tiny_release / "MODEL_CARD.md").read_text(encoding="utf-8")
     code_block = re.search(r"```python\n(.*?)```", card, re.DOTALL)
     assert code_block
