@@ -45,8 +45,8 @@ def test_erasure_guide_records_a_request(new_consortium):
     aggregator.wait_for("Ready", "north", "south")
     (north / "manifest.csv").write_text("".join(["file,patient,label\n", *rows[:17], *rows[18:]]))
     guide, _ = section(page("docs/erasure.md"), "Erase a patient").split("\n3. ")
-    guide = re.sub(r", (demo|north)-[0-9a-f]{10}(?!, before)|, the evaluation results of 3 versions", "", guide)
-    assert_samples_are_printed(re.sub(r"demo-(?=[0-9a-f]{10})", "trial-", guide), GuideReader(north))
+    guide = re.sub(r", (trial|north)-[0-9a-f]{10}(?!, before)|, the evaluation results of 5 versions", "", guide)
+    assert_samples_are_printed(guide, GuideReader(north))
 
 
 def test_withdrawal_guide_revokes_the_model_and_replaces_the_own_one(consortium):
