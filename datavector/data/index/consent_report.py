@@ -98,19 +98,23 @@ def report_consent(
     return report
 
 
+def unit_of_column(column: str, options: ManifestOptions) -> str:
+    """Return what a column's IDs stand for, such as "patient" or "lesion"."""
+    # A column that is mapped to `lesion` or `study` is that. One that is mapped to `patient` may still be less.
+    mapped_names = {normalize_name(name): key for key, name in options.columns.items() if NARROW_KEY.match(key)}
+    name = mapped_names.get(normalize_name(column), normalize_name(column))
+    return next((unit for unit, pattern in UNITS_BY_COLUMN_NAME.items() if pattern.search(name)), "patient")
+
+
 def _count_scopes(
     options: ManifestOptions, rows: JudgedRows, columns: Mapping[str, str], records: Sequence[ImageRecord]
 ) -> Counter[Scope]:
     """Count the images by what stands for their patient."""
-    # A column that is mapped to `lesion` or `study` is that. One that is mapped to `patient` may still be less.
-    mapped_names = {normalize_name(column): key for key, column in options.columns.items() if NARROW_KEY.match(key)}
     scope_by_id = dict[str, Scope]()
     for column in filter(None, map(columns.get, ("study", "lesion", "group"))):
-        name = mapped_names.get(normalize_name(column), normalize_name(column))
-        unit = next((unit for unit, pattern in UNITS_BY_COLUMN_NAME.items() if pattern.search(name)), "patient")
         ids = {cell_text(row, column) for _, row in rows.all}
         ids |= {normalize("NFKC", text) for text in ids}
-        scope_by_id |= dict.fromkeys(ids, Scope(unit, f"by the column {column!r}"))
+        scope_by_id |= dict.fromkeys(ids, Scope(unit_of_column(column, options), f"by the column {column!r}"))
     scope_by_id[""] = Scope("case", f"by the column {columns['case']!r}") if columns.get("case") else BY_IMAGE
     files = {record.group: record.path for record in records if record.group not in scope_by_id}
     for header in read_headers(files.values()).values():

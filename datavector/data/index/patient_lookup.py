@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 from unicodedata import normalize
 
-from datavector.data.index.consent_report import UNITS_BY_COLUMN_NAME
+from datavector.data.index.consent_report import unit_of_column
 from datavector.data.index.dicom_headers import find_non_diagnostic_files, read_headers
 from datavector.data.index.image_folder import read_folder
 from datavector.data.index.loader import is_image_folder, manifest_path
@@ -24,7 +24,7 @@ from datavector.data.index.spreadsheet import cell_text
 from datavector.data.index.study_dates import narrow_to_dates
 from datavector.data.io.dicom import hash_identifier
 from datavector.data.records import ImageRecord, ManifestOptions
-from datavector.utils.names import fold_case, without_zero_decimals
+from datavector.utils.names import without_zero_decimals
 
 HASHED_ID = re.compile(r"[0-9a-f]{16}")  # as the index has an ID from a DICOM header
 NO_FILE = Path()
@@ -59,8 +59,7 @@ def find_other_unit(source: Path, options: ManifestOptions, records: Iterable[Im
         return "examinations"
     if is_image_folder(source):
         return ""
-    column = fold_case(find_manifest_sheet(manifest_path(source), options, _ignore).columns["group"])
-    unit = next((unit for unit, name in UNITS_BY_COLUMN_NAME.items() if name.search(column)), "patient")
+    unit = unit_of_column(find_manifest_sheet(manifest_path(source), options, _ignore).columns["group"], options)
     return "" if unit == "patient" else f"{unit}s"
 
 

@@ -116,11 +116,12 @@ def test_copy_of_an_objectors_image_is_left_out_for_that_reason(export, base):
     assert actual["2"].startswith(IN_USE)
 
 
-def test_ids_of_lesions_leave_a_patient_unknown(export, base):
+@pytest.mark.parametrize(("column", "columns"), [("lesion_id", {}), ("Naevus", {"lesion": "Naevus"})])
+def test_ids_of_lesions_leave_a_patient_unknown(export, base, column, columns):
     write_manifest(export, "file,patient,label")
     manifest = export / "manifest.csv"
-    manifest.write_text(manifest.read_text().replace("patient", "lesion_id"))
-    answer = PatientLookup(start_agent(export, base)).answer("P-007")
+    manifest.write_text(manifest.read_text().replace("patient", column))
+    answer = PatientLookup(start_agent(export, base, columns=columns)).answer("P-007")
     assert answer.verdict is Verdict.UNKNOWN
     assert answer.doubts == ["the IDs stand for lesions, and a patient may have several"]
 
