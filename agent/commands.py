@@ -275,7 +275,7 @@ def patient_erase(
     ] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation; needed without a terminal.")] = False,
 ) -> None:
-    """Erase patients who are out of the data from all models: replace the uploads, and then withdraw them."""
+    """Erase patients who are out of the data from merged models: replace the uploads, and then withdraw them."""
     from agent.patient.erase import OTHER_PERSON, UNKNOWN_ID, Order, erase_patients
     from agent.patient.show import read_ids
 
