@@ -14,14 +14,20 @@ CONFIRMATION_INTERVAL_SECONDS = 60  # between rewrites of the file
 _STARTED_AT = time.time()  # a starting server waits for its fetcher's first confirmation
 
 
+def was_ever_confirmed(folder: Path) -> bool:
+    """Return whether a poll is recorded. In a watched folder, the file begins as `claim_folder`'s empty one."""
+    path = folder / CONFIRMATION_FILE
+    return path.is_file() and path.stat().st_size > 0
+
+
 def write_confirmation(folder: Path, *, no_release: bool = False) -> None:
-    """Record a successful poll for revocations. In a watched folder, the file begins as `claim_folder`'s empty one.
+    """Record a successful poll for revocations.
 
     Args:
         no_release: the aggregator is certain that it has none, so the chart's readiness probe expects no model.
     """
     path = folder / CONFIRMATION_FILE
-    written_at = path.stat().st_mtime if path.is_file() and path.stat().st_size else 0
+    written_at = path.stat().st_mtime if was_ever_confirmed(folder) else 0
     is_old = written_at < _STARTED_AT or abs(time.time() - written_at) > CONFIRMATION_INTERVAL_SECONDS
     if is_old or json.loads(path.read_bytes()).get("no_release") != no_release:
         now = datetime.now(UTC).isoformat(timespec="seconds")

@@ -13,7 +13,7 @@ from pathlib import Path
 from threading import Event
 
 from agent.local_head.export import export_local_head
-from agent.releases.confirmation import write_confirmation
+from agent.releases.confirmation import was_ever_confirmed, write_confirmation
 from agent.releases.download import ReleaseDownload, Verify, describe_release, download_release, staging_folder
 from agent.releases.exports import export_class_counts
 from agent.releases.fetched import linked_version, register_release
@@ -49,8 +49,8 @@ def watch_releases(
     """Keep the symlink `output/current` at the served release, until stopped by a signal.
 
     The link moves to a new release once that is complete and verified, and older releases are deleted. A revoked
-    release is deleted at the next poll, even if there is no newer one. A refused certificate ends the loop with an
-    error; other errors are retried. In an agent's folder `personalised`, revoked models are deleted, and none is added.
+    release is deleted at the next poll, even if there is no newer one. In an agent's folder `personalised`, revoked
+    models are deleted, and none is added. Errors are retried, except those that `_ends_watch` names.
 
     Args:
         newest: follow the newest Ready release, even if the policy's gate holds it back.
@@ -95,14 +95,26 @@ def watch_releases(
                 failing_since = None
             except Interrupted:
                 break
-            except (CertificateError, Denied):
-                raise
             except DataVectorError as error:
+                if _ends_watch(error, output):
+                    raise
                 failing_since = failing_since or datetime.now(UTC)
-                message = f"retrying every {POLL_SECONDS:g} seconds since {failing_since:%Y-%m-%d %H:%M:%S}Z: {error}"
-                agent.status.update("poll", message, logging.WARNING)
+                retrying = f"retrying every {POLL_SECONDS:g} seconds since {failing_since:%Y-%m-%d %H:%M:%S}Z"
+                # A remedy can contain the current time, and must not repeat the line every minute.
+                agent.status.update("poll", f"{retrying}: {error.message}", logging.WARNING, detail=f"; {error.remedy}")
             agent.stop.wait(pause)
     logger.info("stopped; %s stays as it is, even if its release is revoked", output / CURRENT_LINK)
+
+
+def _ends_watch(error: DataVectorError, output: Path) -> bool:
+    """Return whether waiting cannot help: this client is refused, or does not trust the receiver.
+
+    A misnamed or expired receiver certificate is waited out, unless the aggregator has never confirmed this folder.
+    At such a first contact, the likelier cause is a wrong address in the settings.
+    """
+    if isinstance(error, CertificateError):
+        return not (error.is_outage and was_ever_confirmed(output))
+    return isinstance(error, Denied)
 
 
 def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, newest: bool) -> bool:

@@ -56,6 +56,7 @@ CALL_SECONDS = 60.0  # timeout of a unary call
 CONNECT_SECONDS = 5  # timeout of a connection attempt
 NAME_MISMATCH_CODES = (62, 64)  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH
 VALIDITY_PERIOD_CODES = (9, 10)  # X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED
+NO_CHECK_TIME = 0x200000  # X509_V_FLAG_NO_CHECK_TIME, for which `ssl` has no name
 TLS_TIMEOUT_REASON = "it connects, but gets no answer to TLS: a firewall, or packets too large for a VPN (MTU)"
 MAX_HANG_UPS = 3  # this many in a row after the handshake mean a refusal; fewer may come from a server shutdown
 
@@ -215,7 +216,8 @@ class Connection:
         if "CERTIFICATE_VERIFY_FAILED" in details:
             with suppress(Unreachable):
                 self._probe_tls()  # raises the specific certificate error, which gRPC hides
-            return _untrusted_server_error(self.address, "certificate verify failed")
+            # The receiver has stopped since the call failed, or has renewed its certificate.
+            return _as_outage(_untrusted_server_error(self.address, "certificate verify failed"))
         return self._error_for_tls_alert(details) or self._unreachable_error(_root_cause(details))
 
     def _mark_reachable(self) -> None:
@@ -396,11 +398,8 @@ class Connection:
                 # alert.
                 return _uris(secure.getpeercert() or {}) if secure.recv(1) else None
         except ssl.SSLCertVerificationError as error:
-            if error.verify_code in NAME_MISMATCH_CODES:
-                raise _hostname_mismatch_error(self.address, host) from error
-            if error.verify_code in VALIDITY_PERIOD_CODES:
-                with suppress(OSError, ValueError, Unreachable):
-                    self._require_current_server()
+            if error.verify_code in (*NAME_MISMATCH_CODES, *VALIDITY_PERIOD_CODES):
+                raise self._name_or_date_error(host, error) from error
             raise _untrusted_server_error(self.address, error.verify_message) from error
         except OSError as error:
             tls_reason = error.reason if isinstance(error, ssl.SSLError) else None
@@ -412,20 +411,33 @@ class Connection:
                 ) from error
             raise self._unreachable_error(tls_reason or error.strerror or str(error)) from error
 
-    def _require_current_server(self) -> None:
-        """Raise CertificateError if the server's certificate is not valid now. Unlike `ssl`, give its dates."""
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.minimum_version = ssl.TLSVersion.TLSv1_3
+    def _name_or_date_error(self, host: str, failure: ssl.SSLCertVerificationError) -> CertificateError:
+        """Explain a server certificate that is misnamed or not valid now. That is an outage if nothing else is wrong.
+
+        OpenSSL reports only the first fault. So a second handshake verifies the chain, and ignores name and dates.
+        """
+        if self.expiry() <= time.time():  # no renewal at the aggregator would help
+            return self._refused_certificate_error("it has expired")
+        context = self._tls_context()
         context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE  # the certificate is only inspected; nothing is sent
-        host, _ = split_address(self.address)
-        with (
-            dial(self.address, self._proxy, timeout=CONNECT_SECONDS) as plain,
-            context.wrap_socket(plain, server_hostname=host) as secure,
-        ):
-            certificate = x509.load_der_x509_certificate(secure.getpeercert(binary_form=True) or b"")
-        name = f"the certificate of the server at {self.address}"
-        require_valid_at(certificate, name, datetime.now(UTC), renewal="tell the aggregator's team")
+        context.verify_flags |= NO_CHECK_TIME
+        try:
+            with (
+                dial(self.address, self._proxy, timeout=CONNECT_SECONDS) as plain,
+                context.wrap_socket(plain, server_hostname=host) as secure,
+            ):
+                certificate = x509.load_der_x509_certificate(secure.getpeercert(binary_form=True) or b"")
+            name = f"the certificate of the server at {self.address}"
+            require_valid_at(certificate, name, datetime.now(UTC), renewal="tell the aggregator's team")
+        except ssl.SSLCertVerificationError as other_failure:
+            return _untrusted_server_error(self.address, other_failure.verify_message)
+        except CertificateError as error:  # unlike OpenSSL's error, it gives the dates
+            return _as_outage(error)
+        except (OSError, ValueError, Unreachable) as error:
+            logger.debug("the second handshake failed: %s", error)
+        if failure.verify_code in NAME_MISMATCH_CODES:
+            return _as_outage(_hostname_mismatch_error(self.address, host))
+        return _as_outage(_untrusted_server_error(self.address, failure.verify_message))
 
     def _error_for_tls_alert(self, details: str) -> CertificateError | None:
         """Translate a TLS alert that rejects the hospital's certificate; return None for any other text."""
@@ -472,6 +484,11 @@ def require_hospital(report: CertificateReport, expected: str | None) -> None:
 
 
 _CLIENT_REFUSED = re.compile(r"ALERT_(UNKNOWN_CA|CERTIFICATE_\w+|BAD_CERTIFICATE|DECRYPT_ERROR|ACCESS_DENIED)", re.I)
+
+
+def _as_outage(error: CertificateError) -> CertificateError:
+    error.is_outage = True
+    return error
 
 
 def _untrusted_server_error(address: str, reason: str) -> CertificateError:

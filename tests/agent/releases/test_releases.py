@@ -15,11 +15,13 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from threading import Event
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from agent.releases import watch
+from agent.releases.confirmation import write_confirmation
 from agent.releases.download import verify_download
 from agent.releases.exports import export_class_counts
 from agent.releases.fetch import fetch_release
@@ -31,10 +33,20 @@ from agent.transport.upload import upload
 from aggregator.settings import Signing
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.commands.inference import verify
-from datavector.errors import InternalError, NotFound, NotReady, ReleaseError, TryAgain, Unreachable, UsageError
+from datavector.errors import (
+    CertificateError,
+    Denied,
+    InternalError,
+    NotFound,
+    NotReady,
+    ReleaseError,
+    TryAgain,
+    Unreachable,
+    UsageError,
+)
 from datavector.inference.predict import Model
 from datavector.inference.prevalence import Prevalence
-from datavector.pki.authority import init_authority, issue_releases
+from datavector.pki.authority import init_authority, issue_aggregator, issue_releases
 from datavector.release import DESCRIPTION_FILE, LABELS_FILE, MODEL_FILE
 from datavector.release.checksums import write_checksums
 from datavector.release.verify import verify_release
@@ -420,6 +432,105 @@ def test_watch_survives_aggregator_errors_and_logs_them_once(aggregator, setting
     monkeypatch.setattr(watch, "_poll", fail_first)
     watch.watch_releases(settings_for(aggregator.address), tmp_path / "serving", verify=lambda _: None)
     assert capfd.readouterr().out.count("the aggregator failed on this call") == 1
+
+
+LAPSES = {  # the receiver's name, the start of its year of validity in days from now, and what the log says
+    "misnamed": ("elsewhere", -1, "not for the name localhost"),
+    "expired": ("localhost", -400, "expired on"),
+    "not yet valid": ("localhost", 1, "is valid only from"),
+    "misnamed and expired": ("elsewhere", -400, "expired on"),
+}
+
+
+@pytest.fixture
+def lapsed_receiver(start_receiver, small_base, authority, tmp_path, monkeypatch):
+    """A factory for a receiver with one of LAPSES, whose files are in the folder `lapsed`."""
+
+    def start(lapse: str, *, unknown_ca: bool = False, **settings) -> Serving:
+        name, days, _ = LAPSES[lapse]
+        folder = shutil.copytree(authority, tmp_path / "lapsed")
+        with monkeypatch.context() as patch:
+            patch.setattr("datavector.pki.certificate.require_valid_at", lambda *_, **__: None)  # so that it starts
+            begin = datetime.now(UTC) + timedelta(days=days)
+            patch.setattr("datavector.pki.authority.datetime", SimpleNamespace(now=lambda _: begin))
+            if unknown_ca:  # another CA of the same name, which the receiver trusts beside the clients' CA
+                shutil.rmtree(folder)
+                init_authority(folder)
+            certificate = issue_aggregator(folder, server_names=[name], days=365)
+            if unknown_ca:
+                (folder / "ca.crt").write_bytes((folder / "ca.crt").read_bytes() + (authority / "ca.crt").read_bytes())
+            files = {"certificate": certificate, "key": certificate.with_suffix(".key"), "ca": folder / "ca.crt"}
+            return start_receiver(small_base, **files, **settings)
+
+    return start
+
+
+@pytest.mark.parametrize("lapse", LAPSES)
+def test_restarted_watch_keeps_its_confirmed_release_until_the_receivers_certificate_is_renewed(
+    poll_watch, lapsed_receiver, settings_for, authority, tmp_path, monkeypatch, capfd, lapse
+):
+    output = tmp_path / "serving"
+    confirmation = (output / ".datavector-watch").read_bytes()
+    receiver = lapsed_receiver(lapse)
+    polls = []
+    poll = watch._poll
+
+    def renew_before_third_poll(agent, *args, newest):
+        polls.append(agent)
+        if len(polls) == 3:
+            assert (output / ".datavector-watch").read_bytes() == confirmation, "its age fires the alert"
+            issue_aggregator(tmp_path / "lapsed", server_names=["localhost"])
+        is_due = poll(agent, *args, newest=newest)
+        agent.stop.set()
+        return is_due
+
+    monkeypatch.setattr(watch, "POLL_SECONDS", 0.05)
+    monkeypatch.setattr(watch, "_poll", renew_before_third_poll)
+    watch.watch_releases(settings_for(receiver.address), output, partial(verify, ca=authority / "ca.crt"))
+    log = capfd.readouterr().out
+    assert log.count(LAPSES[lapse][2]) == 1
+    assert "polling succeeds again" in log
+    assert (output / "current" / MODEL_FILE).is_file()
+
+
+@pytest.mark.parametrize("lapse", ["misnamed", "expired"])
+def test_watch_ends_on_the_receivers_certificate_at_first_contact(lapsed_receiver, settings_for, tmp_path, lapse):
+    with pytest.raises(CertificateError, match=LAPSES[lapse][2]):
+        watch.watch_releases(settings_for(lapsed_receiver(lapse).address), tmp_path / "new", verify=lambda _: None)
+
+
+@pytest.mark.parametrize("lapse", ["misnamed", "expired"])
+def test_unknown_ca_ends_a_confirmed_watch_whatever_else_is_wrong(lapsed_receiver, settings_for, tmp_path, lapse):
+    (output := tmp_path / "serving").mkdir()
+    write_confirmation(output)
+    receiver = lapsed_receiver(lapse, unknown_ca=True)
+    with pytest.raises(CertificateError, match="not to be trusted"):
+        watch.watch_releases(settings_for(receiver.address), output, verify=lambda _: None)
+
+
+def test_denied_client_ends_a_confirmed_watch(start_receiver, small_base, settings_for, tmp_path):
+    (output := tmp_path / "serving").mkdir()
+    write_confirmation(output)
+    (tmp_path / "denied").write_text("serving\n")
+    receiver = start_receiver(small_base, deny_list=tmp_path / "denied")
+    with pytest.raises(Denied):
+        watch.watch_releases(settings_for(receiver.address), output, verify=lambda _: None)
+
+
+def test_watch_of_a_personalised_folder_outlasts_an_expired_receiver(lapsed_receiver, settings_for, monkeypatch, capfd):
+    settings = settings_for(lapsed_receiver("expired").address)
+    folder = StateFolder(settings.state).personalised
+    (folder / "small-1").mkdir(parents=True)
+    write_confirmation(folder)
+    poll = watch._poll_for_agent
+
+    def poll_once(agent, *args):
+        agent.stop.set()
+        poll(agent, *args)
+
+    monkeypatch.setattr(watch, "_poll_for_agent", poll_once)
+    watch.watch_releases(settings, folder, verify=lambda _: None)
+    assert "expired on" in capfd.readouterr().out
 
 
 def test_watch_rejects_folder_with_unrelated_files(settings_for, tmp_path):
