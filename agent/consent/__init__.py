@@ -1,1 +1,4 @@
-"""Patients' consent: no work leaves the hospital that has read an image which is excluded by then. Start at `guard`."""
+"""Enforces patients' consent: a vector or report is never sent if one of the images behind it has been excluded.
+
+Start reading at `guard`, which explains the checks.
+"""

@@ -1,4 +1,8 @@
-"""Keeps the agent from answering one request both before and after an exclusion: the difference is the objector."""
+"""Keeps the agent from evaluating the same model version both before and after a patient is excluded.
+
+The difference between the two reports would reveal that patient's data. So an exclusion *closes* all reports sent so
+far, and the agent declines to compute a closed report again.
+"""
 
 from __future__ import annotations
 
@@ -13,16 +17,20 @@ from agent.transport.disclosure_ledger import Entry, EntryKind
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.utils.fs import write_json
 
-MAX_CORRECTED_VERSIONS = 32  # the served version may be older than many that a gate holds back
+# The most versions that one poll offers to evaluate again. The limit is generous, because the served version may be
+# older than many others that the release gate holds back.
+MAX_CORRECTED_VERSIONS = 32
 
 
 class _Record(pydantic.BaseModel):
     """The content of `answers.json`.
 
     Attributes:
-        closed_entries: the length of the ledger at the last exclusion.
-        corrected_entries, labels: its length when labels were last corrected, and a digest of the labels then.
-        backbones: by version, a digest of the weights from which its feature statistics are computed.
+        closed_entries: the number of ledger entries at the last exclusion. The reports among those entries are closed.
+        corrected_entries: the number of ledger entries when the hospital last corrected labels.
+        labels: a digest of those corrections, which shows whether there have been further ones since.
+        backbones: for each version, a digest of its backbone weights. Versions with the same backbone give the same
+            feature statistics.
     """
 
     format: Literal["datavector-answers/1"] = "datavector-answers/1"
@@ -33,17 +41,23 @@ class _Record(pydantic.BaseModel):
 
 
 class Answers:
-    """The evaluation reports in the ledger. Those from before the last exclusion are *closed*, and never repeated."""
+    """Tracks which of the hospital's evaluation reports may be computed and sent again.
+
+    A report that was sent before the last exclusion of an image is *closed*. It is never repeated, because comparing
+    the two reports would reveal the excluded patient.
+    """
 
     def __init__(self, state: StateFolder) -> None:
         self._state = state
 
     def close(self) -> None:
+        """Mark all reports sent so far as closed, so that none is repeated. Call this when images are excluded."""
         record = self._read()
         record.closed_entries = len(self._state.ledger.entries())
         self._write(record)
 
     def note_corrected_labels(self, labels: str) -> None:
+        """Record that the hospital has corrected labels, unless the digest `labels` shows no new corrections."""
         record = self._read()
         if record.labels != labels:
             record.labels = labels
@@ -51,13 +65,18 @@ class Answers:
             self._write(record)
 
     def corrected_versions(self) -> list[str]:
-        """Return the latest versions that were evaluated before labels were corrected, but after the last exclusion."""
+        """Return the versions whose reports used labels that the hospital has corrected since.
+
+        The agent offers to evaluate these versions again. A version that was evaluated before the last exclusion is
+        left out, because a second report could reveal the excluded patient.
+        """
         record = self._read()
         if record.corrected_entries <= record.closed_entries:
             return []
         entries = self._state.ledger.entries()
         reports = [(index, entry) for index, entry in enumerate(entries) if entry.what == EntryKind.EVALUATION]
-        # An offline report is "written" first, and "sent" with the reply, perhaps after the correction.
+        # The ledger has two entries for an offline report: "written" when it goes into a bundle, and "sent" when the
+        # reply arrives. Labels may be corrected between the two, so the first entry dates the report.
         written = {entry.sha256 for _, entry in reports if entry.state == "written"}
         positions = {
             entry.version: index
@@ -71,13 +90,19 @@ class Answers:
         return any(entry.version == version for entry in self._closed_with("validation", "sums", "guest"))
 
     def are_statistics_closed(self, version: str) -> bool:
-        """Whether a closed report has feature statistics of this version, or of another with the same backbone."""
+        """Whether feature statistics for this version's backbone were sent before the last exclusion.
+
+        Versions with the same backbone give the same statistics, so a report on any of those versions counts.
+        """
         backbones = self._read().backbones
         closed = {backbones.get(entry.version, entry.version) for entry in self._closed_with("sums", "guest")}
         return backbones.get(version, version) in closed
 
     def note_backbone(self, version: str, base: BaseModelFolder, weights: Path) -> None:
-        """Remember which backbone a version has, which the protocol does not say."""
+        """Store a digest of a version's backbone, which is all its weights except the head.
+
+        The aggregator does not say which versions share a backbone, so the agent has to compare the digests.
+        """
         backbone = hashlib.sha256()
         with base.open_weights(weights) as file:
             for tensor in file.layout.tensors:
@@ -88,7 +113,10 @@ class Answers:
         self._write(record)
 
     def _closed_with(self, *fields: str) -> list[Entry]:
-        """The closed reports with one of these fields of `EvaluationReport`. An unconfirmed one may have arrived."""
+        """Return the reports from before the last exclusion that contain any of these `EvaluationReport` fields.
+
+        A report counts even if the aggregator never confirmed it, because it may still have arrived.
+        """
         entries = self._state.ledger.entries()[: self._read().closed_entries]
         return [
             entry for entry in entries if entry.what == EntryKind.EVALUATION and {*fields} & {*(entry.payload or ())}
@@ -99,7 +127,7 @@ class Answers:
             return _Record.model_validate_json(self._state.answers.read_bytes())
         except FileNotFoundError:
             return _Record()
-        except pydantic.ValidationError:  # any report may have been closed
+        except pydantic.ValidationError:  # the file is damaged, so be safe and treat every report as closed
             return _Record(closed_entries=len(self._state.ledger.entries()))
 
     def _write(self, record: _Record) -> None:

@@ -1,4 +1,7 @@
-"""Tells what changed settings for rows do to the images. The preflight shows that before the agent acts on it."""
+"""Counts the images that are excluded or admitted because the hospital changed a setting such as `data.consent`.
+
+The preflight checks show these counts before the agent acts on the new settings.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,10 @@ ROW_SETTINGS = ("consent", "select", "filter", "columns", "labels")
 
 
 def describe_changed_settings(settings: AgentSettings, classes: Classes) -> str:
-    """Read today's data with the settings of the last check too, and count the difference; "" if none has changed."""
+    """Return a sentence that says how many images the changed settings exclude and admit, or "" if none changed.
+
+    The current data are indexed twice: with the settings of the last consent check, and with the current settings.
+    """
     data = settings.require_data()
     state = StateFolder(settings.state)
     stored = Roster.read(state).data

@@ -1,4 +1,7 @@
-"""Deletes from the state folder what was computed from excluded images. Each step can be repeated after a crash."""
+"""Deletes the files in the state folder that were computed from images which are now excluded.
+
+Each function is idempotent, so the agent can run it again after a crash.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +17,17 @@ from datavector.utils.fs import sha256_file
 
 
 def erase_reports(state: StateFolder) -> None:
-    """Delete features, logits and the local report."""
+    """Delete what evaluations have left in the state folder: cached features and logits, and the local report."""
     _delete([state.baselines, *state.local_heads.glob("*.npy"), *state.root.glob(f"{state.page.stem}.*")])
-    _delete(filter(Path.is_dir, state.evaluation_folder.glob("*")))  # the activations of a killed evaluation
+    # An evaluation that was killed leaves a folder of cached activations behind.
+    _delete(filter(Path.is_dir, state.evaluation_folder.glob("*")))
 
 
 def erase_trainings(state: StateFolder) -> bool:
-    """Delete checkpoints and undelivered vectors, and return whether there were any.
+    """Delete training checkpoints and undelivered vectors, and return whether there was anything to delete.
 
-    The first training's record stays: it has no image data, and tells the next training to take another seed.
+    The result file of the first training is kept. It contains no image data, and the next training needs it to notice
+    that the images have changed, and so to choose a new seed.
     """
     paths = {*state.training.glob("*"), *state.retrainings.glob("*/training"), *state.retrainings.glob("*/vector.*")}
     paths.discard(state.training / RESULT_FILE)

@@ -1,19 +1,25 @@
-"""How a consent check stops a task. `agent.participant.failures` says what follows each."""
+"""The errors with which a consent check stops a task. `agent.participant.failures` defines the reaction to each."""
 
 from datavector.errors import DataVectorError, UnreadableData
 
 
 class WorkOutdated(DataVectorError):
-    """An image that a task has read is excluded or edited now. The task must be done again."""
+    """An image that a task has read was excluded or edited afterwards, so the task must be done again."""
 
 
 class RosterOutdated(DataVectorError):
-    """The roster's images have changed too much to go on with. The agent must choose its images again."""
+    """The images on the roster can no longer be used, for example because too few are left.
+
+    The agent must choose a new roster from the hospital's current images.
+    """
 
 
 class ConsentUnknown(UnreadableData):
-    """The agent cannot tell which images are excluded. It sends nothing, and discards nothing on that account."""
+    """The agent cannot tell which images are excluded, for example because the manifest is unreadable.
+
+    Until it can, the agent sends no vector or report. This error alone never makes it delete its work.
+    """
 
 
 class StaleMount(ConsentUnknown):
-    """The agent sees an old copy of the data, until they are mounted again."""
+    """The host has replaced a mounted folder or file, so the agent sees old data until it is mounted again."""

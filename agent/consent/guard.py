@@ -1,15 +1,16 @@
-"""The promise: no work leaves the hospital that has read an image which is excluded by then.
+"""The consent checks, which ensure that no vector or report is sent if one of its images has been excluded.
 
-An image is excluded if its rows are gone, or the settings no longer admit it, as when its patient refuses in any row;
-without a manifest, if its file is gone. Three checks keep the promise:
+An image is *excluded* if its rows are gone from the manifest, or if the settings no longer admit it, for example
+because its patient objects in any row. Without a manifest, an image is excluded if its file is gone. The *roster* is
+the list of images that the agent works with. It is compared with the hospital's data at three points:
 
-1. `ConsentGuard.permit`, before a task computes. Tasks get their images only from it, and
-   `DecodedCache` gives them these pixels, whatever the files hold by then.
-2. `ConsentGuard.sending`, before each attempt to send the result.
-3. `may_write_spooled_work`, before each offline bundle.
+1. `ConsentGuard.permit`, before a task computes anything. Tasks get their images only from the permit.
+   `DecodedCache` gives a task the pixels that were checked, even if the files change afterwards.
+2. `ConsentGuard.sending`, before each attempt to send the task's result.
+3. `may_write_spooled_work`, before each offline bundle is written.
 
-Whatever the state folder holds was computed from images on the roster, because a check erases before it shortens the
-roster. So a killed agent finds the same exclusion again.
+A check first erases what was computed from excluded images, and only then removes them from the roster. If the agent is
+killed in between, its next check finds the same exclusion, and finishes erasing.
 """
 
 from __future__ import annotations
@@ -70,22 +71,29 @@ UNRECOGNISED_IMAGES = (
     "another format; from now on, evaluation results are marked as possibly overlapping training"
 )
 SECOND_LOOK_SECONDS = 60.0
-MAX_USUAL_GROWTH = 0.001  # between two looks; a hospital's routine adds less, and must not delay an exclusion
+# If the data grow by more than this fraction between the two readings of a check, an export is probably still running.
+# A hospital's routine work adds fewer images, and must not delay an exclusion.
+MAX_USUAL_GROWTH = 0.001
 TRAINING_CHECK_SECONDS = 600.0
 
 
 @dataclass(frozen=True)
 class Permit:
-    """The images that have passed a check, the roster after it, and the splits that the task reads."""
+    """The result of a passed consent check, which allows one task to read the hospital's images.
+
+    `images` are the images that passed, `roster` is the roster after the check, and `splits` names the splits that the
+    task reads. Before the task's result is sent, `require_valid` compares the permit with a new check.
+    """
 
     images: ImageDataset
     roster: Roster
     splits: tuple[str, ...]
 
     def require_valid(self, review: Review) -> None:
-        """Raise WorkOutdated unless a later review has the same images. Their names and patients may have changed.
+        """Raise WorkOutdated if a later check, `review`, finds that an image of this permit was excluded or edited.
 
-        A training may end with its old labels, as the next vector corrects them. Evaluation results may not.
+        New file names or patient IDs do not matter. Changed labels matter only if the task reads the test split: a
+        training may finish with its old labels, because the hospital's next vector corrects them.
         """
         is_valid = review.roster.images(self.splits) == self.roster.images(self.splits)
         if "test" in self.splits:
@@ -97,11 +105,13 @@ class Permit:
 
 
 class ConsentGuard:
-    """Checks the roster against the hospital's data. Every check raises ConsentUnknown if it cannot tell.
+    """Checks that the images which the agent works with (its roster) are still in the data, and still have consent.
+
+    A check raises ConsentUnknown if it cannot find that out, for example because the manifest is unreadable.
 
     Args:
-        stop: interrupts a check.
-        update: the number of the aggregator's running or last update; 0 if it is unknown.
+        stop: the agent's stop signal, which interrupts a running check.
+        update: the number of the aggregator's latest update (a cycle of merging and retraining); 0 if it is unknown.
     """
 
     def __init__(self, settings: AgentSettings, base: BaseModelFolder, stop: threading.Event, update: int = 0) -> None:
@@ -113,7 +123,10 @@ class ConsentGuard:
         self._update = update
 
     def permit(self, splits: tuple[str, ...]) -> Permit:
-        """Run `check`, and return the images that a task may read now. Raise RosterOutdated if they are of no use."""
+        """Check consent, and return a permit with the images that a task may read now.
+
+        Raise RosterOutdated if the agent cannot go on with the remaining images, and must choose a new roster.
+        """
         review = self.check()
         if reason := review.why_unusable(self._settings.privacy.min_class_size):
             raise RosterOutdated(reason, remedy="starting again with the current images")
@@ -124,9 +137,10 @@ class ConsentGuard:
 
     @contextmanager
     def sending(self, client: Client, permit: Permit) -> Iterator[None]:
-        """Within the block, the client raises WorkOutdated instead of sending, if the permit no longer holds.
+        """Make `client` check consent again before each attempt to send something within the `with` block.
 
-        The patients of each vector and report are recorded before it is sent.
+        If an image of the permit has been excluded or edited, the client raises WorkOutdated and sends nothing.
+        Otherwise the patients behind each vector or report are recorded first, for `datavector patient show`.
         """
 
         def check_and_record(message: Message | None) -> None:
@@ -139,11 +153,13 @@ class ConsentGuard:
             yield
 
     def record_fit(self, permit: Permit, name: str, vector: str) -> None:
-        """Record the patients of a personalised fit: before it begins, and again before its model is installed.
+        """Record which patients are used to fit a personalised model, for `datavector patient show`.
+
+        Call this twice: before the fit begins, and again before the fitted model is installed.
 
         Args:
-            name: the release's version at first, and then the model's.
-            vector: the SHA-256 of the vector whose network the model may contain, or "".
+            name: in the first call, the version of the release; in the second, the version of the fitted model.
+            vector: the SHA-256 of the hospital's vector, if the model may contain that vector's network; otherwise "".
         """
         record = PatientRecord.read(self._state)
         record.add_work(name, permit.images, {"train": Use.TRAINING, "test": Use.TEST}, vector)
@@ -151,9 +167,13 @@ class ConsentGuard:
 
     @contextmanager
     def training(self, permit: Permit) -> Iterator[Callable[[], None]]:
-        """Yield a function for each epoch's end. Now and then it checks, so that a doomed training ends early."""
+        """Yield a callback that the trainer calls after each epoch, to check consent during a long training.
+
+        The callback checks at most every TRAINING_CHECK_SECONDS. It raises WorkOutdated if an image of the permit was
+        excluded or edited, so that no more time goes into a vector that could never be sent.
+        """
         checked_at = time.monotonic()
-        review: Review | None = None  # until it is applied
+        review: Review | None = None  # the result of the latest check, until `_apply` has acted on it
 
         def check_if_due() -> None:
             nonlocal checked_at, review
@@ -175,15 +195,17 @@ class ConsentGuard:
         try:
             yield check_if_due
         except WorkOutdated:
-            if review:  # only now, when no process of the training can write another checkpoint
+            # Erase only now that the training has stopped, so that none of its processes can write another checkpoint
+            # afterwards.
+            if review:
                 self._apply(review, Roster.read(self._state))
             raise
 
     def check(self) -> Review:
-        """Take the excluded images off the roster, and erase what was computed from them.
+        """Find the images that are excluded now, erase what was computed from them, and take them off the roster.
 
         Raises:
-            ImagesChanged: an export seems to be running.
+            ImagesChanged: the data keep changing, probably because the hospital is exporting its images right now.
         """
         stored = Roster.read(self._state)
         review = self._look_twice(stored)
@@ -194,18 +216,21 @@ class ConsentGuard:
         return review
 
     def preview(self) -> Review:
-        """Return what `check` would at its first look, but change nothing: an agent may be at work in the folder."""
+        """Compare the roster with the data, as `check` does, but read the data only once and change no file.
+
+        That makes it safe to call while another agent process is using the state folder.
+        """
         review = self._look(Roster.read(self._state), read_only=True)
         if review.read_error:
             raise review.read_error
         return review
 
     def draw_up_roster(self, review: Review, listed: ImageDataset, assigned: ImageDataset) -> None:
-        """Replace the roster after a check.
+        """Write a new roster, which replaces the old one. `review` is the result of the preceding consent check.
 
         Args:
-            listed: those of the review's current images to work with from now on.
-            assigned: the same with their splits, without those that are in none.
+            listed: the images that the agent works with from now on, a subset of `review.current`.
+            assigned: the images of `listed` that were assigned to a split, each with its split.
         """
         splits = {record.image_refs: record.split for record in assigned}
         current = {record.image_refs: sample for record, sample in list_records(review.current.records)}
@@ -214,7 +239,9 @@ class ConsentGuard:
         if not review.roster.base:
             self._adopt_state_folder(review, assigned)
         elif earlier - Counter(sample.pixels for sample in samples):
-            self._stop_repeats()  # no later check would notice their exclusion
+            # Some images of the old roster are not on the new one. Later checks would not notice if those were
+            # excluded, so treat them as excluded now.
+            self._stop_repeats()
             self._erase_all_but(assigned)
         self._save_history(review.history)
         training = assigned.subset("train")
@@ -230,15 +257,19 @@ class ConsentGuard:
             training_classes=_large_classes(training, self._settings.privacy.min_class_size),
         ).write(self._state)
 
-    # --- Looking
+    # --- Reading the hospital's data
 
     def _look_twice(self, stored: Roster) -> Review:
-        """Believe a removal only if it lasts: an export may have emptied the folder, and be filling it again."""
+        """Compare the roster with the data. If images are missing, wait and compare again before believing it.
+
+        An export may have emptied the folder, and be filling it again. So raise ImagesChanged if the second comparison
+        misses other images than the first, or if it misses some while the data are still growing.
+        """
         review = self._look(stored)
         if not (removals := review.removals):
             return review
         size = len(review.current)
-        del review  # a large hospital's takes much memory
+        del review  # free the first result before building the second: at a large hospital, each takes much memory
         count = format_count(len(removals), self._base.classes.unit)
         logger.info("no longer listed as before: %s; looking again in %g s", count, SECOND_LOOK_SECONDS)
         self._wait_for_second_look()
@@ -272,14 +303,20 @@ class ConsentGuard:
         is_withdrawn = (roster.base, roster.vector) in state.ledger.vectors(withdrawn=True)
         has_work_to_lose = settings.training.enabled and roster.base == self._base.digest and not is_withdrawn
         is_suspicious = has_work_to_lose and not self._data.allow_fewer_images and review.loss(review.remaining)
-        if is_suspicious:  # new images may make up for the loss, as in an export of the last twelve months
+        # Many training images are gone, so a drive may be unmounted. But accept the loss if new images make up for it,
+        # as when each export covers the last twelve months.
+        if is_suspicious:
             readable = replace(review.current, records=[record for record in review.current if record.pixels])
             if loss := review.loss(assign_splits(readable, settings, self._base.recipe)):
                 raise loss
         return review
 
     def _require_erased_patients_gone(self, review: Review) -> None:
-        """An export may bring a patient back. Until their uploads are withdrawn and replaced, that is no consent."""
+        """Raise DataError if the data again contain a patient whose erasure is still in progress.
+
+        A new export may bring such a patient back by mistake. So the patient's return counts as new consent only after
+        the uploads that used the patient have been withdrawn and replaced.
+        """
         for request in read_erasures(self._state.ledger):
             if request.withdrawn and request.replaced:
                 continue
@@ -290,9 +327,10 @@ class ConsentGuard:
                     remedy="exclude the patient again; the erasure's uploads are withdrawn in any case",
                 )
 
-    # --- Acting
+    # --- Acting on the result of a check
 
     def _apply(self, review: Review, stored: Roster) -> None:
+        """Act on a check: erase outdated work first, and then save the patient record, the history and the roster."""
         state = self._state
         if review.outdates_work:
             self._stop_repeats()
@@ -333,7 +371,7 @@ class ConsentGuard:
             logger.warning(UNRECOGNISED_IMAGES)
 
     def _stop_repeats(self) -> None:
-        """Make sure that no spooled call, and no earlier answer, is sent again."""
+        """Discard the uploads that wait for an offline bundle, and forbid repeating any earlier evaluation report."""
         discard_spooled_work(self._state.root)
         Answers(self._state).close()
 
@@ -347,16 +385,20 @@ class ConsentGuard:
         log_warnings(review.current)
         ledger = self._state.ledger
         has_uploads = ledger.active_vectors() or any(entry.what == EntryKind.EVALUATION for entry in ledger.entries())
-        if has_uploads and all(request.replaced for request in read_erasures(ledger)):  # or a request lists them all
+        # Skip the warning while an erasure awaits its replacement vector, because that erasure already covers the
+        # earlier uploads.
+        if has_uploads and all(request.replaced for request in read_erasures(ledger)):
             may_be_a_selection = any(isinstance(note, OverrideWarning) for note in review.current.notes)
             logger.warning(UPLOADS_AFTER_OVERRIDE if may_be_a_selection else EARLIER_UPLOADS)
         if self._state.serves_personalised_model:
             logger.warning(MODEL_IN_USE)
 
     def _adopt_state_folder(self, review: Review, assigned: ImageDataset) -> None:
-        """Without a roster, as after an upgrade or a restore, assume an exclusion unless all earlier images are there.
+        """Decide whether earlier results may be kept in a state folder that has no roster, as after an upgrade.
 
-        Checkpoints may stay in any case: the trainer resumes one only with the same pixels.
+        A restored backup has no roster either. Without a roster, the agent cannot see what was excluded, so it assumes
+        an exclusion unless it can show that all earlier images are still there. Checkpoints are kept in either case,
+        because the trainer resumes a checkpoint only if the images are the same.
         """
         state = self._state
         records = review.current.records
@@ -372,9 +414,11 @@ class ConsentGuard:
 
 
 def may_write_spooled_work(settings: AgentSettings) -> bool:
-    """Whether spooled vectors and reports may go into an offline bundle. If not, log why; they stay in the spool.
+    """Whether the vectors and reports that wait in the spool may be written into an offline bundle.
 
-    Every command writes a bundle, perhaps with other settings than the agent's. Both must list the roster's images.
+    They may only if none of the roster's images has been excluded or edited. Otherwise the reason is logged, and they
+    stay in the spool. Other commands than `datavector agent` write bundles too, perhaps with other data settings. So
+    the data are checked with the agent's last settings, and also with `settings`.
     """
     state = StateFolder(settings.state)
     roster = Roster.read(state)
@@ -396,7 +440,7 @@ def may_write_spooled_work(settings: AgentSettings) -> bool:
 
 
 def vector_settings_digest(settings: AgentSettings) -> str:
-    """Return a digest of the settings that call for another first vector when they change."""
+    """Return a digest of the settings that affect the vector. If the digest changes, the agent must train again."""
     fields = {
         "training": TrainSettings.model_fields.keys() - {"workers", "device", "processes"},
         "data": {"validation", "test"},
@@ -406,7 +450,11 @@ def vector_settings_digest(settings: AgentSettings) -> str:
 
 
 def _keep_training_order(samples: Sequence[Sample], earlier: Sequence[Sample]) -> tuple[Sample, ...]:
-    """If the same images train, keep their order. That of their new names would give another vector."""
+    """Return `samples`, in the training order of the `earlier` roster if both rosters train on the same images.
+
+    A new export may rename the files, and so sort them differently. Training in another order would give a different
+    vector although the data are unchanged.
+    """
 
     def by_images(roster: Sequence[Sample]) -> dict[object, Sample]:
         training = (sample for sample in roster if sample.split in TRAINING_SPLITS)
@@ -421,7 +469,10 @@ def _keep_training_order(samples: Sequence[Sample], earlier: Sequence[Sample]) -
 
 
 def _labels(images: ImageDataset) -> Counter[object]:
-    """Count the labelled images in any order: after a new export, equal ones may have changed places."""
+    """Count how often each combination of pixels and labels occurs, so that two datasets can be compared.
+
+    The comparison must ignore order, because identical images may change places in a new export.
+    """
     return Counter((record.pixels, record.labels) for record in images if record.pixels)
 
 
@@ -434,7 +485,7 @@ def _large_classes(images: ImageDataset, min_patients: int) -> tuple[str, ...]:
 
 
 def log_warnings(images: ImageDataset) -> None:
-    """Log the warnings from indexing, such as the rows of a refusal that has overridden a consent."""
+    """Log the warnings from indexing the data, such as that one row refuses consent for an image of another row."""
     for note in images.notes:
         if isinstance(note, WarningNote):
             logger.warning("images: %s", note)

@@ -1,7 +1,8 @@
-"""Notices that the host has replaced a folder or file that is mounted into the agent's container.
+"""Detects that the host has replaced a folder or file that is mounted into the agent's container.
 
-A bind mount holds what had the name when the container started, so the agent would go on reading the old export, and
-miss its objections. Linux shows the source's present name in /proc/self/mountinfo; see proc_pid_mountinfo(5).
+A bind mount stays attached to the folder that had the name when the container started. If a new export takes that name,
+the agent would go on reading the old export, and miss new objections. Linux shows the current host path of each mount
+in /proc/self/mountinfo, so a rename or deletion can be seen there; see proc_pid_mountinfo(5).
 """
 
 from __future__ import annotations
@@ -18,16 +19,19 @@ from agent.settings import Data
 logger = logging.getLogger(__name__)
 
 MOUNTINFO = Path("/proc/self/mountinfo")
-CONTAINER_VARIABLE = "DATAVECTOR_IN_CONTAINER"  # set by Dockerfile.agent
-DELETED = re.compile(rb"(//deleted|/\.nfs[0-9a-f]{24})$")  # NFS renames a deleted file that is still in use
+CONTAINER_VARIABLE = "DATAVECTOR_IN_CONTAINER"  # Dockerfile.agent sets this variable to 1
+# Matches the path of a mount whose source was deleted. Linux appends "//deleted", and NFS renames a deleted file that
+# is still in use to ".nfs" plus a number.
+DELETED = re.compile(rb"(//deleted|/\.nfs[0-9a-f]{24})$")
 NFS_TYPES = (b"nfs", b"nfs4")
 NETWORK_TYPES = (*NFS_TYPES, b"cifs", b"smb3", b"ceph", b"lustre", b"fuse.glusterfs", b"fuse.sshfs")
 
-_first_sources: dict[tuple[bytes, bytes, Path], bytes] = {}  # by mount ID, device and mount point
+# The host path that each mount had when this process first saw it. The key is (mount ID, device, mount point).
+_first_sources: dict[tuple[bytes, bytes, Path], bytes] = {}
 
 
 class Mount(NamedTuple):
-    """A line of mountinfo. `source` is the present name of the mounted folder or file."""
+    """One line of /proc/self/mountinfo. `source` is the current host path of the mounted folder or file."""
 
     number: bytes
     device: bytes
@@ -36,16 +40,23 @@ class Mount(NamedTuple):
 
 
 def restart_renews_mounts() -> bool:
+    """Whether the agent runs in its container image, where a restart mounts the data afresh."""
     return os.environ.get(CONTAINER_VARIABLE) == "1"
 
 
 def remember_mounts() -> None:
-    """Note the mounts' sources. A process should do so at once: it cannot tell that one was renamed before."""
+    """Record the host path behind each bind mount.
+
+    Call this at start-up, because renames before the first call cannot be detected.
+    """
     find_replaced_mounts()
 
 
 def find_replaced_mounts() -> dict[Path, bool]:
-    """Return for each mount point whether its source is deleted, or was renamed since this process first asked."""
+    """Return, for each mount point, whether the host has deleted or renamed the mounted folder or file.
+
+    A rename is detected only if it happened after this process first called this function.
+    """
     is_replaced = {}
     for point, mount in _read_mounts().items():
         first_source = _first_sources.setdefault((mount.number, mount.device, point), mount.source)
@@ -56,22 +67,26 @@ def find_replaced_mounts() -> dict[Path, bool]:
 def _read_mounts() -> dict[Path, Mount]:
     try:
         lines = MOUNTINFO.read_bytes().splitlines()
-    except OSError:  # not Linux
+    except OSError:  # only Linux has this file
         return {}
     mounts = {}
-    for line in lines:  # a later mount hides an earlier one at the same point
+    for line in lines:  # if two mounts have the same mount point, the later line is the visible one
         number, _, device, root, escaped_point, *_ = line.split(b" ")
         file_system, remote_path, *_ = line.partition(b" - ")[2].split(b" ")
         point = Path(os.fsdecode(re.sub(rb"\\([0-7]{3})", lambda match: bytes([int(match[1], 8)]), escaped_point)))
-        source = remote_path if file_system in NFS_TYPES else root  # on NFS, the root is always "/"
+        # For NFS, mountinfo's root field is always "/", and the path is in the remote path field.
+        source = remote_path if file_system in NFS_TYPES else root
         mounts[point] = Mount(number, device, file_system, source)
     return mounts
 
 
 def warn_of_network_mount(data: Data) -> None:
-    """Warn if the export itself is mounted from a file server. No client can tell that it is replaced there."""
+    """Warn if the data folder, or the manifest or its folder, is itself the mount point of a network share.
+
+    If a new export replaces that folder on the file server, the agent has no way to detect it.
+    """
     path = Path(os.path.realpath(data.path))
-    exports = (path, path.parent) if os.path.isfile(path) else (path,)  # noqa: PTH113  never raises
+    exports = (path, path.parent) if os.path.isfile(path) else (path,)  # noqa: PTH113  Path.is_file can raise
     for point, mount in _read_mounts().items():
         if point in exports and mount.file_system in NETWORK_TYPES:
             logger.warning(
@@ -82,7 +97,10 @@ def warn_of_network_mount(data: Data) -> None:
 
 
 def require_current_mounts(data: Data) -> None:
-    """Raise StaleMount if the mount that holds the manifest or the images, or one among them, was replaced."""
+    """Raise StaleMount if the host has replaced a mount through which the agent reads its manifest or images.
+
+    This covers the mounts that contain the manifest and the image folder, and any mount inside that folder.
+    """
     mounts = find_replaced_mounts()
     if not any(mounts.values()):
         return

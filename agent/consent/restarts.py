@@ -1,4 +1,8 @@
-"""Counts the trainings in a row that exclusions have ended. If they come faster than a training, none ends."""
+"""Counts how many times in a row a training had to start again because one of its images was excluded.
+
+If patients are excluded more often than a training takes, no training ever finishes. The count lets the agent warn the
+hospital, and tell the aggregator not to wait.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +30,7 @@ def record_restart(state: StateFolder) -> None:
 
 
 def is_starved(state: StateFolder) -> bool:
+    """Whether exclusions have restarted the training so often in a row that it may never finish."""
     return _count(state) >= MAX_RESTARTS
 
 

@@ -1,4 +1,7 @@
-"""Compares the roster with the hospital's data as they are now. Nothing here decodes an image, or erases anything."""
+"""Compares the roster with the hospital's current data, to find the images that were excluded, edited or added.
+
+The result is a `Review`. This module erases nothing: `guard` calls it, and acts on the result.
+"""
 
 from __future__ import annotations
 
@@ -40,16 +43,17 @@ from datavector.labels import Classes
 from datavector.utils.console import format_count, format_list
 from datavector.utils.names import display_name
 
-MIN_REMAINING_FRACTION = 0.8  # of the last vector's training images; with fewer, a drive may be unmounted
+# If less than this fraction of the last vector's training images is left, the agent suspects an unmounted drive.
+MIN_REMAINING_FRACTION = 0.8
 
 
 class Pair(NamedTuple):
-    """A sample that stays on the roster.
+    """A sample (an image or a case) that stays on the roster, together with its match in the current data.
 
     Attributes:
-        before, after: the sample before this check, and after it.
-        listing: what the data have for it now.
-        record: what tasks read.
+        before, after: the roster's entry for the sample before this check, and after it.
+        listing: the sample as the hospital's data list it now.
+        record: the record through which tasks read the sample, with its current paths and its split on the roster.
     """
 
     before: Sample
@@ -68,23 +72,24 @@ class Pair(NamedTuple):
 
     @property
     def has_recovered_images(self) -> bool:
-        """Whether files can be read now that the roster goes without."""
+        """Whether some of the sample's files are readable now, but are left out because they were unreadable before."""
         return len(self.record.pixels) < len(self.listing.record.pixels)
 
 
 @dataclass(frozen=True)
 class Review:
-    """What has become of the roster's images.
+    """The result of comparing the roster with the hospital's current data.
 
     Attributes:
-        roster: without the excluded samples.
-        history: with the IDs that its patients have now.
-        files: what is known of the current files, and of earlier ones.
+        roster: the roster without the samples that are now excluded.
+        history: the training history, with each patient's ID changed to the one in the current data.
+        files: the cached digests and headers of the hospital's files.
         current: all images that the data list now, and that the settings admit.
-        pairs: the samples that stay, in the roster's order.
+        pairs: the samples that stay on the roster, in its order.
         excluded: the samples that have left the data since the roster was written.
         unpaired_count: the number of current images that are not on the roster.
-        read_error: if more of the roster's images have become unreadable than `data.max_corrupt` allows.
+        read_error: the error to raise if more of the roster's images have become unreadable than `data.max_corrupt`
+            allows; otherwise None.
     """
 
     roster: Roster
@@ -98,39 +103,42 @@ class Review:
 
     @property
     def remaining(self) -> ImageDataset:
-        """The current images that are on the roster, in its order and splits, with their current names and labels."""
+        """The images that are still on the roster, in its order and splits, with their current paths and labels."""
         return replace(self.current, records=[pair.record for pair in self.pairs if pair.record.split])
 
     @property
     def copies(self) -> Set[ImageRef]:
-        """The images that the data list with consent, and that are excluded as copies of an objector's."""
+        """Images whose own rows give consent, but which are excluded as duplicates of an objecting patient's image."""
         return {image for note in self.current.notes if isinstance(note, CopyWarning) for image in note.images}
 
     @property
     def overlapping(self) -> list[Sample]:
-        """The samples that leave the test split, as their patients turn out to be trained on."""
+        """The samples that this check removes from the test split, because their patients were also trained on."""
         return [pair.before for pair in self.pairs if pair.before.split != pair.after.split]
 
     @property
     def added(self) -> int:
-        """The number of current images that wait for the next roster."""
+        """The number of samples that are new, or newly readable. The agent uses them only once it has a new roster."""
         return self.unpaired_count + sum(pair.has_recovered_images for pair in self.pairs)
 
     @property
     def relabelled(self) -> int:
-        """The number of the first training's images that have another label now."""
+        """The number of training and validation samples whose labels have changed since the roster was written."""
         return sum(pair.is_relabelled for pair in self.pairs if pair.before.split in TRAINING_SPLITS)
 
     @property
     def corrected_labels(self) -> str:
-        """A digest of the new labels, in any split; "" if there are none."""
+        """A digest of all label changes since the roster was written, in any split; "" if no label has changed."""
         pairs = [pair for pair in self.pairs if pair.is_relabelled]
         digests = [digest for pair in pairs for digest in (*pair.before.pixels, pair.listing.sample.labels)]
         return short_digest(*digests) if pairs else ""
 
     @property
     def is_edited(self) -> bool:
-        """Whether any image decodes differently, or has another label or split in the data, than at first."""
+        """Whether the hospital has edited any sample since the roster was written.
+
+        A sample is edited if its image decodes differently, or if the data give it another label or split.
+        """
         return any(pair.is_edited for pair in self.pairs)
 
     @property
@@ -139,11 +147,16 @@ class Review:
 
     @property
     def outdates_work(self) -> bool:
+        """Whether this check has removed a sample or found a newly edited image, which invalidates earlier results."""
         has_new_edits = any(pair.before.images != pair.after.images for pair in self.pairs)
         return bool(self.removals) or has_new_edits
 
     def loss(self, images: ImageDataset) -> ConsentUnknown | None:
-        """Return an error if `images` have so much less than the first training that a drive may be unmounted."""
+        """Return an error if `images` lack a whole class, or over a fifth of the roster's original training images.
+
+        Such a loss more likely means an unmounted drive than objections. Return None if there is no such loss, or if no
+        training has begun.
+        """
         if isinstance(self.roster.state, Untrained):
             return None
         training = images.subset("train")
@@ -152,7 +165,7 @@ class Review:
         return find_loss(self.roster.training_size, len(training), lost_classes, images.classes.unit)
 
     def why_unusable(self, min_patients: int) -> str:
-        """Say why the agent cannot go on with the remaining images; "" if it can."""
+        """Return the reason why the agent cannot go on with the roster's remaining images, or "" if it can."""
         if not len(self.remaining):
             return "none of the earlier images is left"
         if isinstance(self.roster.state, Untrained):
@@ -174,12 +187,12 @@ def review_images(
     read_only: bool = False,
     on_batch: Callable[[], None] = lambda: None,
 ) -> Review:
-    """Index the data again, and find the roster's images in them.
+    """Index the hospital's data again, and compare the result with the roster.
 
     Args:
-        update: the number of the aggregator's running or last update; 0 if it is unknown.
+        update: the number of the aggregator's latest update (a cycle of merging and retraining); 0 if it is unknown.
         read_only: do not save the digests of new files.
-        on_batch: as for `ImageDataset.identified`.
+        on_batch: called after each batch of files is hashed. It may raise to stop the check.
     Raises:
         ConsentUnknown: the data cannot be indexed, their manifest is gone, their mount is stale, the missing images
             may be in unreadable files, or an upgrade has changed what a filter means.
@@ -198,9 +211,11 @@ def review_images(
 
 
 def _require_no_override(state: StateFolder, roster: Roster, data: Data, base: BaseModelFolder, review: Review) -> None:
-    """Raise ConsentUnknown if a roster of 0.19 loses a sample only because one row now overrides another.
+    """Raise ConsentUnknown if an upgrade from version 0.19 would by itself exclude images from the roster.
 
-    That row may be an objection, or another examination. Only the hospital knows, and an erasure cannot be undone.
+    In 0.19, a row that failed `data.filter` was merely ignored. Now it also excludes its images if other rows list
+    them. Such a row may record an objection, or just another examination. Only the hospital knows which, and erased
+    work cannot be restored, so the agent stops and asks.
     """
     warning = next((note for note in review.current.notes if isinstance(note, OverrideWarning)), None)
     if warning is None:
@@ -218,28 +233,30 @@ def _require_no_override(state: StateFolder, roster: Roster, data: Data, base: B
 def _compare(
     roster: Roster, history: TrainingHistory, current: ImageDataset, files: KnownFiles, data: Data, update: int
 ) -> Review:
-    # 1. Pair the samples with the records.
+    # 1. Match each sample of the roster to a record of the current data.
     listings = _list_existing(current, files) if roster.base else []
     matching = _match(roster, listings)
     read_error = find_read_error(matching, files, data.max_corrupt)
-    if not read_error:  # otherwise nothing is sent anyway
+    if not read_error:  # after a read error nothing is sent, so there is no need to exclude doubtful images
         matching = without_doubtful_stand_ins(matching, files, roster)
     stray_files = find_stray_files(matching, files)
-    if stray_files and matching.missing:  # a new export may have put the missing images into these files
+    # A missing image may not be excluded at all: a new export may have moved it into one of the files that cannot be
+    # read.
+    if stray_files and matching.missing:
         if roster.legacy_samples:
             known_count = count_known_damage(roster.legacy_samples, matching, stray_files)
             require_certain_exclusions(matching, stray_files, known_count)
         elif matching.is_new_export or not any(matching.listings):
             require_certain_exclusions(matching, stray_files, roster.stray_file_count)
 
-    # 2. Follow each sample, and keep trained patients out of the test split.
+    # 2. Give each sample its current paths and patient ID, and keep patients who were trained on out of the test split.
     history, recognition = history.follow(current.records, data.folder)
     trained_patients = {short_digest(record.group) for record in recognition.records(Role.TRAINED)}
     pairs = _follow_samples(matching, trained_patients, roster.unread)
     if files.unknown:
         current = _with_stand_ins(current, [pair.record for pair in pairs])
 
-    # 3. Shorten the roster.
+    # 3. Build the roster without the excluded samples.
     excluded = matching.missing
     current = _warn_of_kept_copies(current, excluded)
     has_lost_training_image = any(sample.split in TRAINING_SPLITS for sample in excluded)
@@ -255,7 +272,11 @@ def _compare(
 
 
 def _warn_of_kept_copies(current: ImageDataset, excluded: Sequence[Sample]) -> ImageDataset:
-    """Only an objection excludes copies. After a removed row, the log must not suggest that the pixels are gone."""
+    """Add a warning to `current` if it still contains duplicates of images that were just excluded.
+
+    An objection also excludes an image's duplicates, but deleting a row or a file does not. Without the warning, the
+    hospital would believe that the image is no longer used.
+    """
     gone = {sample.pixels for sample in excluded if sample.copies <= MAX_EXPORTS}
     names = [display_name(record.path) for record in current if gone and record.pixels in gone]
     text = (
@@ -271,7 +292,10 @@ def _match(roster: Roster, listings: Sequence[Listing]) -> Matching:
 
 
 def _with_stand_ins(current: ImageDataset, on_roster: Sequence[ImageRecord]) -> ImageDataset:
-    """Give unknown files the images that they stand in for, so that these get onto the next roster too."""
+    """Return `current`, with the digests that the roster remembers filled in for files that cannot be read now.
+
+    Without digests, the images of those files would be missing from the next roster.
+    """
     known = {
         image_ref: image
         for record in on_roster
@@ -287,15 +311,17 @@ def _list_existing(images: ImageDataset, files: KnownFiles) -> list[Listing]:
 
 
 def _exists(record: ImageRecord, files: KnownFiles) -> bool:
-    """Whether none of a record's files is gone, as the target of a link can be."""
+    """Whether all files of a record exist, readable or not. A listed file may be a symbolic link without a target."""
     images = zip(record.image_refs, record.ids, strict=True)
     return all(image.pixels or path in files.unreadable for (path, _), image in images)
 
 
 def _follow_samples(matching: Matching, trained: Set[str], unread: Set[str]) -> list[Pair]:
-    """Follow the kept samples. A test sample loses its split if its patient trains now, or is among the `trained`.
+    """Bring the roster's remaining samples up to date, and keep trained patients out of the test split.
 
-    Patients whom the data have put into both splits from the start stay, with warnings in the check and the reports.
+    A test sample loses its split if its patient now has a training sample too, or is in `trained`, the patients of
+    earlier trainings. The exception is a patient whom the hospital itself put into both splits from the start: that
+    patient stays, and the data check and the reports warn of the overlap.
     """
     kept = matching.kept
     training_before = {sample.patient for sample in matching.samples if sample.split in TRAINING_SPLITS}
@@ -312,7 +338,10 @@ def _follow_samples(matching: Matching, trained: Set[str], unread: Set[str]) -> 
 
 
 def find_loss(before: int, now: int, lost_classes: Sequence[str], unit: str) -> ConsentUnknown | None:
-    """Return an error if a class, or over a fifth of the training images, is gone."""
+    """Return an error if a whole class, or over a fifth of the training images, is gone; otherwise None.
+
+    `before` and `now` are the numbers of training images for the last vector, and in the current data.
+    """
     if not lost_classes and now >= MIN_REMAINING_FRACTION * before:
         return None
     lost = f", none of {format_list(lost_classes)}" if lost_classes else ""
@@ -326,10 +355,11 @@ def find_loss(before: int, now: int, lost_classes: Sequence[str], unit: str) -> 
 def read_index(
     state: StateFolder, data: Data, classes: Classes, *, is_guest: bool, digest_files: DigestFiles | None = None
 ) -> ImageDataset:
-    """Index the images that these settings admit, or raise ConsentUnknown.
+    """Index the images that the settings `data` admit. Raise ConsentUnknown if the data cannot be indexed.
 
     Args:
-        digest_files: as in `ManifestOptions`. By default, the state folder's digests are used, and none is saved.
+        digest_files: computes the pixel digests by which duplicates of objecting patients' images are found. The
+            default uses the digests cached in the state folder, and saves no new ones.
     """
     if data.consent and not digest_files:
         digest_files = KnownFiles.load(state.known_files, read_only=True).digest_files
@@ -338,7 +368,8 @@ def read_index(
         if not (state.manifest_marker.exists() and data.path.is_dir()):
             return ImageDataset.read(data.path, options)
         if not is_image_folder(data.path):
-            # By its name, so that the folder is not read in its place if an export deletes it just now.
+            # Pass the manifest's path, and not the folder's. If an export deleted the manifest at this moment, the
+            # folder would be read without it, including the images that have no consent.
             return ImageDataset.read(data.path / MANIFEST_FILE, options)
     except DataError as error:
         raise ConsentUnknown(error.message, remedy=error.remedy, code=error.code) from error

@@ -1,4 +1,7 @@
-"""The roster: the images that the agent works with, from one first vector to the next. It only ever loses images."""
+"""The roster: the list of images that the agent works with, from training one first vector until training the next.
+
+Excluded images are removed from the roster, but none is ever added. New images wait for the next roster.
+"""
 
 from __future__ import annotations
 
@@ -21,17 +24,22 @@ ALL_SPLITS = (*TRAINING_SPLITS, "test")
 
 
 class Roster(BaseModel):
-    """The content of `roster.json`.
+    """The images that the agent currently works with, and their splits, as stored in `roster.json`.
 
     Attributes:
-        samples: in the order in which they are trained on, which a checkpoint depends on.
-        legacy_samples: those of 0.19, in their place, until the first check has found them.
+        samples: the images or cases, in training order. A checkpoint can be resumed only with the same order.
+        legacy_samples: the samples of a roster that version 0.19 wrote. The first consent check converts them to
+            `samples`.
         base: the digest of the base model; "" if there is no roster yet.
-        settings: a digest of the settings that shape a vector.
-        data, is_guest: how the agent has last read its images, for the other commands that write offline bundles.
-        training_size, training_classes: what the training split had at first, without suppressed classes.
-        unread: the pixels that a read error has kept out of the first training. They wait, as new images do.
-        unknown_files, stray_file_count: as of the last check; see `agent.consent.unreadable_files`.
+        settings: a digest of the settings that affect the vector.
+        data, is_guest: the data settings and the guest mode with which the agent last read its images. Other commands
+            need them to check consent before they write an offline bundle.
+        training_size, training_classes: the size and the classes of the training split when the roster was written.
+            Classes with too few patients to train on are left out.
+        unread: the pixel digests of the images that the first training had to skip because of a read error. Like new
+            images, they are not used until the next roster.
+        unknown_files: digests of the files that were unreadable, and new or rewritten, at the last check.
+        stray_file_count: how many of those files matched no image; see `agent.consent.unreadable_files`.
     """
 
     model_config = ConfigDict(frozen=True)
@@ -52,7 +60,11 @@ class Roster(BaseModel):
 
     @classmethod
     def read(cls, state: StateFolder) -> Roster:
-        """Return an empty roster if the file is missing or damaged, or if an older agent has trained since."""
+        """Read the roster from the state folder.
+
+        Return an empty roster if the file is missing or damaged. Do so too if the roster belongs to another vector than
+        the state folder's current one, which happens when an older version of the agent has trained since.
+        """
         try:
             content = state.roster.read_bytes()
             upgraded = upgrade_fields(content)
@@ -71,16 +83,22 @@ class Roster(BaseModel):
 
     @property
     def vector(self) -> str:
-        """The SHA-256 of the first vector; "" before there is one."""
+        """The SHA-256 of the first vector that was trained on this roster; "" if there is none yet."""
         return self.state.vector if isinstance(self.state, Trained | Outdated) else ""
 
     def images(self, splits: tuple[str, ...]) -> list[object]:
-        """What work on these splits has read. It changes if an image is excluded or edited, or leaves its split."""
+        """Return the digests of the images in these splits, for comparison with those of a later check.
+
+        The result changes if an image is excluded, is edited, or leaves these splits.
+        """
         return [sample.images for sample in self.samples if sample.split in splits and sample.pixels]
 
 
 def record_training(state: StateFolder, unread: Set[str]) -> None:
-    """Note that the roster's first training has begun, without these pixels."""
+    """Record in the roster that its first training has begun.
+
+    `unread` holds the pixel digests of the images that the training has to skip because of read errors.
+    """
     roster = Roster.read(state)
     updated = roster.model_copy(update={"state": TrainingBegun(), "unread": roster.unread | unread})
     if roster.base and updated != roster:
@@ -88,7 +106,7 @@ def record_training(state: StateFolder, unread: Set[str]) -> None:
 
 
 def record_vector(state: StateFolder, sha256: str) -> None:
-    """Note that the roster's first training has ended with this vector."""
+    """Record in the roster that its first training has finished, and produced the vector with this SHA-256."""
     roster = Roster.read(state)
     if roster.base and roster.vector != sha256:
         roster.model_copy(update={"state": Trained(sha256)}).write(state)

@@ -1,4 +1,4 @@
-"""What rests on the roster's images: one of these states, which decides whether a training or a vector is kept.
+"""The states of a roster, which say how far training on its images has got, and whether the result may be used.
 
     Untrained --> TrainingBegun --> Trained
                        |               |        a training image is excluded
@@ -16,32 +16,33 @@ from typing import Literal
 
 @dataclass(frozen=True)
 class Untrained:
-    """No training has begun. Guests, and hospitals that only evaluate, stay here."""
+    """No training has begun on this roster. Guests, and hospitals that only evaluate, never leave this state."""
 
     name: Literal["untrained"] = "untrained"
 
 
 @dataclass(frozen=True)
 class TrainingBegun:
-    """The first training has begun, and has not ended."""
+    """The first training on this roster has begun, but has not produced a vector yet."""
 
     name: Literal["training"] = "training"
 
 
 @dataclass(frozen=True)
 class Abandoned:
-    """That training has lost an image. The next one needs a new roster."""
+    """A training image was excluded before the first training finished. The next training needs a new roster."""
 
     name: Literal["abandoned"] = "abandoned"
 
 
 @dataclass(frozen=True)
 class Trained:
-    """The first vector exists, and may be sent.
+    """The first vector has been trained on this roster, and may be sent.
 
     Attributes:
-        vector: its SHA-256.
-        last_update: the aggregator's last update for which the agent has worked with these images; 0 if none.
+        vector: the vector's SHA-256.
+        last_update: the number of the latest update (the aggregator's cycle of merging and retraining) in which the
+            agent has used these images; 0 if there is none.
     """
 
     vector: str
@@ -51,10 +52,13 @@ class Trained:
 
 @dataclass(frozen=True)
 class Outdated:
-    """The first vector contains an excluded image. It is never sent again, but the aggregator may keep it for now.
+    """An image was excluded after the first vector had been trained on it.
+
+    The agent never sends that vector again. If the aggregator already has it, it stays in use until it is replaced.
 
     Attributes:
-        kept_for_update: any later update gets a new vector; 0 until the agent has heard of an update.
+        kept_for_update: the number of the last update (the aggregator's cycle of merging and retraining) that may use
+            this vector. For a later update, the agent trains a new one. It is 0 until the agent learns the number.
     """
 
     vector: str
@@ -66,7 +70,10 @@ RosterState = Untrained | TrainingBegun | Abandoned | Trained | Outdated
 
 
 def after_check(state: RosterState, update: int, *, has_lost_training_image: bool) -> RosterState:
-    """Return the state after a check during the aggregator's update of this number, which is 0 if it is unknown."""
+    """Return the roster's next state after a consent check.
+
+    `update` is the number of the aggregator's latest cycle of merging and retraining, or 0 if it is unknown.
+    """
     match state:
         case TrainingBegun() if has_lost_training_image:
             return Abandoned()

@@ -1,4 +1,8 @@
-"""Finds the roster's images, or cases, in a later index of the hospital's data."""
+"""Matches the samples on the roster to the hospital's current data, even if files were renamed or patient IDs changed.
+
+A *sample* is an image or a case as the roster remembers it. A *listing* is an image or a case as the data list it now.
+A sample that matches no listing counts as excluded.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +19,16 @@ NO_PATIENT = short_digest("")
 
 
 class Sample(NamedTuple):
-    """An image or a case, as the roster stores it. Names, patients and labels are digests.
+    """An image or a case, as the roster stores it. File names, patient IDs and labels are stored only as digests.
 
     Attributes:
-        images: the `ImageId.pixels` and `ImageId.rendering` of each, in the order in which they are trained on.
-        files, patient: as last seen. They tell equal images apart, and stand in for pixels that cannot be read.
-        labels, listed_split: as the data had them when the roster was drawn up.
-        split: the one that the agent has assigned; "" if the sample is in none.
-        copies: how many records of the data had these pixels when they were last seen.
-        is_edited: whether an image decodes differently than when the roster was drawn up.
+        images: for each image, in training order, the digests of its pixels and of the metadata that affect decoding.
+        files, patient: the file paths and the patient ID at the last check. They tell identical images apart, and
+            identify an image whose file cannot be read.
+        labels, listed_split: the labels and the split that the hospital's data stated when the roster was written.
+        split: the split that the agent has assigned; "" if the sample is in no split.
+        copies: how many records in the data had exactly these pixels at the last check.
+        is_edited: whether an image now decodes differently than when the roster was written.
     """
 
     images: tuple[tuple[str, str], ...]
@@ -37,12 +42,12 @@ class Sample(NamedTuple):
 
     @property
     def pixels(self) -> tuple[str, ...]:
-        """As `ImageRecord.pixels`. It is empty if the agent has never read the sample."""
+        """The sorted pixel digests of the sample's images. Images that the agent could never read are left out."""
         return tuple(sorted(pixels for pixels, _ in self.images if pixels))
 
     @property
     def content(self) -> tuple[str, ...]:
-        """The same with "" for each unread image."""
+        """The sorted pixel digests of all the sample's images, with "" for each image that could never be read."""
         return tuple(sorted(pixels for pixels, _ in self.images))
 
     @property
@@ -51,7 +56,11 @@ class Sample(NamedTuple):
 
 
 class Listing(NamedTuple):
-    """An identified record of the current index, and the sample that it would be."""
+    """An image or a case as the hospital's data list it now.
+
+    `record` is its entry in the index, with pixel digests. `sample` is the same entry in the roster's form, so that the
+    two can be compared.
+    """
 
     record: ImageRecord
     sample: Sample
@@ -75,12 +84,13 @@ def _describe(record: ImageRecord, copies: int) -> Sample:
 
 @dataclass(frozen=True)
 class Matching:
-    """The result of `match_samples`.
+    """The result of `match_samples`: which entry of the current data (a listing) belongs to each roster sample.
 
     Attributes:
-        listings: of each sample, or None.
-        unmatched: the listings that no rule has given to a sample.
-        is_new_export: whether an image was found under another name, or the patients' IDs were given out anew.
+        listings: for each of `samples`, in the same order, its listing, or None if it has no match.
+        unmatched: the listings that belong to no sample, such as new images.
+        is_new_export: whether the data seem to have been exported again: an image has another file name, or the
+            patients have new IDs.
     """
 
     samples: Sequence[Sample]
@@ -94,12 +104,16 @@ class Matching:
 
     @property
     def missing(self) -> list[Sample]:
-        """The samples without a listing, but none that the agent has never read."""
+        """Roster samples that are no longer in the hospital's data. Samples that were never readable are left out."""
         pairs = zip(self.samples, self.listings, strict=True)
         return [sample for sample, listing in pairs if listing is None and sample.pixels]
 
     def count_missing_files(self) -> int:
-        """Return the fewest further files with which no sample would be missing. One twin leaves all in doubt."""
+        """Return the smallest number of files that would have to reappear for no sample to be missing.
+
+        That can be fewer than the missing samples. If one of several identical images is gone, the agent may be unable
+        to tell which, so all count as missing, although one file would bring them all back.
+        """
         copies = {listing.sample.content: listing.sample.copies for listing in self.unmatched}
         missing = self.missing
         twins = {
@@ -108,13 +122,17 @@ class Matching:
         return sum(twins.values()) + len({sample.files for sample in missing if sample.content not in twins})
 
     def without(self, positions: Set[int]) -> Matching:
-        """Return a matching in which the samples at these positions are missing."""
+        """Return a copy in which the samples at these positions have no match, and so count as missing."""
         listings = [None if position in positions else listing for position, listing in enumerate(self.listings)]
         return replace(self, listings=listings)
 
 
 class _Rule(NamedTuple):
-    """Pairs a sample with the first unmatched listing that has the same `key`, if it `accepts` the two."""
+    """One way to match roster samples to entries of the current data (listings).
+
+    A sample that has no match yet gets the first free listing with the same `key`, provided that `accepts` returns True
+    for the pair. With `needs_pixels`, listings whose files cannot be read are not considered.
+    """
 
     key: Callable[[Sample], object]
     accepts: Callable[[Sample, Sample], bool]
@@ -142,11 +160,13 @@ class _Rule(NamedTuple):
 
 
 def match_samples(samples: Sequence[Sample], listings: Sequence[Listing]) -> Matching:
-    """Pair samples with listings, one to one. A sample that stays ambiguous gets none.
+    """Match each roster sample to at most one entry of the current data. An ambiguous sample gets no match.
 
-    Pixels count before names and patients: an export that numbers these gives an objector's to the next patient.
+    Pixels are trusted more than file names and patient IDs. An export may number its files and patients consecutively,
+    so when one patient objects, the next patient inherits that patient's file names and ID.
     """
-    # 1. Images without a twin show what has become of the files' names and the patients' IDs.
+    # 1. Match the images whose pixels are unique. These matches show whether files were renamed, and how the patient
+    # IDs have changed.
     by_unique_pixels = _Rule(lambda sample: sample.content, lambda old, new: old.copies == new.copies == 1)
     matching = by_unique_pixels.apply(Matching(samples, [None] * len(samples), listings), Pseudonyms.of(()))
     unique = [(sample, listing.sample) for sample, listing in matching.kept]
@@ -154,18 +174,19 @@ def match_samples(samples: Sequence[Sample], listings: Sequence[Listing]) -> Mat
     pseudonyms = Pseudonyms.of((old.patient, new.patient) for old, new in unique if old.patient != NO_PATIENT)
 
     def is_same_patient(old: Sample, new: Sample) -> bool:
-        """Whether the files with the sample's names are still its patient's."""
+        """Whether `new`, which has the file names of `old`, can be trusted to be of the same patient."""
         return not has_moved_files if new.patient == NO_PATIENT else new.patient == old.patient
 
     def can_stand_in(old: Sample, new: Sample) -> bool:
         return _differs_only_in_unread_files(old, new) and is_same_patient(old, new)
 
-    # 2. Equal images, from the surest evidence to the weakest. If one has gone, another must not take its place.
+    # 2. Match identical images, using the strongest evidence first. If one of several identical images was excluded, a
+    # remaining copy must not be mistaken for it.
     by_name = _Rule(lambda sample: (sample.content, sample.patient, sample.names), is_same_patient)
     by_patient = _Rule(lambda sample: (sample.content, sample.patient), lambda old, _: old.patient != NO_PATIENT)
     by_labels = _Rule(lambda sample: (sample.content, sample.labels), _has_all_copies)
     by_pixels = _Rule(lambda sample: sample.content, _has_all_copies)
-    # 3. Files that cannot be read now, or could not before.
+    # 3. Match by file name where pixels cannot be compared, because a file is unreadable now or was before.
     by_name_alone = _Rule(lambda sample: sample.names, can_stand_in, needs_pixels=False)
     for rule in (by_name, by_patient, by_labels, by_pixels, by_name_alone):
         matching = rule.apply(matching, pseudonyms)
@@ -173,7 +194,10 @@ def match_samples(samples: Sequence[Sample], listings: Sequence[Listing]) -> Mat
 
 
 def _differs_only_in_unread_files(old: Sample, new: Sample) -> bool:
-    """Whether a file was not read, then or now, and all others have the same pixels."""
+    """Whether `old` and `new` have the same pixels except in files that one of the two could not read.
+
+    The result is False if all files could be read both times.
+    """
     then, now = (
         {(file, pixels) for file, (pixels, _) in zip(version.files, version.images, strict=True)}
         for version in (old, new)
@@ -188,10 +212,13 @@ def _has_all_copies(old: Sample, new: Sample) -> bool:
 
 
 def follow(sample: Sample, listing: Listing, unread: Set[str]) -> tuple[Sample, ImageRecord]:
-    """Return the sample as it is now, and the record that a task reads: with the sample's images, order and split.
+    """Bring a roster sample up to date with its match in the current data, `listing`.
+
+    Return the new sample, and the record through which tasks read it. That record has the current paths and labels, but
+    keeps the sample's split and the order of its images.
 
     Args:
-        unread: the pixels that tasks go without.
+        unread: the pixel digests of the images that tasks must skip, because the first training could not read them.
     """
     record, listed = listing
     if sample.images == listed.images:
@@ -221,7 +248,7 @@ def follow(sample: Sample, listing: Listing, unread: Set[str]) -> tuple[Sample, 
 
 
 def _reorder(wanted: Sequence[str], given: Sequence[str]) -> list[int]:
-    """Return the positions in `given` of the items of its permutation `wanted`."""
+    """Return the index in `given` of each item of `wanted`. Both sequences hold the same items, in any order."""
     positions = defaultdict[str, deque[int]](deque)
     for position, item in enumerate(given):
         positions[item].append(position)
