@@ -1,6 +1,7 @@
-"""The tasks that run a release on the hospital's images: its evaluation, and its local head.
+"""The agent's two tasks that run a release on the hospital's images: evaluating it, and fitting a local head for it.
 
-Modules that need torchvision are imported after the preflight checks: the import takes seconds, and would delay errors.
+Modules that need torchvision are imported inside the functions. That import takes seconds, and at the top of the module
+it would delay the error messages of the preflight checks.
 """
 
 from __future__ import annotations
@@ -36,14 +37,20 @@ logger = logging.getLogger(__name__)
 
 
 def evaluate_release(agent: Agent, phase: Participating, poll: PollReply, guard: ConsentGuard) -> bool:
-    """Evaluate the release that a poll names, and return whether that was done or declined, and not left for later."""
+    """Evaluate the release that the aggregator has offered in `poll`, and send the report.
+
+    Return True if the request was handled, even by declining it. Return False if there is nothing to evaluate, or if
+    the evaluation is skipped for now.
+    """
     if not (poll.version and agent.settings.evaluation.enabled):
         return False
     if _must_skip(agent, create_evaluator(agent, phase.inputs, phase.vector), poll):
         return False
     permit = guard.permit(ALL_SPLITS)
     evaluator = create_evaluator(agent, replace(phase.inputs, images=permit.images), phase.vector)
-    if _must_skip(agent, evaluator, poll):  # the check may have closed a guest's earlier answer
+    # Ask again: if the consent check has just found an exclusion, a guest may no longer send its earlier report a
+    # second time.
+    if _must_skip(agent, evaluator, poll):
         return False
     with guard.sending(agent.client, permit):
         logger.info("evaluation of %s: %s", poll.version, evaluator.evaluate(poll, agent.state.evaluation_folder))
@@ -51,7 +58,10 @@ def evaluate_release(agent: Agent, phase: Participating, poll: PollReply, guard:
 
 
 def _must_skip(agent: Agent, evaluator: ReleaseEvaluator | GuestEvaluator, poll: PollReply) -> bool:
-    """Whether the release is not evaluated now. If so, log once why."""
+    """Whether the offered release must not be evaluated now, as when the daily limit is reached.
+
+    Log the reason once.
+    """
     if poll.version in Identity.read(agent.state).former_evaluations:
         reason = f"{poll.version} was evaluated under this hospital's earlier name"
     else:
@@ -61,7 +71,7 @@ def _must_skip(agent: Agent, evaluator: ReleaseEvaluator | GuestEvaluator, poll:
 
 
 def fit_missing_local_heads(agent: Agent, inputs: TrainingInputs, guard: ConsentGuard) -> None:
-    """Fit the heads of fetched releases, if they are to be exported."""
+    """Fit and export a local head for each fetched release that lacks one, if `export_local_head` is set."""
     from agent.local_head.fitting import LocalHeads
 
     if not agent.settings.export_local_head:
@@ -76,7 +86,7 @@ def fit_missing_local_heads(agent: Agent, inputs: TrainingInputs, guard: Consent
         try:
             if version not in agent.revoked and heads.fit_if_missing(release, load_training):
                 export_local_head(agent, release, version)
-        except (ReleaseError, OSError) as error:  # it may just have been replaced
+        except (ReleaseError, OSError) as error:  # another process may just have replaced the release's folder
             agent.status.update(version, f"{version} gets no local head: {error}", logging.WARNING)
 
 

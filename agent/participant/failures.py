@@ -1,4 +1,7 @@
-"""What follows when a task raises an error: the table `RULES`, and the back-off."""
+"""Defines how the agent reacts when a task raises an error.
+
+The table `RULES` chooses the reaction, and `Retry` computes the pause before the next attempt. `loop` applies them.
+"""
 
 from __future__ import annotations
 
@@ -27,22 +30,28 @@ from datavector.errors import (
 )
 from datavector.wire.causes import Cause
 
-PAUSES_SECONDS = (1.0, 5.0, 15.0, *10 * [60.0], 600.0)  # the last is repeated
+# The pause after the first, second, ... failure in a row. Further failures all get the last value.
+PAUSES_SECONDS = (1.0, 5.0, 15.0, *10 * [60.0], 600.0)
 MAX_BRIEF_ATTEMPTS = 5
-MAX_ABSENCE_SECONDS = 600.0  # of the images, before a container exits
+# In a container, the agent exits if its images stay unreadable this long, so that the restart mounts them again.
+MAX_ABSENCE_SECONDS = 600.0
 
 
 class NotTrained(UsageError):
-    """The hospital is only to evaluate, but lacks the vector that releases are compared with."""
+    """The agent was told to evaluate without training, but has no vector of its own to compare releases with."""
 
 
 class Activity(Enum):
-    """A kind of task: its name in the log, and the words that precede its error there."""
+    """The kinds of task that the agent runs.
+
+    Each value is a pair of texts for the log: the task's name, and the phrase that introduces the task's errors.
+    """
 
     POLL = "the poll", "the aggregator could not be asked what is revoked"
     ERASURE = "the erasure", "the erasure will be retried"
-    START = "the start", "the start will be retried"  # a process's first preflight checks
-    CONTRIBUTION = "training", "the contribution will be retried"  # later checks; training and sending a first vector
+    START = "the start", "the start will be retried"  # the first run of the preflight checks in this process
+    # A contribution is training and uploading a first vector, including any repeated preflight checks.
+    CONTRIBUTION = "training", "the contribution will be retried"
     BASE_CHECK = "the check of the policy", "the policy's base model could not be checked"
     MOUNT_CHECK = "the check of the mounts", "the mounts could not be checked"
     SCAN = "the search for new images", "going on without new images"
@@ -53,7 +62,11 @@ class Activity(Enum):
 
 
 class Task(NamedTuple):
-    """Work that never waits. `subject` names what the aggregator has asked for; another one is tried at once."""
+    """One piece of work for the agent's loop. If it cannot proceed, it raises an error instead of waiting.
+
+    `subject` names what the aggregator has asked for, such as the version to evaluate. The pause after a failure
+    applies only to the same subject, so a request for another version is tried at once.
+    """
 
     activity: Activity
     run: Callable[[], None]
@@ -61,26 +74,29 @@ class Task(NamedTuple):
 
 
 class Reaction(Enum):
-    """What the agent does after an error. Unless it exits, it goes on polling, and with its other tasks."""
+    """What the agent does after a task has failed. Unless it exits, it keeps polling and running its other tasks."""
 
-    RETRY = auto()  # the same task after a pause, from the step at which it has stopped
-    START_OVER = auto()  # the preflight checks after a pause; they keep all work that is still valid
-    EXIT = auto()  # now, with the error
-    PAUSE = auto()  # until the training hours begin; --once waits for them only in its first training
-    STAND_BY = auto()  # until `datavector rejoin`
-    # Only with --once:
-    RETRY_BRIEFLY = auto()  # as RETRY, and after MAX_BRIEF_ATTEMPTS as FAIL
-    FAIL = auto()  # exit with the error after the other tasks
-    POSTPONE = auto()  # leave the task to the next run, and exit with 0
+    RETRY = auto()  # after a pause, run the same task again from the step that failed
+    START_OVER = auto()  # after a pause, go back to the preflight checks; work that is still valid is kept
+    EXIT = auto()  # exit at once with the error
+    # Wait until `training.hours` begin. With --once, the agent waits only to train its first vector, and leaves a
+    # retraining to the next run.
+    PAUSE = auto()
+    STAND_BY = auto()  # do no training or evaluation until the hospital runs `datavector rejoin`
+    # The remaining reactions occur only with --once.
+    RETRY_BRIEFLY = auto()  # retry as with RETRY, but after MAX_BRIEF_ATTEMPTS failures give up as with FAIL
+    FAIL = auto()  # finish the other tasks, and then exit with the error
+    POSTPONE = auto()  # leave the task to the next run, and exit with code 0
 
 
 class Rule(NamedTuple):
-    """A row of the table. Its last three columns are the agent's situations.
+    """One row of `RULES`: how the agent reacts when the task `activity` raises one of `errors`.
 
     Attributes:
-        member: it keeps running, and the hospital has delivered a vector or a report at some time.
-        newcomer: it keeps running, but has never delivered. Somebody is installing it, and should see an error.
-        once: it runs with --once.
+        member: the reaction of a continuously running agent that has delivered a vector or a report before.
+        newcomer: the reaction of a continuously running agent that has never delivered anything. Somebody is probably
+            installing it, and should see the error at once.
+        once: the reaction of an agent that runs with --once.
     """
 
     activity: Activity | None
@@ -102,18 +118,21 @@ ANY = None
 AggregatorError = InternalError | Refused | TryAgain | Unreachable
 DiskError = DiskFull | OSError
 
-# The first matching row applies. A stop signal, and an error that is no DataVectorError or OSError, end the agent.
-# ConsentUnknown and ImagesChanged are DataErrors, GpuBusy is a TryAgain, and NotReady and NotFound are Refused.
-# In its container, the agent also exits if it needs new mounts: see `Retry.needs_new_mounts`.
+# The first row that matches the task and the error applies. Two things bypass the table and end the agent: a stop
+# signal, and an error that is neither a DataVectorError nor an OSError.
+# Rows match subclasses too: ConsentUnknown and ImagesChanged are DataErrors, GpuBusy is a TryAgain, and NotReady and
+# NotFound are subclasses of Refused.
+# In a container, the agent also exits if its data must be mounted again: see `Retry.needs_new_mounts`.
 # fmt: off
 RULES = (
     #    task                   error                       member      newcomer    --once
     Rule(ANY,                   AlreadyWithdrawn,           STAND_BY,   STAND_BY,   EXIT),
-    Rule(ANY,                   Interrupted,                PAUSE,      PAUSE,      PAUSE),  # the hours have ended
+    Rule(ANY,                   Interrupted,                PAUSE,      PAUSE,      PAUSE),  # training.hours have ended
     Rule(ANY,                   RosterOutdated,             START_OVER, START_OVER, START_OVER),
     Rule(ANY,                   ImagesChanged,              RETRY,      RETRY,      RETRY),  # an export is running
 
-    # Nobody watches a member's restart, as after a node drain. Other errors at a start mean wrong settings.
+    # An established agent may restart unattended, as after a node drain, so it retries if its data or disk are not
+    # ready. Any other error at start-up points to wrong settings.
     Rule(Activity.START,        DataError | DiskError,      RETRY,      EXIT,       EXIT),
     Rule(Activity.START,        Exception,                  EXIT,       EXIT,       EXIT),
 
@@ -122,21 +141,25 @@ RULES = (
     Rule(Activity.CONTRIBUTION, GpuBusy,                    RETRY,      RETRY,      RETRY),
     Rule(Activity.CONTRIBUTION, TryAgain | Unreachable,     RETRY,      RETRY,      EXIT),
     Rule(Activity.CONTRIBUTION, CertificateError,           START_OVER, START_OVER, EXIT),
-    Rule(Activity.CONTRIBUTION, NotFound,                   START_OVER, EXIT,       EXIT),  # the base model is gone
+    # The aggregator no longer has the base model.
+    Rule(Activity.CONTRIBUTION, NotFound,                   START_OVER, EXIT,       EXIT),
     Rule(Activity.CONTRIBUTION, ConsentUnknown,             RETRY,      EXIT,       EXIT),
     Rule(Activity.CONTRIBUTION, AggregatorError | DiskFull, RETRY,      EXIT,       EXIT),
     Rule(Activity.CONTRIBUTION, Exception,                  START_OVER, EXIT,       EXIT),
 
-    # Polls, scans, evaluations, retrainings, local heads and personalised models
+    # The remaining rows cover all other tasks, such as polls, evaluations and retrainings.
     Rule(ANY,                   WorkOutdated,               RETRY,      RETRY,      RETRY),
     Rule(ANY,                   ConsentUnknown,             RETRY,      EXIT,       FAIL),
     Rule(ANY,                   GpuBusy,                    RETRY,      RETRY,      RETRY_BRIEFLY),
-    Rule(ANY,                   NotReady | NotFound,        RETRY,      RETRY,      POSTPONE),  # too early, or too late
+    # The aggregator is not ready yet, or no longer has what the task asks for.
+    Rule(ANY,                   NotReady | NotFound,        RETRY,      RETRY,      POSTPONE),
     Rule(ANY,                   Exception,                  RETRY,      RETRY,      FAIL),
 )
 # fmt: on
 
-CAUSES = (  # what the aggregator is told; an objection is no failure
+# For each kind of error, the cause that the agent reports to the aggregator. The first match applies. Excluded or
+# changing images are not a failure, so their cause is empty.
+CAUSES = (
     (WorkOutdated | RosterOutdated | ImagesChanged, ""),
     (DataError, Cause.IMAGES),
     (DiskError, Cause.DISK),
@@ -152,14 +175,15 @@ def find_rule(activity: Activity, error: Exception) -> Rule:
 
 @dataclass
 class Retry:
-    """The back-off of a task.
+    """The back-off state of a task that has failed.
 
     Attributes:
-        failures: in a row.
+        failures: the number of failures in a row.
         seconds_left: how much longer the agent must sleep before the next attempt.
-        absent_seconds: the pauses in a row after which the images could not be checked.
-        error: the last one, if the reaction to it is FAIL.
-        was_gpu_idle: whether the last attempt has failed on a GPU that no other program used.
+        absent_seconds: the sum of the pauses during the current series of ConsentUnknown errors, which is about how
+            long the data have been unreadable.
+        error: the last error, kept only if the agent must exit with it after its other tasks (Reaction.FAIL).
+        was_gpu_idle: whether the last attempt failed although no other program was using the GPU.
     """
 
     subject: str
@@ -172,13 +196,17 @@ class Retry:
     was_gpu_idle: bool = False
 
     def needs_new_mounts(self, error: Exception) -> bool:
-        """A container sees neither a replaced folder, nor a share that the host has mounted after its start."""
+        """Whether the error suggests that the container must restart to see the hospital's data.
+
+        A running container does not see a folder that the host has replaced, or a share that the host mounted later.
+        """
         is_absent = isinstance(error, ConsentUnknown) and self.absent_seconds >= MAX_ABSENCE_SECONDS
         return is_absent or isinstance(error, StaleMount)
 
     def record(self, error: Exception, reaction: Reaction) -> None:
         cause = next(cause for kinds, cause in CAUSES if isinstance(error, kinds))
-        if self.cause and not cause:  # an objection does not inherit the long pauses of a trouble that has ended
+        # A real failure was followed by a mere change of the images, so start again with the shortest pause.
+        if self.cause and not cause:
             self.failures = 0
         self.cause = cause
         self.seconds_left = PAUSES_SECONDS[min(self.failures, len(PAUSES_SECONDS) - 1)]

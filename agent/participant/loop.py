@@ -1,9 +1,9 @@
-"""The agent's one loop: poll, run the tasks that are due, sleep.
+"""The agent's main loop: poll the aggregator, run the tasks that are due, sleep.
 
-No task waits for the training hours, the GPU or a retry. So while the aggregator answers, the agent learns of a
-revocation within its polling interval, unless it is computing or transferring.
+A task never blocks to wait for the training hours, a free GPU or a retry. It returns to the loop instead, which keeps
+polling. So the agent learns of a revoked release within one polling interval, unless it is computing or transferring.
 
-`agent.main` starts the loop. Next, `tasks` has the tasks, and `failures` what follows each error.
+`agent.main` starts the loop. Next, `tasks` defines the tasks, and `failures` the reaction to each error.
 """
 
 from __future__ import annotations
@@ -37,12 +37,13 @@ from datavector.wire.poll_reply import PollReply
 
 logger = logging.getLogger(__name__)
 
-DEFAULT_POLL_SECONDS = 60.0  # until the aggregator has named its interval
-UNREPORTED = (Activity.POLL, Activity.ERASURE, Activity.PERSONALISATION)  # their failures hold up no other hospital
+DEFAULT_POLL_SECONDS = 60.0  # the polling interval until a reply from the aggregator sets another
+# Failures of these tasks are not reported to the aggregator, because no other hospital waits for them.
+UNREPORTED = (Activity.POLL, Activity.ERASURE, Activity.PERSONALISATION)
 
 
 class Loop:
-    """Runs a participant's tasks, and decides what follows when one fails."""
+    """Runs the agent's tasks in rounds, and applies `failures.RULES` when a task fails."""
 
     def __init__(self, participant: Participant, *, once: bool) -> None:
         self._participant = participant
@@ -53,7 +54,10 @@ class Loop:
         self._poll_seconds = DEFAULT_POLL_SECONDS
 
     def is_ready(self) -> bool:
-        """The readiness probe. Standing by after a withdrawal is no failure."""
+        """Answer the readiness probe: the agent is ready once its preflight checks have passed.
+
+        An agent that stands by after the hospital's withdrawal counts as ready too, because nothing is wrong with it.
+        """
         return not isinstance(self._participant.phase, Starting)
 
     def run(self) -> None:
@@ -62,9 +66,12 @@ class Loop:
         if self._once:
             self._agent.next_run_within = expect_next_run(self._agent.state)
         check_held_models(self._agent)
-        polls = self.is_ready()  # the preflight checks come first, and explain a wrong setting better
+        # Do not poll until the preflight checks have run, because they explain a wrong setting better than a failed
+        # poll does.
+        polls = self.is_ready()
         while True:
-            # 1. Poll, which acts on revocations, and withdraw what an erasure has made due.
+            # 1. Poll the aggregator and act on revoked releases. Then withdraw the uploads of any patient erasure that
+            # is due.
             participant.outcome = "none"
             self._poll_and_erase(polls=polls)
             # 2. Run the tasks that are due.
@@ -73,7 +80,9 @@ class Loop:
             must_report_first = False
             for task in participant.tasks(self._reply):
                 if task.activity is Activity.CONTRIBUTION and not polls and is_starved(self._agent.state):
-                    must_report_first = True  # no poll would follow a training that never ends
+                    # Exclusions keep restarting this training, so it may never end. Poll first, to tell the aggregator
+                    # not to wait for it.
+                    must_report_first = True
                     break
                 self._attempt(task)
                 if task.activity is Activity.CONTRIBUTION:
@@ -82,7 +91,8 @@ class Loop:
                 self._agent.state.evaluation_weights.unlink(missing_ok=True)
             if was_participating:
                 self._agent.metrics.polls.labels(participant.outcome).inc()
-            # 3. Sleep, unless a new vector may have changed the aggregator's answer.
+            # 3. Sleep until the next poll. After uploading a first vector, poll at once instead, because the aggregator
+            # may now have new work.
             if has_contributed:
                 self._retries.clear()
             elif self._once and not (must_report_first or self._has_unfinished_work()):
@@ -93,7 +103,10 @@ class Loop:
             polls = True
 
     def _poll_and_erase(self, *, polls: bool = True) -> None:
-        """An erasure's deadline holds even without a poll, or its answer."""
+        """Poll the aggregator if `polls` is set, and then withdraw the uploads of any patient erasure that is due.
+
+        The second step runs even if the poll is skipped or fails, because an erasure's deadline must be met regardless.
+        """
         self._reply = None
         if polls:
             self._attempt(Task(Activity.POLL, self._poll))
@@ -106,18 +119,23 @@ class Loop:
         agent = self._agent
         participant = self._participant
         if agent.settings.offline_dir and not isinstance(participant.phase, Participating):
-            return  # a bundle's poll must follow its vector
+            # In an offline bundle, the poll must come after the vector, so do not poll before the vector is in the
+            # spool.
+            return
         causes = (retry.cause for activity, retry in reversed(self._retries.items()) if activity not in UNREPORTED)
         limits = participant.limits(failure=next(filter(None, causes), ""))
         agent.client.retries_while_busy = self._once
-        needs_connection = isinstance(participant.phase, Uploading | Participating | StandingBy)  # training needs none
+        # In the other phases the agent can train without the aggregator, so it tries the poll only once instead of
+        # waiting for a connection.
+        needs_connection = isinstance(participant.phase, Uploading | Participating | StandingBy)
         with nullcontext() if needs_connection else agent.client.single_attempts():
             try:
                 reply = poll_aggregator(
                     agent, participant.policy_name, limits, participant.images_read_for, can_train=participant.can_train
                 )
             except RETRYABLE_ERRORS:
-                repeat_withdrawals(agent)  # the aggregator may accept these even so
+                # The aggregator may accept the hospital's withdrawals although the poll has failed.
+                repeat_withdrawals(agent)
                 raise
             repeat_withdrawals(agent)
         self._poll_seconds = reply.poll_seconds or DEFAULT_POLL_SECONDS
@@ -139,20 +157,23 @@ class Loop:
         for retry in retries:
             retry.seconds_left -= seconds
 
-    # --- With `once`
+    # --- Ending a run with --once
 
     def _has_unfinished_work(self) -> bool:
         phase = self._participant.phase
-        if isinstance(phase, Participating) and self._reply is None:  # its tasks need a poll's answer
+        # The poll has failed, and without its reply there are no tasks to run.
+        if isinstance(phase, Participating) and self._reply is None:
             return False
         is_retrying = any(retry.reaction in (Reaction.RETRY, Reaction.START_OVER) for retry in self._retries.values())
         return is_retrying or isinstance(phase, Paused)
 
     def _finish(self) -> None:
-        """Tell the aggregator what was left undone, and raise the error of the first task that has failed."""
+        """End a run with --once: tell the aggregator what was left undone, and raise the first failed task's error."""
         phase = self._participant.phase
         settings = self._agent.settings
-        has_open_erasure = bool(open_erasures(self._agent.state.ledger))  # the tasks may have ended its last need
+        # An open erasure is a reason to poll once more: after this run's uploads, the aggregator may no longer need the
+        # vectors that are to be withdrawn.
+        has_open_erasure = bool(open_erasures(self._agent.state.ledger))
         errors = [retry.error for retry in self._retries.values() if retry.error]
         if self._reply and isinstance(phase, Participating):
             if not (self._retries or (self._reply.version and settings.evaluation.enabled)):
@@ -168,7 +189,11 @@ class Loop:
     # --- Failures
 
     def _attempt(self, task: Task) -> None:
-        """Run a task unless it is backing off. An unforeseen error, such as a CUDA fault, needs a new process."""
+        """Run a task, unless its pause after an earlier failure has not ended yet. React to the error if it fails.
+
+        Only expected errors are caught. Any other, such as a CUDA fault, ends the agent, because only a new process can
+        recover from it.
+        """
         retry = self._retries.get(task.activity)
         if retry is None or retry.subject != task.subject:
             retry = Retry(task.subject)
@@ -185,12 +210,14 @@ class Loop:
             self._agent.status.clear(task.activity.name)
 
     def _react(self, activity: Activity, retry: Retry, error: Exception) -> None:
-        """Do what `failures.RULES` says."""
+        """React to a task's error as `failures.RULES` prescribes: retry, start over, pause, stand by or exit."""
         if isinstance(error, GpuBusy):
             error = self._diagnose_gpu(activity.value[0], retry, error)
         if isinstance(error, AlreadyWithdrawn):
             delete_retraining_files(self._agent)
-            if self._participant.has_new_erasure:  # the preflight checks tell whether the hospital has withdrawn too
+            # The upload may have been withdrawn by a patient's erasure, and not by the hospital leaving. Start over,
+            # and let the preflight checks find out which.
+            if self._participant.has_new_erasure:
                 error = RosterOutdated("an erasure has withdrawn what was being sent", remedy="starting again")
         if retry.needs_new_mounts(error) and restart_renews_mounts():
             logger.warning("exiting, so that a restart of the container mounts the images again")
@@ -205,7 +232,9 @@ class Loop:
                 self._retries.clear()
                 self._participant.stand_by()
             case Reaction.EXIT:
-                check_held_models(self._agent)  # the failed task may have taken hours
+                # Check for revoked models before exiting, because the failed task may have run for hours without a
+                # poll.
+                check_held_models(self._agent)
                 if isinstance(error, AlreadyWithdrawn):
                     self._replace_withdrawn_model()
                 raise error
@@ -221,12 +250,16 @@ class Loop:
         rule = find_rule(activity, error)
         if self._once:
             return rule.once
-        if rule.member is rule.newcomer:  # the ledger need not be readable then
+        # The reaction is the same either way, so avoid reading the ledger, which may be the cause of the error.
+        if rule.member is rule.newcomer:
             return rule.member
         return rule.member if has_ever_delivered(self._agent.state) else rule.newcomer
 
     def _report(self, activity: Activity, retry: Retry, error: Exception) -> None:
-        """Log an error that does not end the agent, unless it repeats the last one, and count it in the metrics."""
+        """Log an error after which the agent keeps running, unless the task's previous message was the same.
+
+        A failed poll or evaluation is also counted in the metrics.
+        """
         if retry.cause and activity in (Activity.POLL, Activity.EVALUATION):
             self._participant.outcome = "failed"
         name, preface = activity.value
@@ -248,17 +281,26 @@ class Loop:
         self._agent.status.update(activity.name, message, level)
 
     def _replace_withdrawn_model(self) -> None:
-        """Put the release in the place of the erased personalised model, as an agent that stands by would."""
+        """Serve the plain release in place of the personalised model, which the hospital's withdrawal has erased.
+
+        An agent that keeps running does this while it stands by. This method does it for an agent that is about to
+        exit.
+        """
         self._participant.stand_by()
         with suppress(DataVectorError, OSError), self._agent.client.single_attempts():
             for task in self._participant.personalisation():
                 task.run()
 
     def _diagnose_gpu(self, name: str, retry: Retry, error: GpuBusy) -> DataVectorError:
-        """Replace the error after two failures on an idle GPU. At the first, a program may just have ended."""
+        """Return the error to act on: `error` if the GPU may just be busy, or else one that waiting cannot fix.
+
+        If no other program uses the GPU, the task itself does not fit on it. That is concluded only after two such
+        failures in a row, because at the first one another program may just have ended.
+        """
         from datavector.training.device import are_gpus_idle, release_gpu_memory
 
-        error.__traceback__ = error.__cause__ = error.__context__ = None  # their frames hold GPU memory
+        # The stack frames in these tracebacks refer to tensors, whose GPU memory could otherwise not be freed.
+        error.__traceback__ = error.__cause__ = error.__context__ = None
         release_gpu_memory()
         was_idle = retry.was_gpu_idle
         retry.was_gpu_idle = are_gpus_idle(self._agent.settings.training)

@@ -1,4 +1,4 @@
-"""Tells the hospital which of its work the aggregator does not use, and what to do about it."""
+"""Warns the hospital when the aggregator leaves out its vector, statistics or results, and says what to do."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from agent.runtime import Agent
 from datavector.utils.log import printable
 from datavector.wire.v1.exchange_pb2 import Notice
 
-MESSAGES = {  # by the kind of work: its label in the metric, what has happened, and the remedy
+# For each kind of upload that the aggregator can leave out: the metric's label, what has happened, and the remedy.
+MESSAGES = {
     Notice.VECTOR: (
         "vector",
         "this hospital's vector {} is in quarantine",
@@ -32,7 +33,7 @@ MESSAGES = {  # by the kind of work: its label in the metric, what has happened,
 
 
 def report_notices(agent: Agent, notices: Sequence[Notice]) -> None:
-    """Log each of a poll's notices once, and count them in a metric."""
+    """Log the aggregator's notices about uploads that it has left out, each only once, and count them in a metric."""
     for work, (label, event, remedy) in MESSAGES.items():
         of_kind = [notice for notice in notices if notice.work == work]
         agent.metrics.left_out.labels(label).set(len(of_kind))

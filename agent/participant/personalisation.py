@@ -1,4 +1,7 @@
-"""The task that keeps the folder `personalised` at the served release: personalised if it may be, or else as it is."""
+"""The task that keeps the state folder's `personalised/` up to date with the release that the aggregator serves.
+
+The folder gets a model that is personalised for this hospital if one can be fitted, and otherwise the plain release.
+"""
 
 from __future__ import annotations
 
@@ -45,12 +48,15 @@ logger = logging.getLogger(__name__)
 
 
 class LastFit(BaseModel):
-    """The file `personalised.json`, which tells whether another fit is due.
+    """What the last personalised model was fitted from, as stored in `personalised.json`.
+
+    The agent compares this with the current inputs, to decide whether it must fit again.
 
     Attributes:
-        version: that of the release, if the test split gave a `reason` against a personalised model.
+        version: the version of the personalised model, or of the plain release if the fit gave no model.
+        reason: why the fit gave no model; "" if it gave one.
         sources: a digest of the method, the release's thresholds, the vector and the signing key.
-        samples: digests of the labelled test images. New ones call for a fit; an objection only removes some.
+        samples: digests of the labelled test images. New images cause a new fit, but excluded ones do not.
     """
 
     format: Literal["datavector-personalised/1"] = "datavector-personalised/1"
@@ -68,7 +74,10 @@ class LastFit(BaseModel):
 
 
 def follow_served_release(agent: Agent, phase: Phase, policy: str) -> None:
-    """Download the served release, personalise it if that is due, and only then switch to it."""
+    """Download the release that the aggregator serves, and personalise it if a new fit is needed.
+
+    The hospital's server is switched to the result only at the end, so it keeps its current model during the fit.
+    """
     state = agent.state
     folder = PersonalisedFolder(state.personalised)
     awaits_vector = agent.settings.personalised_model and not isinstance(phase, Participating | StandingBy)
@@ -84,10 +93,11 @@ def follow_served_release(agent: Agent, phase: Phase, policy: str) -> None:
         if not _is_still_served(agent, policy, release.name):
             return
         folder.switch_to(version)
-        end_models(state)  # `withdraw` may have run meanwhile
+        end_models(state)  # if `datavector withdraw` has run during the fit, erase the model that was just installed
         if not agent.settings.offline_dir:
             write_confirmation(folder.root)
-    update_page_header(state)  # the page may be newer than the model
+    # An evaluation may have rewritten the local report since the last switch, so always refresh the report's header.
+    update_page_header(state)
     if reason:
         message = f"{folder.current}: the release {version} itself is served, because {reason}"
     else:
@@ -119,7 +129,10 @@ def _download(agent: Agent, policy: str) -> Path:
 
 
 def _is_still_served(agent: Agent, policy: str, release: str) -> bool:
-    """A fit takes minutes, in which the release may be revoked. Offline, this makes the next bundle ask about it."""
+    """Whether the aggregator still serves `release`. A fit takes minutes, during which the release may be revoked.
+
+    An offline agent cannot ask now. It acts on the revocations that it knows, and asks in its next bundle.
+    """
     if agent.settings.offline_dir:
         check_held_models(agent)
         return release in PersonalisedFolder(agent.state.personalised).releases()
@@ -127,7 +140,10 @@ def _is_still_served(agent: Agent, policy: str, release: str) -> bool:
 
 
 def _choose_model(agent: Agent, phase: Phase, release: Path) -> tuple[str, str]:
-    """Return the version to serve, and the reason if that is the release itself."""
+    """Choose the model that the hospital serves, and fit a personalised one first if that is needed.
+
+    Return the model's version, and the reason why the plain release was chosen ("" for a personalised model).
+    """
     description = read_description(release)
     if not agent.settings.personalised_model:
         return release.name, "personalised_model is off"
@@ -139,7 +155,9 @@ def _choose_model(agent: Agent, phase: Phase, release: Path) -> tuple[str, str]:
         return release.name, "the agent has yet to read its images, or to deliver its vector"
     last = LastFit.read(agent.state)
     is_installed = last.version.startswith(release.name) and release.with_name(last.version).is_dir()
-    if description["base"]["digest"] != phase.inputs.base.digest:  # until the new base model has a release
+    # The policy has moved to a new base model, which has no release yet. The old release cannot be personalised again,
+    # so keep any model that was fitted for it.
+    if description["base"]["digest"] != phase.inputs.base.digest:
         return (last.version, last.reason) if is_installed else (release.name, "it is of another base model")
     if reason := _why_unusable(agent.state, phase, phase.inputs.images):
         return release.name, reason
@@ -164,7 +182,10 @@ def _why_unusable(state: StateFolder, phase: Participating, images: ImageDataset
 
 
 def _find_own_model(state: StateFolder, phase: Participating) -> OwnModel | None:
-    """Return the network of the first vector, if that is delivered and not withdrawn."""
+    """Return the model that the hospital trained for its first vector.
+
+    Return None if that vector is withdrawn, was never delivered, or is no longer in the state folder.
+    """
     sha256 = phase.vector.sha256
     is_withdrawn = (phase.vector.base_digest, sha256) in state.ledger.vectors(withdrawn=True)
     is_stored = state.vector.is_file() and cached_sha256(state.vector) == sha256
@@ -191,7 +212,9 @@ def _fit(agent: Agent, phase: Participating, release: Path, own_model: OwnModel 
 
     def require_valid() -> None:
         permit.require_valid(guard.check())
-        if ledger.decisions() != decisions:  # even a rejoin does not save a fit from before the withdrawal
+        # The hospital has withdrawn or rejoined during the fit. A fit from before a withdrawal is discarded even after
+        # a rejoin.
+        if ledger.decisions() != decisions:
             raise WorkOutdated("this hospital has withdrawn or rejoined during the fit", remedy="it is discarded")
 
     if reason := _why_unusable(agent.state, phase, permit.images):

@@ -1,4 +1,4 @@
-"""The state of a running agent: one of these phases, with what is known in it.
+"""The phases of a running agent. Each phase is a class, whose fields hold what the agent knows in that phase.
 
     Starting --> TrainingDue --> Uploading --> Participating
                   ^    ^
@@ -24,27 +24,30 @@ class Starting:
 
 
 class Preparing:
-    """The preflight checks run again, because the base model or the images may have changed."""
+    """The preflight checks must run again, because the base model or the images may have changed."""
 
 
 @dataclass(frozen=True)
 class Prepared:
-    """What the phases after the preflight checks have in common."""
+    """The base class of the phases that follow the preflight checks. `inputs` holds the results of those checks."""
 
     inputs: TrainingInputs
 
 
 class TrainingDue(Prepared):
-    """The first vector is to be trained, or taken from the state folder."""
+    """The agent must train its first vector next, or reuse a finished one from the state folder."""
 
 
 class Paused(Prepared):
-    """That training waits for `training.hours`."""
+    """The first vector still has to be trained, but the agent waits until `training.hours` begin."""
 
 
 @dataclass(frozen=True)
 class Uploading(Prepared):
-    """The first vector, which was trained on the images of `permit`, is to be sent."""
+    """The first vector is trained, and must be uploaded next.
+
+    `permit` lists the images that it was trained on, whose consent is checked again before the upload.
+    """
 
     vector: VectorInfo
     permit: Permit
@@ -52,11 +55,12 @@ class Uploading(Prepared):
 
 @dataclass(frozen=True)
 class Participating(Prepared):
-    """The agent evaluates and retrains when it is asked to.
+    """The agent has delivered its first vector, if it sends one. It now evaluates and retrains on request.
 
     Attributes:
         vector: the announcement of the delivered first vector; empty if the hospital sends none.
-        declined_retraining: the name of the request that the hospital's limits rule out, while it is repeated.
+        declined_retraining: the name of a retraining request that the agent has declined, kept so that the agent
+            ignores the request when later polls repeat it; "" if there is none.
     """
 
     vector: VectorInfo
@@ -66,7 +70,11 @@ class Participating(Prepared):
 
 @dataclass(frozen=True)
 class StandingBy:
-    """After a withdrawal, the agent only polls: `until` a monotonic time, or until the ledger has new `decisions`."""
+    """The hospital has withdrawn, so the agent neither trains nor evaluates, but keeps polling.
+
+    It starts over when `time.monotonic()` passes `until`, or when the ledger's withdrawals and rejoins differ from
+    `decisions`.
+    """
 
     until: float
     decisions: list[Entry]

@@ -1,4 +1,7 @@
-"""One poll of the aggregator, and what an agent does about revocations whatever else fails."""
+"""Polls the aggregator once, and acts at once on the revocations and withdrawals in the reply.
+
+That is done here, and not in a later task, so that it happens even while the other tasks fail.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,8 @@ def poll_aggregator(
     settings = agent.settings
     agent.status.update("certificate", agent.client.expiry_warning(), logging.WARNING)
     trains = settings.accepts_retraining and can_train
-    # An offline bundle and its reply may be weeks old, so they say nothing of how things are now.
+    # An offline bundle may reach the aggregator weeks later, so its poll leaves out everything that describes the
+    # agent's current state.
     is_online = not settings.offline_dir
     message = agent.client.poll(
         policy,
@@ -55,11 +59,12 @@ def poll_aggregator(
     logger.debug("release to evaluate: %s; revoked: %s", poll.version or "none", ", ".join(poll.revoked) or "none")
     act_on_revocations(agent, poll.revoked)
     ledger = agent.client.ledger
-    if ledger and poll.withdrawn_vectors is not None:  # None if the aggregator does not say
+    if ledger and poll.withdrawn_vectors is not None:  # an aggregator that does not report withdrawn vectors gives None
         for sha256 in ledger.record_aggregator_withdrawals(poll.withdrawn_vectors):
             logger.warning("the aggregator has withdrawn vector %s of this hospital", sha256[:16])
-            end_models(agent.state)  # a personalised model may have its network
-        # Withdrawals that a restored aggregator has lost: it lacks that of a vector, or holds withdrawn results.
+            end_models(agent.state)  # erase any personalised model that contains the network of the withdrawn vector
+        # An aggregator that was restored from a backup may have lost withdrawals. Send them again if it does not list a
+        # vector that this hospital has withdrawn, or if it still holds withdrawn evaluation results.
         unconfirmed = set(ledger.vectors(withdrawn=True)) - poll.withdrawn_vectors
         unconfirmed -= Identity.read(agent.state).former_vectors
         has_withdrawn_results = not poll.evaluated.isdisjoint(ledger.withdrawn_results())

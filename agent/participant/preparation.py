@@ -1,6 +1,6 @@
-"""The preflight checks in their order, from this machine to the indexed images.
+"""Runs the preflight checks in order: first this machine, then the aggregator, the base model and the images.
 
-`Participant` in `tasks` calls `prepare`. Next, `agent.training.finetune` trains on the `TrainingInputs`.
+`Participant` in `tasks` calls `prepare`. Next, `agent.training.finetune` trains on the resulting `TrainingInputs`.
 """
 
 from __future__ import annotations
@@ -60,13 +60,13 @@ def prepare(
     check_data: DataCheck,
     report: preflight.CheckReporter,
 ) -> TrainingInputs:
-    """Run the remaining checks, download the base model, and index the images.
+    """Run the checks that follow `check_this_machine`, download the base model, and index the images.
 
     Also save the policy and the hospital's class counts in the state folder.
 
     Args:
         find_policy: returns the policy to take part in, and the text of its check line.
-        check_data: `adopt_images`, or `preview_images`.
+        check_data: checks the images. `adopt_images` also writes the roster, while `preview_images` does not.
         report: prints or logs a check line.
     """
     settings = agent.settings
@@ -95,7 +95,7 @@ def prepare(
             logger.warning(FOREIGN_VECTOR)
         inputs = checks.check_and_get("data", partial(check_images, base, policy))
     checks.raise_first_error()
-    assert inputs is not None  # noqa: S101  otherwise a check has failed
+    assert inputs is not None  # noqa: S101  a failed check has raised above
     log_warnings(inputs.images)
     base = inputs.base
     counts = Prevalence.count(inputs.images.records, base.classes, agent.client.hospital, base.digest)
@@ -104,22 +104,25 @@ def prepare(
 
 
 def preview_images(agent: Agent, base: BaseModelFolder, policy: PolicyInfo) -> tuple[TrainingInputs, str]:
-    """Check the images that an agent would work with, and leave the roster as it is."""
+    """Check the images that the agent would work with, as `adopt_images` does, but without changing the roster."""
     review = ConsentGuard(agent.settings, base, agent.stop, policy.next_update.number).preview()
     choice = choose_images(agent.settings, base, policy, review)
     return choice.inputs, choice.summary
 
 
 def adopt_images(agent: Agent, base: BaseModelFolder, policy: PolicyInfo, *, scans: bool) -> tuple[TrainingInputs, str]:
-    """Act on exclusions, choose the images to work with, and put them on the roster.
+    """Check consent, choose the images to work with, and write a new roster if the old one cannot be kept.
 
     Args:
-        scans: whether the agent looks at its images again. It then goes on without new ones that are unusable.
+        scans: whether the agent will look for new images again later. If so, and the new images are unusable, it logs a
+            warning and keeps the old roster instead of failing.
     """
     settings = agent.settings
     guard = ConsentGuard(settings, base, agent.stop, policy.next_update.number)
     state = agent.state
-    # The aggregator names a vector or a DP query that a restored folder lacks, but no evaluation results.
+    # If the state folder was restored from a backup, note that the record of patients may lack some uploads. A vector
+    # that the folder does not know shows this. The aggregator does not list evaluation results in that way, so for a
+    # hospital without vectors, a missing roster is taken as the sign.
     is_restored_evaluator = not state.roster.exists() and not state.ledger.vectors() and has_ever_delivered(state)
     if is_restored_evaluator or has_foreign_vector(state, policy):
         record_lost_uploads(state)
@@ -143,17 +146,21 @@ def adopt_images(agent: Agent, base: BaseModelFolder, policy: PolicyInfo, *, sca
 
 
 def require_decodable(agent: Agent, inputs: TrainingInputs) -> None:
-    """Raise DataError if too many images are damaged, before a usable roster is given up for them."""
+    """Decode all images, and raise DataError if too many are damaged.
+
+    Call this before replacing a roster, so that a usable roster is not given up for images that cannot be used.
+    """
     for splits in (TRAINING_SPLITS, ("test",)):
         load_images(agent, inputs, splits)
 
 
 def find_current_policy(agent: Agent) -> tuple[PolicyInfo, str]:
-    """Return the aggregator's policy, and the text of its check line.
+    """Return the aggregator's policy, and the text of its line in the preflight output.
 
-    If the aggregator is unreachable, fall back on the policy of the last start, since training needs no connection.
-    A guest waits instead: it needs the aggregator's record of earlier DP queries. So does a restored state folder,
-    which needs the size of its last vector.
+    If the aggregator is unreachable, use the policy that was saved at the last start, since training needs no
+    connection. Two kinds of agent wait for the aggregator instead. A guest needs the aggregator's record of its earlier
+    differentially private queries. An agent whose state folder was restored from a backup needs the image counts of its
+    last vector.
     """
     settings = agent.settings
     is_restored = agent.state.training_history.is_file() and not agent.state.training.is_dir()

@@ -1,7 +1,7 @@
-"""The tasks that follow from the agent's phase and from a poll, and the phase that each leads to.
+"""Decides which tasks are due, from the agent's phase and the aggregator's reply to a poll, and implements them.
 
-`loop` runs them. The main one is `Participant._contribute`, which lists the steps from images to upload. Those are in
-`preparation`, and then in `agent.training.finetune`.
+`loop` runs the tasks. The main task is `Participant._contribute`, which lists the steps from images to upload. Those
+steps are implemented in `preparation`, and then in `agent.training.finetune`.
 """
 
 from __future__ import annotations
@@ -64,12 +64,12 @@ AWAITING_COHORT = (
 
 @dataclass
 class Participant:
-    """A hospital's part in one policy.
+    """A hospital's participation in one merge policy: the agent's current phase, and the tasks that are due in it.
 
     Attributes:
         trains: if False, only evaluate releases.
-        scans: whether the agent ever looks for new images. It checks for excluded ones in any case.
-        outcome: of the latest poll's evaluation, for the metrics.
+        scans: whether the agent looks for new images while it runs. It checks for excluded images either way.
+        outcome: how the evaluation after the latest poll ended ("none", "done" or "failed"), for the metrics.
     """
 
     agent: Agent
@@ -85,23 +85,31 @@ class Participant:
         self._erasure_count = 0
 
     def tasks(self, poll: PollReply | None) -> Iterator[Task]:
-        """Yield the due tasks. Each is chosen after the previous one has run. `poll` is None without an answer."""
+        """Yield the tasks that are due. `poll` is the aggregator's reply, or None if there was no reply.
+
+        The caller must run each task before it asks for the next, because a task may change the phase, on which the
+        next task depends.
+        """
         if self.has_new_erasure:
-            self.start_over()  # which excludes the patients, and replaces a listed vector
+            # The preflight checks then exclude the erased patients, and a vector that was trained on them is replaced.
+            self.start_over()
         if isinstance(self.phase, Starting):
             yield Task(Activity.START, self._prepare)
         elif self.agent.settings.data:
             yield Task(Activity.MOUNT_CHECK, partial(require_current_mounts, self.agent.settings.data))
-        # The policy may get another base model at any time, so ask now and then, while the aggregator answers.
+        # The policy may get another base model at any time. Check for that hourly, but only if the aggregator has just
+        # answered a poll.
         is_base_check_due = time.monotonic() > self._base_checked_at + HOUR
         if poll and isinstance(self.phase, Prepared) and is_base_check_due:
             yield Task(Activity.BASE_CHECK, partial(self._check_base, self.phase.inputs.policy))
-        # Only a poll's answer tells whether an update wants new images.
+        # Look for new images only after a successful poll, because its reply says whether the aggregator wants new
+        # images now.
         if poll and isinstance(self.phase, Participating) and self._is_scan_due(self.phase.watch):
             yield Task(Activity.SCAN, partial(self._scan, self.phase))
         if isinstance(self.phase, Paused) and not must_wait(self.agent, "training"):
             self.phase = TrainingDue(self.phase.inputs)
-        # The personalised model must not wait for a training. While participating, it follows the requested tasks.
+        # Refresh the personalised model before a training, which may take hours. In the phase Participating,
+        # `_requested_tasks` does that instead, after the work that the aggregator has asked for.
         if poll and not isinstance(self.phase, Participating):
             yield from self.personalisation()
         if isinstance(self.phase, Preparing | TrainingDue | Uploading):
@@ -110,7 +118,11 @@ class Participant:
             yield from self._requested_tasks(poll)
 
     def _requested_tasks(self, poll: PollReply) -> Iterator[Task]:
-        """No poll comes between these: the aggregator would conclude that the retraining is postponed."""
+        """Yield the work that the aggregator asks for (evaluation, retraining), and then the hospital's own fits.
+
+        The agent must not poll between the evaluation and the retraining. The aggregator would take that poll to mean
+        that the agent has postponed the retraining.
+        """
         if isinstance(self.phase, Participating):
             yield Task(Activity.EVALUATION, partial(self._evaluate, self.phase, poll), poll.version)
         if isinstance(self.phase, Participating) and self.trains and self.can_train:
@@ -123,9 +135,14 @@ class Participant:
             yield from self.personalisation()
 
     def personalisation(self) -> Iterator[Task]:
-        """Once the folder is in use, it is kept current even without the setting: a server may still follow it."""
+        """Yield the task that keeps the folder `personalised/` up to date, if the hospital uses that folder.
+
+        The task still runs after the setting `personalised_model` is turned off, because an inference server may still
+        be serving from the folder. The signer's certificate shows that the folder was once in use.
+        """
         if self.agent.settings.personalised_model or self.agent.state.signer_certificate.is_file():
-            from agent.participant.personalisation import follow_served_release  # imports ONNX Runtime
+            # Imported late, because it loads ONNX Runtime.
+            from agent.participant.personalisation import follow_served_release
 
             yield Task(
                 Activity.PERSONALISATION, partial(follow_served_release, self.agent, self.phase, self.policy_name)
@@ -138,12 +155,15 @@ class Participant:
         self.phase = Preparing()
 
     def pause(self) -> None:
-        """Wait for the training hours. A retraining needs no phase for that: each poll asks for it again."""
+        """Make the training of the first vector wait until `training.hours` begin.
+
+        A retraining needs no change of phase to wait, because the aggregator requests it again in each poll.
+        """
         if isinstance(self.phase, TrainingDue):
             self.phase = Paused(self.phase.inputs)
 
     def stand_by(self) -> None:
-        """Do nothing until the ledger records a new decision, such as a rejoin, but at most for a day."""
+        """Stop working after a withdrawal, until the ledger records a rejoin or another withdrawal, or a day passes."""
         self.phase = StandingBy(time.monotonic() + DAY, self.agent.state.ledger.decisions())
         self.agent.withdrawal_replay.schedule_now()  # the aggregator may not have received the withdrawal
 
@@ -155,7 +175,7 @@ class Participant:
 
     @property
     def has_new_erasure(self) -> bool:
-        """Whether `patient erase` has run since the images were chosen."""
+        """Whether `datavector patient erase` has recorded a new erasure since the preflight checks chose the images."""
         return isinstance(self.phase, Prepared) and self._count_erasures() > self._erasure_count
 
     @property
@@ -164,13 +184,20 @@ class Participant:
 
     @property
     def images_read_for(self) -> int | None:
-        """As `ImageWatch.read_for`. An update keeps collecting while a vector is on its way."""
+        """The number of the aggregator's update (its training cycle) for which this agent has sent all its images.
+
+        The value is 0 while a vector is still to come, which makes the aggregator wait for that vector. It is None if
+        the agent will not look for new images.
+        """
         if not self.trains or isinstance(self.phase, StandingBy):
             return None
         return self.phase.watch.read_for if isinstance(self.phase, Participating) else 0
 
     def limits(self, failure: str) -> AgentLimits | None:
-        """Return what a poll says of the work that this agent declines or fails at; None after a withdrawal."""
+        """Build the part of a poll that tells the aggregator which work this agent declines, or is failing at.
+
+        `failure` is the cause of a task's current failure, or "". Return None if the hospital has withdrawn.
+        """
         phase = self.phase
         if isinstance(phase, StandingBy):
             return None
@@ -178,14 +205,16 @@ class Participant:
         vector = phase.vector if isinstance(phase, Uploading | Participating) else VectorInfo()
         has_declined = isinstance(phase, Participating) and phase.declined_retraining
         limits = describe_limits(self.agent.settings, base_digest, vector, Cause.TOO_FAR if has_declined else "")
-        # Exclusions that keep ending the training raise no lasting error, but the aggregator must not wait for it.
+        # A training that exclusions keep restarting raises no lasting error. Report it as a failure anyway, so that the
+        # aggregator does not wait for it.
         if not failure and self.trains and is_starved(self.agent.state):
             failure = Cause.OTHER
-        limits.failure = "" if self.agent.settings.privacy.as_guest else failure  # it may depend on the images
+        # A guest reports no failure: the cause may depend on its images, and differential privacy would not cover it.
+        limits.failure = "" if self.agent.settings.privacy.as_guest else failure
         return limits
 
     def observe(self, poll: PollReply) -> None:
-        """Take note of a poll's answer. Raise AlreadyWithdrawn if the hospital has withdrawn."""
+        """Adjust the agent's state to the aggregator's reply. Raise AlreadyWithdrawn if the hospital has withdrawn."""
         phase = self.phase
         ledger = self.agent.state.ledger
         if isinstance(phase, StandingBy) and (ledger.decisions() != phase.decisions or time.monotonic() > phase.until):
@@ -195,13 +224,15 @@ class Participant:
         if isinstance(phase, Participating):
             self.agent.status.update("cohort", AWAITING_COHORT if poll.awaits_cohort else "")
             phase.watch.observe(poll.next_update)
-        elif poll.retraining is None:  # their starting weights may be revoked
+        # No retraining is requested any more, so delete the files of earlier ones: the model that they started from may
+        # have been revoked.
+        elif poll.retraining is None:
             delete_retraining_files(self.agent)
 
     # --- The first vector
 
     def _contribute(self, *, has_polled: bool) -> None:
-        """Take the images to an uploaded vector, from the step at which the last attempt has stopped."""
+        """Train and upload the hospital's first vector. After a failure, the next call resumes at the failed step."""
         # 1. Run the preflight checks, download the base model, and choose the images.
         if isinstance(self.phase, Preparing):
             self._prepare()
@@ -214,7 +245,9 @@ class Participant:
         # 3. Check consent again, and upload. From then on, evaluate and retrain.
         if isinstance(phase := self.phase, Uploading):
             if has_polled:
-                self.agent.client.describe()  # after a poll that asked for a top-up, this vector could be taken for one
+                # If a poll has asked for a top-up (a repeat of the last training), the aggregator could mistake this
+                # new vector for that top-up. A Describe call makes it forget the request.
+                self.agent.client.describe()
             with self._guard(phase).sending(self.agent.client, phase.permit):
                 deliver_first_vector(self.agent, phase.vector)
             self.take_part(phase.inputs, phase.vector)
@@ -227,7 +260,10 @@ class Participant:
         self.phase = TrainingDue(inputs)
 
     def _permit_or_skip_training(self, phase: TrainingDue) -> Permit | None:
-        """Return the permit to train. If there is nothing to train, take part without that, and return None."""
+        """Check consent, and return the permit for training the first vector.
+
+        If there is nothing to train, move straight to the phase Participating, and return None.
+        """
         inputs = phase.inputs
         if not (self.trains and inputs.can_train):
             self.take_part(inputs, self._vector_without_training(inputs))
@@ -261,7 +297,10 @@ class Participant:
         return announcement
 
     def take_part(self, inputs: TrainingInputs, vector: VectorInfo) -> None:
-        """Evaluate and retrain from now on, with the images of this delivered vector."""
+        """Enter the phase Participating, in which the agent evaluates and retrains on the images of `inputs`.
+
+        `vector` is the announcement of the delivered first vector. It is empty if the hospital sends no vector.
+        """
         agent = self.agent
         settings = agent.settings
         if not settings.evaluation.enabled:
@@ -273,19 +312,20 @@ class Participant:
         watch = ImageWatch(watches, inputs.policy.next_update, time.monotonic(), inputs.has_waiting_images)
         self.phase = Participating(inputs, vector, watch)
 
-    # --- Later tasks
+    # --- Helpers, and the tasks that follow the first vector
 
     def _guard(self, phase: Prepared) -> ConsentGuard:
-        update = phase.watch.update.number if isinstance(phase, Participating) else 0  # a first vector may wait for one
+        # Until the first vector is delivered, it is unknown which of the aggregator's updates will use it, so pass 0.
+        update = phase.watch.update.number if isinstance(phase, Participating) else 0
         return ConsentGuard(self.agent.settings, phase.inputs.base, self.agent.stop, update)
 
     def _count_erasures(self) -> int:
-        with suppress(UnreadableData):  # the tasks report an unreadable ledger
+        with suppress(UnreadableData):  # an unreadable ledger is reported by the tasks that need it
             return len(read_erasures(self.agent.state.ledger))
         return 0
 
     def _check_base(self, policy: PolicyInfo) -> None:
-        """Start over if the policy has another base model, but not if it is gone or has none."""
+        """Start over if the policy now has another base model. Do nothing if the policy, or its base model, is gone."""
         policies = {current.name: current.base_digest for current in self.agent.client.describe().policies}
         self._base_checked_at = time.monotonic()
         if policies.get(policy.name, "") not in ("", policy.base_digest):
@@ -297,7 +337,10 @@ class Participant:
         return self.scans and may_train_now and watch.is_due(time.monotonic())
 
     def _scan(self, phase: Participating) -> None:
-        """Start over if the images call for a new vector, and are usable."""
+        """Read the hospital's data again.
+
+        Start over if they have changed enough for a new vector, and can be decoded.
+        """
         phase.watch.record_scan(time.monotonic())
         phase.watch.is_scan_unfinished = True
         review = self._guard(phase).check()
@@ -313,7 +356,8 @@ class Participant:
             self.outcome = "done"
 
     def _retrain(self, phase: Participating, poll: PollReply) -> None:
-        from agent.evaluation.evaluator import EvaluationDeclined  # imports torchvision, which takes seconds
+        # Imported late, because it loads torchvision, which takes seconds.
+        from agent.evaluation.evaluator import EvaluationDeclined
 
         request = poll.retraining
         if request and request.name == phase.declined_retraining:
@@ -322,7 +366,7 @@ class Participant:
         try:
             skip_reason = retrain(self.agent, phase.inputs, request, phase.vector, self._guard(phase))
         except EvaluationDeclined as error:
-            assert request  # noqa: S101  otherwise there is nothing to decline
+            assert request  # noqa: S101  only a requested retraining can be declined
             logger.error("not retrained %s: %s", describe_start(request), error)
             self.phase = replace(phase, declined_retraining=request.name)
             delete_retraining_files(self.agent)
