@@ -1,4 +1,4 @@
-"""What the agent does only for older versions. A reader of today's path can skip this package.
+"""Code that exists only for compatibility with older versions. Skip this package on a first reading.
 
-`roster` and `history` read the state of older agents. `peers` fills in what older agents and aggregators do not say.
+`roster` and `history` read the state files of older agents. `peers` works around what older aggregators lack.
 """

@@ -1,6 +1,8 @@
-"""The digests by which agents up to 0.19 know an image in `taught.json`: its name, its patient, and its file's tail.
+"""The digests by which agents up to version 0.19 identify an image in the training history, `taught.json`.
 
-They are still written, so that a rollback keeps the history. They are read only for images whose pixels it lacks.
+Those agents did not hash pixels. They hashed an image's file name, its patient ID, and the last bytes of its file (the
+*tail*). The agent still writes these digests, so that the history survives a rollback. It reads them only for images
+that it cannot recognise by their pixels.
 """
 
 from __future__ import annotations
@@ -18,13 +20,17 @@ from datavector.data import ImageRecord
 from datavector.data.image_identity import short_digest
 
 TAIL_BYTES = 1 << 14
-MIN_DISTINCT_BYTES = 16  # a tail with fewer distinct values is padding, and identifies nothing
-SEPARATOR = "="  # between the digests of a file's name and of its tail
+# A file's tail with fewer distinct byte values than this is padding, and cannot identify the file.
+MIN_DISTINCT_BYTES = 16
+SEPARATOR = "="  # separates the digest of a file's name from the digest of its tail in a stored entry
 
 
 @dataclass(frozen=True)
 class LegacyDigests:
-    """Names are relative to `folder`, so that the dataset can move."""
+    """Computes and looks up the digests that agents up to version 0.19 keep in the training history.
+
+    File names are hashed relative to `folder`, the dataset's root, so that the dataset can be moved.
+    """
 
     folder: Path
 
@@ -40,14 +46,22 @@ class LegacyDigests:
     def find(
         self, patients: Iterable[Sequence[ImageRecord]], trained: Set[str], held_out: Set[str]
     ) -> tuple[list[ImageRecord], list[ImageRecord]]:
-        """Return the records that were trained on, and those that were held out, without looking at their pixels."""
+        """Return the records of the `patients` who were trained on, and the records of those who were held out.
+
+        `trained` and `held_out` are the older agent's digests, so no pixels are compared.
+        """
         by_role = defaultdict[Role, list[ImageRecord]](list)
         for patient in patients:
             by_role[self.find_role(patient, trained, held_out)] += patient
         return by_role[Role.TRAINED], by_role[Role.HELD_OUT]
 
     def find_role(self, patient: Sequence[ImageRecord], trained: Set[str], held_out: Set[str]) -> Role:
-        """Look up a patient's records. A name can pass to another image, and a tail can be a device's banner."""
+        """Find out from an older agent's digests whether a patient was trained on, was held out, or is unknown.
+
+        The patient ID and the last bytes of the files (their tails) are tried first. File names come next, because a
+        new export can give a name to another image. Tails that occur in both splits come last, because they may be just
+        a banner that a device puts on every image.
+        """
         ids = {*_patients(patient)}
         if not ids.isdisjoint(trained):
             return Role.TRAINED
@@ -61,7 +75,11 @@ class LegacyDigests:
         return Role.UNKNOWN
 
     def lack_any(self, records: Sequence[ImageRecord], files: Set[str] | None, trained: Set[str]) -> bool:
-        """Whether the records lack one of `files`; for a history without those, one of the digests `trained`."""
+        """Whether any file that an older agent has trained on is missing from `records`.
+
+        `files` holds the digests of those files. The oldest histories lack it, and are checked by the names and patient
+        IDs in `trained` instead.
+        """
         if files is None:
             return not trained <= {*self._names(records), *_patients(records)}
         names = {*map(self._file_name, _paths(records))}
@@ -89,7 +107,7 @@ def _tails(records: Iterable[ImageRecord]) -> set[str]:
 
 
 def _tail(path: Path) -> str:
-    """Hash a file's tail. Return "" if it is unreadable or mere padding."""
+    """Hash the last TAIL_BYTES of a file. Return "" if the file is unreadable, or if those bytes are only padding."""
     with suppress(OSError), path.open("rb") as file:
         size = file.seek(0, os.SEEK_END)
         file.seek(-min(TAIL_BYTES, size), os.SEEK_END)

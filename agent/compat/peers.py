@@ -1,4 +1,4 @@
-"""What older aggregators do not say or cannot do, and what older agents have sent or cannot read."""
+"""Workarounds for older aggregators, which lack some fields and features, and for the data of older agents."""
 
 from __future__ import annotations
 
@@ -16,20 +16,24 @@ from datavector.errors import NotFound, OtherVersion
 from datavector.wire.names import POLL, PollRequest, PollResponse
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
-if TYPE_CHECKING:  # `check` and `evaluate` need no gRPC
+if TYPE_CHECKING:  # not imported at run time, so that `datavector check` and `datavector evaluate` do not load gRPC
     from agent.transport.connection import Connection
 
 
 def names_last_vector(policy: PolicyInfo) -> bool:
-    """Whether `policy.last_vector` can be relied on. Older aggregators, and the policy of the last start, omit it."""
+    """Whether `policy.last_vector` is filled in, so that an empty field means that the aggregator has no vector.
+
+    Older aggregators omit that field, and so does the policy that the agent has saved in its state folder. Both also
+    omit `next_update`, which is therefore used as the test.
+    """
     return policy.HasField("next_update")
 
 
 def require_withdraw_flags(connection: Connection) -> None:
-    """Raise OtherVersion unless the aggregator honours `preview` and `only_sent` in Withdraw.
+    """Raise OtherVersion if the aggregator is too old to honour `preview` and `only_sent` in a Withdraw request.
 
-    An aggregator that does so sets `poll_seconds` in its reply to a poll. In older ones, a poll looks up
-    a task, and finds none for an empty request.
+    The test is an empty poll. An aggregator that knows these flags sets `poll_seconds` in its reply. An older one does
+    not, or answers NotFound.
     """
     with suppress(NotFound):
         if connection.unary(POLL, PollRequest(), PollResponse).poll_seconds:
@@ -41,20 +45,28 @@ def require_withdraw_flags(connection: Connection) -> None:
 
 
 def storable_policy(policy: PolicyInfo) -> dict[str, object]:
-    """Return the content of `policy.json`. Older agents reject two keys, which the next start would find outdated."""
+    """Convert a policy to the content of `policy.json`, without the keys `nextUpdate` and `lastVector`.
+
+    An older agent could not read a file with those keys after a rollback, and their values would be out of date at the
+    next start anyway.
+    """
     return {key: value for key, value in MessageToDict(policy).items() if key not in ("nextUpdate", "lastVector")}
 
 
 def announced_counts(announcement: VectorInfo, base: BaseModelFolder) -> Sequence[int]:
-    """Return the image count of each class. All are 0 without a vector, and for older agents, which sent none."""
+    """Return the number of training images per class, as announced with the vector.
+
+    All counts are 0 if there is no vector, or if it was announced by an older agent, which sent no counts.
+    """
     return announcement.class_counts or [0] * len(base.classes)
 
 
 def was_sent_whole(ledger: Ledger, base: BaseModelFolder, tuned: Mapping[str, FloatArray]) -> bool:
-    """Whether an older agent has sent the vector of these weights with its local layers. It must then stay whole.
+    """Whether an older agent has already sent these weights as a vector that includes the hospital's local layers.
 
-    Without them it would count as a new vector, and complete a cohort although it adds nothing. The difference of two
-    releases would then be the other hospital's vector.
+    Today's agent leaves those layers out, but must keep them in such a vector. Without them, the aggregator would take
+    the same training for a new vector, and merge it as the cohort partner of another hospital's new vector. The
+    difference between two releases would then reveal that other vector.
     """
     sent = ledger.vectors()
     return base.has_local_layers and bool(sent) and (base.digest, vector_sha256(base, tuned)) in sent

@@ -1,6 +1,8 @@
-"""What earlier agents knew of their images. Their digests cannot be converted, so each is matched once by its old rule.
+"""Reads what older agents have recorded about their images, so that an upgrade is not mistaken for an exclusion.
 
-0.19 kept a roster with excerpts of files. Before it, only the name of a cache shows what was evaluated.
+The old digests cannot be converted to today's pixel digests. So each is computed once more from the current files, in
+the old way, to find its image. Version 0.19 kept a roster with digests of excerpts of each file. Earlier versions kept
+no roster, and only the file name of their image cache shows which images they used.
 """
 
 from __future__ import annotations
@@ -23,11 +25,11 @@ from datavector.data.image_identity import short_digest
 from datavector.utils.fs import canonical_json
 from datavector.utils.names import normalize_name
 
-EXCERPT_BYTES = 1 << 14  # read at the start, the middle and the end of a file
+EXCERPT_BYTES = 1 << 14  # version 0.19 hashed this many bytes from each of a file's start, middle and end
 
 
 class LegacySample(NamedTuple):
-    """A sample of `datavector-roster/1`. Its `content` is "" if it could not be read."""
+    """An image or a case as version 0.19 stored it on its roster. `content` is "" if its files could not be read."""
 
     name: str
     stamp: str
@@ -40,7 +42,7 @@ class LegacySample(NamedTuple):
 
 
 def upgrade_fields(content: bytes) -> dict[str, Any] | None:
-    """Return the fields of today's roster for a file of `datavector-roster/1`, and None for any other."""
+    """Convert a roster file of version 0.19 to the fields of today's `Roster`. Return None for any other format."""
     if not content.startswith(b'{"format":"datavector-roster/1"'):
         return None
     old = json.loads(content)
@@ -55,7 +57,10 @@ def upgrade_fields(content: bytes) -> dict[str, Any] | None:
 
 
 def upgrade_samples(samples: Sequence[LegacySample], listings: Sequence[Listing]) -> list[Sample]:
-    """Give each sample the pixels of its listing. One without a listing gets pixels that no image has."""
+    """Convert the samples of a 0.19 roster to today's form, by finding each among the current images, `listings`.
+
+    A sample that is not found gets a pixel digest that matches no image, so that it counts as excluded.
+    """
     matches = dict[int, Listing]()
     free = {number: _describe(listing) for number, listing in enumerate(listings)}
 
@@ -68,19 +73,23 @@ def upgrade_samples(samples: Sequence[LegacySample], listings: Sequence[Listing]
                 matches[position] = listings[numbers[0]]
                 del free[numbers.popleft()]
 
-    pair(lambda sample: (sample.name, sample.stamp))  # untouched
+    pair(lambda sample: (sample.name, sample.stamp))  # the file is unchanged: same name, size and times
     if len(matches) < len(samples):
         free = {number: old._replace(content=_hash_content(listings[number].record)) for number, old in free.items()}
-        pair(lambda sample: (sample.name, sample.content))  # written again
-        pair(lambda sample: (sample.content, sample.patient))  # renamed
+        pair(lambda sample: (sample.name, sample.content))  # the file was written again with the same content
+        pair(lambda sample: (sample.content, sample.patient))  # the file was renamed
         pair(lambda sample: sample.content)
         free = {number: old for number, old in free.items() if old.content}
-        pair(lambda sample: sample.patient != NO_PATIENT and (sample.name, sample.patient))  # with another header
+        # The file has changed, for example in its header, but has the same name and patient.
+        pair(lambda sample: sample.patient != NO_PATIENT and (sample.name, sample.patient))
     return [_upgrade(sample, matches.get(position)) for position, sample in enumerate(samples)]
 
 
 def count_known_damage(samples: Sequence[LegacySample], matching: Matching, unreadable: Set[Path]) -> int:
-    """Count the unreadable files that 0.19 has listed just as they are, so that no other image can hide in them."""
+    """Count the `unreadable` files that the 0.19 roster already listed with the same name and content.
+
+    Those files have not changed since, so an image that is missing now cannot have been moved into them.
+    """
     known = {(sample.name, sample.content) for sample in samples}
     files = set[Path]()
     for listing in (*filter(None, matching.listings), *matching.unmatched):
@@ -91,7 +100,11 @@ def count_known_damage(samples: Sequence[LegacySample], matching: Matching, unre
 
 
 def with_legacy_filter(data: Data) -> Data:
-    """Return settings in which `data.filter` only chooses rows, as in 0.19, unless `data.consent` has the column."""
+    """Return data settings that treat `data.filter` as version 0.19 did, where it only selected rows.
+
+    A row that fails the filter then does not exclude images that other rows list. Columns that `data.consent` names too
+    keep today's meaning.
+    """
     consent_columns = {*map(normalize_name, data.consent)}
     stated = {column: values for column, values in data.filter.items() if normalize_name(column) in consent_columns}
     return data.model_copy(update={"filter": stated, "select": {**data.select, **data.filter}})
@@ -135,7 +148,11 @@ def _hash_excerpts(path: Path) -> str:
 
 
 def has_cached_only(records: Sequence[ImageRecord], input: Input, cache: Path) -> bool:
-    """Whether a cache of `datavector-images/4` was made of exactly these images, or of those that are older than it."""
+    """Whether an image cache from an agent before 0.19 shows that all the images which it used are still there.
+
+    Such a cache is named by a hash over its images. The hash is computed again for all of `records`, and also for only
+    those files that are older than the cache, in case images were added since.
+    """
     preprocessing = [input.size, input.values, input.window, input.percentiles, input.fit]
     with suppress(OSError):
         images = [(path, frame, path.stat()) for record in records for path, frame in record.image_refs]

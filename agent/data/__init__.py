@@ -1,1 +1,1 @@
-"""The hospital's images: their check, their splits, and the record of which have trained. Nothing here sends data."""
+"""Checks and splits the hospital's images, and records which patients were used. Nothing here sends data."""

@@ -74,7 +74,7 @@ def run_check(
         table: the CSV report to write.
         summary_file: where to save the summary for the coordinator, which is then printed too. Without `page`, the
             cost of training is then not estimated.
-        state: the agent's folder, whose training history keeps patients out of the test split.
+        state: the agent's state folder. Its training history keeps patients who were trained on out of the test split.
         min_patients: the setting `privacy.min_class_size`.
         preprocessing: pixel value type, window and percentiles.
     """
@@ -116,7 +116,7 @@ def run_check(
             result = replace(result, costs=estimate_training_cost(readable, base_model, training, **preprocessing))
             condition = "" if readable.can_train(min_patients) else "with enough images of each class, "
             print(f"{condition}training here takes {result.costs}")
-        except GpuBusy as error:  # says nothing about the images
+        except GpuBusy as error:  # a busy GPU is no fault of the images, so the check does not fail
             print(f"the time of training is not estimated: {error}")
     if page:
         write_html_report(page, result, input_spec)
@@ -137,7 +137,9 @@ def run_check(
 
 def _write_table(table: Path, result: CheckResult, source: Path, classes: Classes) -> None:
     has_manifest = not is_image_folder(source)
-    if has_manifest and not result.records:  # a list of the folder would have the files of patients who refused
+    # Without the manifest, the table would list every file in the folder, including those of patients who refused
+    # consent.
+    if has_manifest and not result.records:
         print(f"{table} is not written, because the manifest cannot be read")
         return
     write_csv_report(table, result, source, classes)
@@ -191,7 +193,8 @@ def estimate_training_cost(
         if model.classes.is_multilabel:
             # Treat the outputs as one softmax, so that one label per image is enough for the timing run.
             model = replace(model, classes=Classes(model.classes, is_multilabel=False))
-        # Labels do not affect the step time. Alternating two classes gives both enough images to be trained.
+        # Labels do not affect the step time. Alternate between two classes, so that each has enough images to be
+        # trained on.
         records = [replace(record, labels=(model.classes[index % 2],)) for index, record in enumerate(records)]
         sample = ImageDataset(records, model.classes).decode(model.input, max_corrupt=1)
         two_epochs = training.model_copy(update={"epochs": 2, "processes": 1})
@@ -203,7 +206,7 @@ def estimate_training_cost(
     schedule = BatchSchedule(len(train_set), training.with_case_batch_size(model.recipe, case_sizes), min_steps)
     passes = schedule.total_steps / schedule.steps_per_pass
     seconds = passes * len(train_set.image_refs) / result.history[-1].images_per_second
-    # The first steps are forward-only batches, so the gap between two of them is the time of one such batch.
+    # A training begins with forward-only batches, so the gap between its first two steps is the time of one such batch.
     seconds += _count_forward_batches(model, images, training.epochs, device) * (step_times[1] - step_times[0])
     # Peak memory of this process. ru_maxrss is in bytes on macOS, and in KiB on Linux.
     memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
@@ -219,10 +222,10 @@ def estimate_training_cost(
 
 
 def _count_forward_batches(base: BaseModelFolder, images: ImageDataset, epochs: int, device: torch.device) -> int:
-    """Count the forward-only batches that add noticeable time to a training.
+    """Count the batches of a training that run only the forward pass, but still add noticeable time.
 
-    These fill the cache of frozen-layer outputs, or, if the recipe fits the head locally, compute the
-    features for that fit and for each validation.
+    Such batches fill the cache of the frozen layers' outputs. If the recipe fits a ridge head instead, they compute the
+    features for that fit, and for the validation after each epoch.
     """
     if base.caches_activations:
         return count_batches(len(images.image_refs), device)
@@ -235,9 +238,9 @@ def _count_forward_batches(base: BaseModelFolder, images: ImageDataset, epochs: 
 
 
 def _sample_records(records: Sequence[ImageRecord], image_count: int) -> Sequence[ImageRecord]:
-    """Pick records with about `image_count` images. If they are cases, pick the largest, and at least two.
+    """Pick records with about `image_count` images in total, for the timing run.
 
-    The largest cases determine the peak memory.
+    If the records are cases with several images, pick at least two, and pick the largest, which determine peak memory.
     """
     if not any(record.extra_images for record in records):
         return records[:image_count]

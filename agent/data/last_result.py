@@ -1,4 +1,4 @@
-"""A private cache on disk for one array, which the evaluation of the next release will probably need again."""
+"""A disk cache that keeps only the most recent array, such as a model's outputs that the next evaluation can reuse."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from datavector.utils.fs import atomic_write
 
 
 def cached_array(folder: Path, inputs: Iterable[NDArray[Any]], compute: Callable[[], FloatArray]) -> FloatArray:
-    """Return the array that `folder` holds for these inputs, or compute one, which replaces its `.npy` file."""
+    """Return the array that is cached in `folder` for these `inputs`.
+
+    If there is none, call `compute`, and cache its result in place of the folder's previous array.
+    """
     key = hashlib.sha256()
     for values in inputs:
         key.update(np.ascontiguousarray(values).data)

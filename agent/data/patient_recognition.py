@@ -1,4 +1,4 @@
-"""Recognises the patients of earlier trainings by their images, under whatever pseudonyms they have now."""
+"""Recognises the patients of earlier trainings by their images' pixels, even if their IDs have changed since."""
 
 from __future__ import annotations
 
@@ -11,22 +11,30 @@ from agent.data.pseudonyms import Pseudonyms
 from datavector.data import ImageRecord
 from datavector.data.image_identity import short_digest
 
-MAX_OWNERS = 2  # two patients with one image may be one who was exported twice; more share a blank or a placeholder
-MIN_RECOGNISED_FRACTION = 0.2  # of the current patients; fewer do not show that the others have kept their IDs
+# An image that two patients share may belong to one person who was exported under two IDs. If more patients share it,
+# it is a blank or a placeholder, and identifies nobody.
+MAX_OWNERS = 2
+# At least this fraction of the current patients must be recognised by their images before the IDs of the other patients
+# are trusted to be unchanged.
+MIN_RECOGNISED_FRACTION = 0.2
 
 
 class Use(NamedTuple):
-    """That a training has used an image: the digests of its pixels, and of its patient's ID or ""."""
+    """One image that an earlier training used or held out.
+
+    `pixels` is the digest of its pixels, and `patient` is the digest of its patient's ID, or "" if it has no ID.
+    """
 
     pixels: str
     patient: str
 
 
 class Role(Enum):
-    """What a patient was in earlier trainings."""
+    """How a current patient was used in earlier trainings: trained on, held out for testing, or not seen."""
 
     TRAINED = auto()
-    TWIN = auto()  # has only images that were trained on, but perhaps as another patient's
+    # All of the patient's images were trained on, but they are duplicates that may have belonged to another patient.
+    TWIN = auto()
     HELD_OUT = auto()
     UNKNOWN = auto()
 
@@ -36,7 +44,7 @@ def uses_of(records: Iterable[ImageRecord]) -> set[Use]:
 
 
 def group_by_patient(records: Iterable[ImageRecord]) -> Iterable[Sequence[ImageRecord]]:
-    """Without an ID, a file or a case counts as a patient."""
+    """Group the records by patient ID. A file or a case that has no patient ID counts as a patient of its own."""
     by_patient = defaultdict[object, list[ImageRecord]](list)
     for record in records:
         by_patient[record.group or record.path].append(record)
@@ -44,12 +52,15 @@ def group_by_patient(records: Iterable[ImageRecord]) -> Iterable[Sequence[ImageR
 
 
 class Recognition:
-    """Compares earlier uses with the hospital's current, identified records.
+    """Finds out which of the hospital's current patients were trained on, or held out, in earlier trainings.
+
+    The current records must already have their pixel digests.
 
     Attributes:
-        trained, held_out: the uses, with the IDs that their patients have now.
-        patients: by role, each patient's records.
-        vanished_fraction: of the trained images, those that are gone without a trace of their patient.
+        trained, held_out: the images that were trained on, and those that were held out, each with its patient's
+            current ID.
+        patients: for each role, the current patients who have it. Each patient is a list of records.
+        vanished_fraction: the fraction of the trained images that are gone, and whose patients cannot be traced either.
     """
 
     def __init__(self, trained: Set[Use], held_out: Set[Use], records: Iterable[ImageRecord]) -> None:
@@ -63,7 +74,8 @@ class Recognition:
         self._shared = {pixels for pixels, owners in self._owners.items() if len(owners) > MAX_OWNERS}
         self._shared |= self._trained_pixels & self._held_out_pixels
 
-        # If a patient's images disagree about the present ID, the trained ones decide.
+        # An earlier patient's images may now appear under different IDs. The ID of the images that were trained on then
+        # wins, which is why those come last here.
         owners = self._find_owners(held_out) | self._find_owners(trained)
         pseudonyms = Pseudonyms.of((use.patient, owner) for use, owner in owners.items() if use.patient)
         self.trained = _with_current_ids(trained, owners, pseudonyms)
@@ -89,7 +101,7 @@ class Recognition:
         return Role.UNKNOWN
 
     def _find_owners(self, uses: Set[Use]) -> dict[Use, str]:
-        """Return the present patient of each image that is neither gone nor shared."""
+        """Map each earlier image to the patient who has it now. Skip images that are gone, or that identify nobody."""
         owners = dict[Use, str]()
         for use in sorted(uses):
             if use.pixels in self._owners and use.pixels not in self._shared:
@@ -98,9 +110,11 @@ class Recognition:
         return owners
 
     def _find_vanished_fraction(self) -> float:
-        """An image does not count while its patient's ID holds, as in an export of the last twelve months.
+        """Return the fraction of the trained images that are gone, and whose patients cannot be traced.
 
-        After new pseudonyms, the uses that cannot be followed have no ID any more.
+        A missing image does not count if its patient's ID is still valid, because the patient would be recognised on
+        returning. That is normal when each export covers the last twelve months. If the hospital has assigned new IDs,
+        a patient can be traced only through an image that is still there.
         """
         distinctive = self._owners.keys() - self._shared
         recognised = {use.patient for use in self.trained if use.pixels in distinctive} - {""}
@@ -111,7 +125,10 @@ class Recognition:
 
 
 def _with_current_ids(uses: Set[Use], owners: Mapping[Use, str], pseudonyms: Pseudonyms) -> set[Use]:
-    """Give each use its present owner. Images that are gone, or shared, follow their patient's others."""
+    """Return `uses` with each patient ID replaced by the current one.
+
+    An image that is gone, or that identifies nobody, gets the ID under which its patient's other images are now.
+    """
     return {Use(use.pixels, owners.get(use, pseudonyms.current(use.patient))) for use in uses}
 
 

@@ -1,7 +1,8 @@
-"""The record of which patients each upload and each personalised fit has read. `datavector patient show` reads it.
+"""Records which patients were used for each upload, and for each fit of a personalised model.
 
-`ConsentGuard` writes it, always before the ledger's entry or the fit. So an upload that the record lacks is one whose
-patients are unknown, as those of older agents are.
+`datavector patient show` reads the record. `ConsentGuard` writes it, always before the upload enters the ledger or the
+fit begins. So if the ledger has an upload that the record lacks, as it does for uploads of older agents, that upload's
+patients are unknown.
 """
 
 from __future__ import annotations
@@ -44,18 +45,19 @@ class Use(StrEnum):
 
 
 class Gap(StrEnum):
-    """Why the record cannot show that a patient was not used."""
+    """A reason why the record may be incomplete, so that it cannot prove that a patient was never used."""
 
     LOST_UPLOADS = "lost uploads"
     NEW_IDS = "new IDs"
 
 
 class Patient(NamedTuple):
-    """An ID that the agent has seen.
+    """What the record stores about one patient ID.
 
     Attributes:
-        spellings, images: digests of its spelling keys, and of the pixels of all images that it has had.
-        sets: a bit mask of the `PatientRecord.sets` that have it.
+        spellings: digests of the ID's normalised forms, by which it is found in another spelling (`0012`, `12`).
+        images: digests of the pixels of all images that have ever had this ID.
+        sets: a bit mask. Bit i is set if the patient belongs to `PatientRecord.sets[i]`.
     """
 
     spellings: tuple[str, ...] = ()
@@ -64,12 +66,13 @@ class Patient(NamedTuple):
 
 
 class Work(NamedTuple):
-    """That an upload or a fit has read a set of patients, for one use.
+    """Records that one upload, or one fit of a personalised model, used a set of patients for one purpose.
 
     Attributes:
-        name: an upload's SHA-256; a personalised model's version, or that of its release if the fit gave no model.
-        patients: an index into `PatientRecord.sets`.
-        vector: for a fit, the SHA-256 of the vector whose network it contains, or ""; None for an upload.
+        name: for an upload, its SHA-256. For a fit, the personalised model's version, or the release's version if the
+            fit gave no model.
+        patients: the index of the set of patients in `PatientRecord.sets`.
+        vector: None for an upload. For a fit, the SHA-256 of the vector whose network the model contains, or "".
     """
 
     name: str
@@ -84,13 +87,17 @@ class Work(NamedTuple):
 
 
 class PatientRecord(BaseModel):
-    """The content of `patients.json`. It only grows. Its digests are keyed, so they match those of no other file.
+    """Which patients each upload and each personalised fit has used, as stored in `patients.json`.
+
+    The record keeps a patient who has been excluded. Its digests are computed with a random key of its own, so they
+    cannot be matched with the digests in any other file.
 
     Attributes:
-        ledger_entries: the ledger's length when this was written.
-        patients: by the digest of each ID. That of "" stands for all images without one.
-        excluded: for those that the data no longer admit, when the agent first saw that.
-        sets: a digest of each distinct set of patients. Most work repeats a set, and so adds little to the file.
+        ledger_entries: the number of ledger entries when the record was written. A shorter ledger has lost uploads.
+        patients: each patient, keyed by the digest of the ID. The digest of "" stands for all images without an ID.
+        excluded: for each patient who is no longer in the admitted data, the time when the agent first noticed that.
+        sets: a digest of each distinct set of patients that was used. Most uploads use the same set as an earlier one,
+            so storing each set once keeps the file small.
     """
 
     format: Literal["datavector-patients/1"] = "datavector-patients/1"
@@ -125,7 +132,10 @@ class PatientRecord(BaseModel):
         return hashlib.blake2b(content, key=self.key.encode(), digest_size=DIGEST_BYTES).hexdigest()
 
     def owners(self) -> dict[str, list[str]]:
-        """Return the patients who have had each image, but no blank or placeholder, which many share."""
+        """Map each image's digest to the patients who have had that image.
+
+        An image that many patients share is left out, because it is a blank or a placeholder.
+        """
         owners = dict[str, list[str]]()
         for digest, patient in self.patients.items():
             for image in patient.images:
@@ -133,22 +143,30 @@ class PatientRecord(BaseModel):
         return {image: digests for image, digests in owners.items() if len(digests) <= MAX_EXPORTS}
 
     def sets_with(self, digests: Set[str]) -> int:
-        """Return the bit mask of the sets that have one of these patients."""
+        """Return a bit mask of the entries in `sets` that contain at least one of the patients with these digests."""
         return reduce(or_, (self.patients[digest].sets for digest in digests if digest in self.patients), 0)
 
     def uses_by_work(self, sets: int) -> dict[str, list[Use]]:
-        """Return the names of the works that hold one of these sets, each with its uses."""
+        """Find the uploads and fits that used any patient set in the bit mask `sets`.
+
+        Return the name of each, with what it used the patients for.
+        """
         uses = defaultdict[str, set[Use]](set)
         for work in self.works:
             if sets >> work.patients & 1:
                 uses[work.name].add(work.use)
         for work in self.works:
-            if work.vector in uses:  # its network keeps the patients who were excluded since
+            # A personalised model that contains a vector's network counts as trained on that vector's patients, even on
+            # those who were excluded before the fit.
+            if work.vector in uses:
                 uses[work.name].add(Use.TRAINING)
         return {name: sorted(uses[name]) for name in uses}
 
     def add_patients(self, records: Sequence[ImageRecord]) -> bool:
-        """Note the IDs and images of all current, identified records. Return whether any is new."""
+        """Add the patient IDs and pixel digests of `records`, which are all current records.
+
+        Return whether any is new.
+        """
         images = defaultdict[str, set[str]](set)
         for record in records:
             if record.group:
@@ -161,9 +179,11 @@ class PatientRecord(BaseModel):
         owners = self.owners()
         recognised = [(owners[image], digests[name]) for name in images for image in images[name] if image in owners]
         moved = sorted((earlier[0], now) for earlier, now in recognised if now not in earlier)
-        kept = [(now, now) for earlier, now in recognised if now in earlier]  # these win: an image may have a copy
+        # Recognised images that still have their earlier ID. They override `moved` below, because an image under
+        # another ID may be just a duplicate.
+        kept = [(now, now) for earlier, now in recognised if now in earlier]
         if Pseudonyms.of(moved + kept).are_new or (owners and not any(known.values())):
-            if not self.works:  # the earlier IDs are of no consequence
+            if not self.works:  # nothing has used the earlier IDs yet, so they can simply be forgotten
                 self.patients.clear()
                 return self.add_patients(records)
             self.add_gap(Gap.NEW_IDS)
@@ -175,17 +195,20 @@ class PatientRecord(BaseModel):
         return True
 
     def note_exclusions(self, records: Sequence[ImageRecord]) -> bool:
-        """Date the patients who are not among all current records. Return whether that has changed anything."""
+        """Record the time at which each known patient was first missing from `records`, which are all current records.
+
+        Return whether the set of missing patients has changed.
+        """
         absent = self.patients.keys() - {self.digest(record.group) for record in records}
         has_changed = absent != self.excluded.keys()
         self.excluded = {digest: self.excluded.get(digest) or timestamp() for digest in absent}
         return has_changed
 
     def count_images_of(self, digests: Set[str], records: Sequence[ImageRecord], pixels: Collection[str] = ()) -> int:
-        """Count the records of these patients, under their own IDs or as copies under others.
+        """Count the records that belong to the patients with these ID digests, or that duplicate one of their images.
 
         Args:
-            pixels: the digests of further images of theirs.
+            pixels: the digests of further images that are known to belong to these patients.
         """
         images = {image for image, owners in self.owners().items() if image in pixels or not digests.isdisjoint(owners)}
         return sum(
@@ -197,10 +220,13 @@ class PatientRecord(BaseModel):
         self.gaps = sorted({*self.gaps, gap})
 
     def add_work(self, name: str, images: ImageDataset, uses: Mapping[str, Use], vector: str | None = None) -> None:
-        """Note that an upload or a fit reads these images. A fit's version replaces the name of its release.
+        """Record that the upload or fit called `name` uses the patients of `images`.
+
+        A fit is first recorded under its release's version. Recording it under the fitted model's version replaces that
+        first entry.
 
         Args:
-            uses: by split.
+            uses: for each split that the work reads, what it uses the split for.
         """
         for split, use in uses.items():
             if not (members := {self.digest(record.group) for record in images.subset(split) if record.pixels}):
@@ -212,19 +238,24 @@ class PatientRecord(BaseModel):
                     self.patients[member] = patient._replace(sets=patient.sets | 1 << len(self.sets))
                 self.sets.append(digest)
             work = Work(name, use, self.sets.index(digest), vector, timestamp())
-            repeated = (work[:-1], work._replace(name=release_of(name))[:-1])  # apart from their times
+            # The earlier entries that this one replaces. The slice drops the time, which must not be compared.
+            repeated = (work[:-1], work._replace(name=release_of(name))[:-1])
             self.works = [*(earlier for earlier in self.works if earlier[:-1] not in repeated), work]
 
 
 def record_upload(state: StateFolder, message: Message, images: ImageDataset) -> None:
-    """Record the patients of an announced vector or of a report. `images` are those of the roster, in their splits."""
+    """Record the patients behind a vector's announcement or an evaluation report, before `message` is sent.
+
+    `images` are the roster's images, with their splits.
+    """
     record = PatientRecord.read(state)
     if isinstance(message, VectorInfo):
         record.add_work(message.sha256, images, {"train": Use.TRAINING, "val": Use.TRAINING})
     elif isinstance(message, EvaluationReport) and not message.refusal:
         sha256 = hashlib.sha256(message.SerializeToString(deterministic=True)).hexdigest()
         is_guest = message.HasField("guest")
-        if is_guest and sha256 in noise_scales(state.ledger.entries()):  # it is sent again, without any new patients
+        # A guest is sending a stored report again. It was computed earlier, so the current patients are not in it.
+        if is_guest and sha256 in noise_scales(state.ledger.entries()):
             return
         uses = {"test" if len(images.subset("test")) else "val": Use.TEST}
         if is_guest or message.HasField("sums"):

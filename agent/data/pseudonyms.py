@@ -1,4 +1,7 @@
-"""Follows patients' IDs from one export to the next. The roster and the training history both go by this rule."""
+"""Tracks how patient IDs change when the hospital exports its data again, perhaps with new pseudonyms.
+
+The roster and the training history share this code, so that they agree on who is who.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +10,12 @@ from typing import NamedTuple
 
 
 class Pseudonyms(NamedTuple):
-    """The map from earlier patient IDs to present ones.
+    """A map from the patient IDs of an earlier export to those of the current export.
 
     Attributes:
-        followed: the present ID of each patient with a recognised image.
-        are_new: whether IDs were given out anew, so that one which cannot be followed may be another patient's now.
+        followed: maps the earlier ID to the current ID, for each patient who was recognised by an image.
+        are_new: whether the hospital seems to have assigned new IDs. If so, an earlier ID that is not in `followed` may
+            belong to another patient now.
     """
 
     followed: Mapping[str, str]
@@ -19,13 +23,17 @@ class Pseudonyms(NamedTuple):
 
     @classmethod
     def of(cls, images: Iterable[tuple[str, str]]) -> Pseudonyms:
-        """Build the map from the earlier and the present patient of each recognised image. A later image wins."""
+        """Build the map from one pair (earlier ID, current ID) for each recognised image.
+
+        If the pairs of one earlier ID disagree, the last pair wins.
+        """
         followed = dict(images)
         changed = {old: new for old, new in followed.items() if old != new}
         have_most_changed = 2 * len(changed) > len(followed)
-        has_passed_on = not changed.keys().isdisjoint(changed.values())  # as running numbers do
+        # One patient's old ID now belongs to another patient, as happens when patients are numbered consecutively.
+        has_passed_on = not changed.keys().isdisjoint(changed.values())
         return cls(followed, are_new=have_most_changed or has_passed_on)
 
     def current(self, patient: str) -> str:
-        """Return a patient's present ID; "" if it is unknown."""
+        """Return the current ID of the patient who had the ID `patient` earlier; "" if that cannot be determined."""
         return self.followed.get(patient, "" if self.are_new else patient)

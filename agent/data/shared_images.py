@@ -1,4 +1,4 @@
-"""Patients who share an image may be one person who was exported twice, so a split keeps them together."""
+"""Keeps patients who share an identical image in the same split: they may be one person exported under two IDs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from datavector.data.image_identity import MAX_EXPORTS as MAX_EXPORTS
 
 
 def join_patients(images: ImageDataset) -> ImageDataset:
-    """Give the patients who share an identified image one ID. Those whom the data hold out keep theirs."""
+    """Give one common ID to patients who share an identical image, so that they are assigned to the same split.
+
+    Patients whom the hospital's data put into the validation or test split keep their own IDs.
+    """
     keyed = list(zip(images, patient_keys(images.records), strict=True))
     held_out = {patient for record, patient in keyed if record.split in ("val", "test")}
     owners = defaultdict[str, set[str]](set)
@@ -23,7 +26,8 @@ def join_patients(images: ImageDataset) -> ImageDataset:
             for patient in patients - held_out:
                 partners[patient] |= patients - held_out
 
-    joint_ids = dict[str, str]()  # the lowest ID of each connected component
+    # Maps each patient to the lowest ID among all patients linked to it by shared images, directly or not.
+    joint_ids = dict[str, str]()
     for first in sorted(partners):
         pending = [first]
         while pending:
@@ -36,6 +40,6 @@ def join_patients(images: ImageDataset) -> ImageDataset:
 
 
 def restore_patients(joined: ImageDataset, original: ImageDataset) -> ImageDataset:
-    """Undo `join_patients`, and keep the splits that were assigned since."""
+    """Undo `join_patients`: give each record its ID from `original` again, but keep its split from `joined`."""
     patients = {record.image_refs: record.group for record in original}
     return replace(joined, records=[replace(record, group=patients[record.image_refs]) for record in joined])

@@ -1,4 +1,4 @@
-"""The split of a hospital's images into training, validation (epoch selection) and test (evaluation of releases)."""
+"""Splits a hospital's images into training, validation (to select the epoch) and test (to evaluate releases)."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ def is_test_split_independent(records: Sequence[ImageRecord]) -> bool:
 
 
 def identify_for_history(images: ImageDataset, input: Input, state: StateFolder | None) -> ImageDataset:
-    """Identify the images, as the split needs their pixels, and leave the state folder as it is."""
+    """Return the images with their pixel digests, which splitting needs. Use the state folder's cache read-only."""
     return images.identified(input, KnownFiles.load(state.known_files, read_only=True) if state else None)
 
 
 def assign_splits(images: ImageDataset, settings: AgentSettings, recipe: Recipe | None) -> ImageDataset:
-    """Split the images as the agent does. For an evaluation-only hospital, all are in the test split."""
+    """Assign each image to a split, by the agent's settings. A hospital that only evaluates tests on all images."""
     if is_evaluation_only(settings):
         return all_for_testing(images)
     return split_for_training(
@@ -51,12 +51,12 @@ def split_for_training(
 ) -> ImageDataset:
     """Split the images of a hospital that trains. A patient who was trained on is never chosen for the test split.
 
-    One who was held out stays in it, unless the data define the test split or `data.test` is 0.
+    A patient who was in the test split before stays there, unless the data define the test split or `data.test` is 0.
 
     Args:
-        images: identified ones.
-        recipe: that of the base model; None stands for the recipe of a new one.
-        state: the agent's; None if it has never trained.
+        images: the images, which must already have their pixel digests.
+        recipe: the base model's training recipe; None assumes the recipe that a new base model would get.
+        state: the agent's state folder, with the history of earlier trainings; None if there is no such folder.
     """
     history = TrainingHistory.read(state) if state else EMPTY
     trained, held_out = history.find_splits(images.records, data.folder)
@@ -64,13 +64,14 @@ def split_for_training(
     def was_trained_on(record: ImageRecord) -> bool:
         return record.image_refs[0] in trained
 
-    # Patients whom the data move to "test" after they were trained on neither train nor test. Those whom the data put
-    # into both splits are kept, with warnings in the check and in the reports. A record without a patient ID stands
-    # for its own patient.
+    # If the data now mark a patient as "test" who was trained on before, use that patient in no split. The exception is
+    # a patient whom the data also list for training or validation: that patient stays, and the data check and the
+    # reports warn of the overlap. A record without a patient ID counts as a patient of its own.
     moved = {record.group or record for record in images.subset("test") if was_trained_on(record)}
     moved -= {record.group for record in images.subset("train", "val")}
     usable = replace(images, records=[record for record in images if (record.group or record) not in moved])
-    joined = join_patients(usable) if history.joins_patients else usable  # an older split stays as it is
+    # A hospital that first trained before 0.21 split without joining patients, and its split must not change.
+    joined = join_patients(usable) if history.joins_patients else usable
     assigned = joined.with_splits(
         validation=data.validation,
         seed=seed,
@@ -80,15 +81,19 @@ def split_for_training(
     )
     assigned = restore_patients(assigned, usable)
     agent_chooses_test_split = data.test > 0 and not len(images.subset("test"))
-    if not agent_chooses_test_split:  # the hospital's own choice overrides the history
+    # The data define the test split, or `data.test` is 0. That choice overrides the earlier test split.
+    if not agent_chooses_test_split:
         return assigned
-    # Held-out patients stay so, or they would move into training as the data grow.
+    # Keep the earlier test patients in the test split. Otherwise some would move into training as the data grow.
     records = [replace(record, split="test") if record.image_refs[0] in held_out else record for record in assigned]
     return replace(assigned, records=sorted(_with_twins_in_training(records)))
 
 
 def _with_twins_in_training(records: Sequence[ImageRecord]) -> Iterator[ImageRecord]:
-    """Move the test patients who have only copies of training images: each may be one who was exported twice."""
+    """Move a test patient into the training split if all of that patient's images duplicate training images.
+
+    Such a patient may be a training patient who was exported under a second ID.
+    """
     trained = {pixels for record in records if record.split != "test" for pixels in record.pixels}
     for patient in group_by_patient(records):
         is_twin = all(record.split == "test" and record.pixels and trained >= {*record.pixels} for record in patient)
@@ -96,11 +101,12 @@ def _with_twins_in_training(records: Sequence[ImageRecord]) -> Iterator[ImageRec
 
 
 def choose_test_fraction(images: ImageDataset, data: Data, recipe: Recipe | None, state: StateFolder | None) -> float:
-    """Return `data.test`, or less if the recipe allows it and the report needs no more.
+    """Return the fraction of patients to hold out for testing.
 
-    The fraction never falls below that of the first training, or test patients would move into training as the data
-    grow. A hospital that first trained with an older DataVector, without a test split, gets none: it would have to
-    train again.
+    That is `data.test`, or less if the recipe allows it and fewer patients suffice for the evaluation report. It is not
+    reduced below the fraction of the first training, or test patients would move into training as the data grow. A
+    hospital that first trained with an older DataVector, without a test split, gets 0: holding patients out would force
+    it to train again.
     """
     first_fraction = 0.0
     if state is not None and state.has_trained:
@@ -108,7 +114,7 @@ def choose_test_fraction(images: ImageDataset, data: Data, recipe: Recipe | None
             first_fraction = float(state.test_split_marker.read_bytes())
         except FileNotFoundError:
             return 0.0
-        except ValueError:  # older versions leave the file empty
+        except ValueError:  # older agents wrote an empty file, without the fraction
             return data.test
     if recipe is not None and not recipe.trains_on_validation:
         return data.test

@@ -22,30 +22,39 @@ from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
 logger = logging.getLogger(__name__)
 
-MAX_VANISHED_FRACTION = 0.2  # of the trained images; if more are gone, unknown patients may be theirs, transcoded
+# If more than this fraction of the trained images is gone, patients who seem new may be the same people, exported in
+# another format with different pixels.
+MAX_VANISHED_FRACTION = 0.2
 USE_SEPARATOR = ":"
-REMOVED_EARLIER = "removed"  # stands for the pixels of images that were gone before the history knew any
+# A placeholder digest for trained images that were already gone when an older agent's history was converted. It matches
+# no image, so `has_removed_images` stays true.
+REMOVED_EARLIER = "removed"
 
 
 class TrainingHistory(BaseModel):
-    """The history of this hospital's trainings. The attribute names are the keys of the stored file, `taught.json`.
+    """The images and patients of this hospital's trainings. The attribute names are the keys of `taught.json`.
 
-    Its methods take identified records. Those that compare them need a history that `follow` has returned.
+    Records that are passed to its methods must have their pixel digests. Call `follow` first, and compare records only
+    with the history that it returns, which has the current patient IDs.
 
     Attributes:
-        images: each `Use` for training or validation, as PIXELS:PATIENT, beside the digests of `compat.history`. They
-            share a key, because an older agent keeps its values, and drops unknown keys.
-        held_out: the same for the test split.
-        unrevoked_pixels: those used since the last complete withdrawal; None if an older agent has written the file.
-        labelled_pixels: digests of the samples, of all splits, that the hospital had for the newest vector.
-        unrevoked, samples: the last two by `compat.history`.
-        whole: whether the history is complete; False if the file was damaged, or if a vector was trained in another
-            state folder, or by an older DataVector that kept no history, or if its images cannot be recognised.
+        images: each image that was used for training or validation, as "PIXELS:PATIENT" (two digests). The set also
+            holds the older digests of `compat.history`. The two kinds share one key, because after a rollback an older
+            agent keeps unknown values, but drops unknown keys.
+        held_out: the images of the test split, in the same form.
+        unrevoked_pixels: the pixel digests of the images trained on since all vectors were last withdrawn; None if an
+            older agent wrote the file.
+        labelled_pixels: a digest of the pixels and labels of each sample, in any split, at the newest training.
+        unrevoked, samples: the counterparts of `unrevoked_pixels` and `labelled_pixels` that older agents read.
+        whole: whether the history is complete. It is False if the file was damaged, if a vector was trained in another
+            state folder or by an agent that kept no history, or if the trained images can no longer be recognised.
         trained: SHA-256 of the newest vector.
-        replaced: that of the one before, which is still announced if the agent was killed after writing the history.
+        replaced: SHA-256 of the vector before it. `vector.json` still names that vector if the agent was killed just
+            after writing the history.
         delivered: SHA-256 of the newest vector that the aggregator accepted.
-        seed: offset to `training.seed`, which changes whenever the images or settings do.
-        joins_patients: whether the first split has kept patients with a shared image together, as since 0.21.
+        seed: an offset that is added to `training.seed`. It changes when a sent vector must be replaced.
+        joins_patients: whether patients who share an image are kept in one split. It is False for a history that began
+            before 0.21, whose split must not change.
     """
 
     model_config = ConfigDict(frozen=True)
@@ -86,7 +95,9 @@ class TrainingHistory(BaseModel):
         write_json(state.training_history, self.model_dump(mode="json"), mode=0o600)
 
     def follow(self, records: Sequence[ImageRecord], folder: Path) -> tuple[TrainingHistory, Recognition]:
-        """Find the earlier patients among all current records, and return the history with their present IDs.
+        """Recognise the patients of earlier trainings among `records`, which are all of the hospital's current records.
+
+        Return a copy of the history with those patients' current IDs, and the `Recognition` with each patient's role.
 
         Args:
             folder: the dataset's root.
@@ -103,7 +114,10 @@ class TrainingHistory(BaseModel):
         return history.model_copy(update=changes), recognition
 
     def find_splits(self, records: Sequence[ImageRecord], folder: Path) -> tuple[set[ImageRef], set[ImageRef]]:
-        """Return the first image of each record whose patient may have been trained on, and of each held-out one."""
+        """Return two sets: the records whose patients may have been trained on, and those whose patients were held out.
+
+        Each record is represented by its first image.
+        """
         if not self.images:
             return set(), set()
         _, recognition = self.follow(records, folder)
@@ -113,11 +127,17 @@ class TrainingHistory(BaseModel):
         return {record.image_refs[0] for record in trained}, {record.image_refs[0] for record in held_out}
 
     def trained_patients(self) -> set[str]:
-        """Return digests that include the `history_digests` of each patient who was trained on."""
+        """Return a set in which to look up a patient's `history_digests`, to learn whether the patient was trained on.
+
+        The set also contains older agents' digests of files, which match no patient.
+        """
         return {digest.rpartition(USE_SEPARATOR)[2] for digest in self.images}
 
     def last_samples(self, records: Iterable[ImageRecord]) -> list[ImageRecord]:
-        """Return the records of the newest vector, or none if one of them is gone or relabelled."""
+        """Return those of `records` that the hospital had when it trained its newest vector.
+
+        Return an empty list if any sample of that time is gone, or has another label now.
+        """
         digests = _label_pixels(records)
         is_complete = self.labelled_pixels <= digests.keys()
         return [record for digest, record in digests.items() if digest in self.labelled_pixels] if is_complete else []
@@ -127,18 +147,25 @@ class TrainingHistory(BaseModel):
         return not (self.unrevoked_pixels or frozenset()) <= _pixels(records)
 
     def reconciled(self, state: StateFolder, policy: PolicyInfo, vector: VectorInfo, previous: str) -> TrainingHistory:
-        """Return the history with what the ledger and the aggregator know of the vectors before a newly trained one.
+        """Return the history, corrected for earlier vectors that only the ledger or the aggregator knows about.
+
+        Call this after training `vector`. If the patients of an earlier vector are unknown, the result is marked as
+        incomplete.
 
         Args:
-            previous: SHA-256 of the vector that the state folder has announced so far; "" if there is none.
+            previous: SHA-256 of the vector in the state folder's announcement before this training; "" if there is
+                none.
         """
         history = self
-        if previous not in ("", self.trained, self.replaced):  # by an older agent that kept no history
+        # The previous vector was trained by an older agent, which kept no history.
+        if previous not in ("", self.trained, self.replaced):
             announcements = state.ledger.announcements(vector.base_digest)
-            # If every earlier vector had as many images as this one, assume the same images: the history stays whole.
+            # If every earlier vector had as many images as this one, assume that they were the same images, so that the
+            # history still counts as complete.
             has_same_size = all(int(earlier.get("sampleCount", 0)) == vector.sample_count for earlier in announcements)
             history = history.model_copy(update={"delivered": previous, "whole": self.whole and has_same_size})
-        # The patients of another state folder are unknown, unless its only vector is the same as this one.
+        # If the aggregator has a vector from another state folder, that vector's patients are unknown. The exception is
+        # when it was the hospital's only vector, and this training has reproduced it exactly.
         repeats_only_vector = (policy.last_vector.sha256, policy.last_vector.sequence) == (vector.sha256, 1)
         if has_foreign_vector(state, policy) and not repeats_only_vector:
             history = history.model_copy(update={"whole": False})
@@ -160,7 +187,9 @@ class TrainingHistory(BaseModel):
             "labelled_pixels": frozenset(_label_pixels(images)),
             "samples": frozenset(map(legacy.sample, images)),
         }
-        if sha256 != self.trained or changes["samples"] != self.samples or not self.unrevoked:  # this opens each file
+        # Older agents need the following digests after a rollback. Computing them opens every image, so keep the stored
+        # ones if the vector and the samples are unchanged.
+        if sha256 != self.trained or changes["samples"] != self.samples or not self.unrevoked:
             changes["images"] |= legacy.of(training)
             changes["held_out"] |= legacy.of(test)
             changes["unrevoked"] = (self.unrevoked or frozenset()) | legacy.files(training)
@@ -171,7 +200,7 @@ class TrainingHistory(BaseModel):
         return self.model_copy(update={"unrevoked": frozenset(), "unrevoked_pixels": frozenset()})
 
     def _with_pixels(self, records: Sequence[ImageRecord], folder: Path) -> TrainingHistory:
-        """Add the pixels of the images that an older agent has recorded."""
+        """Convert a history that an older agent wrote, by adding the pixel digests of the images that it refers to."""
         legacy = LegacyDigests(folder)
         trained, held_out = legacy.find(group_by_patient(records), self.images, self.held_out)
         last = [record for record in records if legacy.sample(record) in self.samples]
@@ -196,7 +225,7 @@ EMPTY = TrainingHistory(format="datavector-taught/1", joins_patients=True)
 
 
 def history_digests(patients: Set[str]) -> set[str]:
-    """Return the digests that the history may have of these IDs: today's, and those of `compat.history`."""
+    """Return the digests under which the history may store these patient IDs, in the current and the older format."""
     return {digest for patient in patients for digest in (short_digest(patient), short_digest("patient", patient))}
 
 
@@ -204,7 +233,8 @@ def delivered_vectors(state: StateFolder) -> set[str]:
     """Return the SHA-256 of each vector whose arrival the aggregator has confirmed."""
     entries = state.ledger.entries()
     sent = {entry.sha256 for entry in entries if (entry.what, entry.state) == (EntryKind.VECTOR, "sent")}
-    return {*sent, TrainingHistory.read(state).delivered} - {""}  # after a lost reply, only the history has it
+    # If the reply to an upload was lost, the ledger has no "sent" entry, and only the history knows of the delivery.
+    return {*sent, TrainingHistory.read(state).delivered} - {""}
 
 
 def has_ever_delivered(state: StateFolder) -> bool:
@@ -214,14 +244,19 @@ def has_ever_delivered(state: StateFolder) -> bool:
 
 
 def has_complete_history(state: StateFolder, policy: PolicyInfo, vector: VectorInfo) -> bool:
-    """Whether all patients that were ever trained on are known. `vector` is empty if the hospital sends none."""
-    is_lost = not vector.sha256 and policy.HasField("last_vector")  # one that has trained since has noted this
+    """Whether the agent knows every patient that this hospital has ever trained on.
+
+    `vector` is the announcement of the hospital's first vector, which is empty if it sends none.
+    """
+    # The aggregator has a vector of this hospital, but this agent sends none, so it cannot vouch for that vector's
+    # patients. An agent that trains records such a gap in `whole`.
+    is_lost = not vector.sha256 and policy.HasField("last_vector")
     return TrainingHistory.read(state).whole and not is_lost
 
 
 def has_foreign_vector(state: StateFolder, policy: PolicyInfo) -> bool:
     """Whether the aggregator has a vector of this hospital that this state folder has no record of."""
-    if not names_last_vector(policy):  # an older aggregator says only whether it has one
+    if not names_last_vector(policy):  # an older aggregator does not say which vector it has, only whether it has any
         return bool(policy.last_sequence) and not (state.training_history.is_file() or state.announcement.is_file())
     if not policy.HasField("last_vector"):
         return False
@@ -244,7 +279,10 @@ def _pixels(records: Iterable[ImageRecord]) -> frozenset[str]:
 
 
 def _label_pixels(records: Iterable[ImageRecord]) -> dict[str, ImageRecord]:
-    """Key records by a digest of their pixels and labels. Equal ones are numbered, so that a missing one shows."""
+    """Map a digest of each record's pixels and labels to the record.
+
+    Identical records are numbered before hashing, so that the loss of one of them changes the set of digests.
+    """
     copies = Counter[tuple[str, ...]]()
     by_digest = {}
     for record in records:

@@ -22,7 +22,8 @@ def load_or_fetch_base(state: StateFolder, client: Client, policy: PolicyInfo) -
         The base model, and its source for the log, such as "cached" or "fetched".
     """
     digest = policy.base_digest
-    if not DIGEST_PATTERN.fullmatch(digest):  # the digest becomes a folder name below
+    # The digest becomes a folder name below, so it must not be able to name another path.
+    if not DIGEST_PATTERN.fullmatch(digest):
         raise ProtocolError(
             f"policy {policy.name} names its base model {digest!r}", remedy="do not trust it: ask the aggregator's team"
         )
@@ -33,7 +34,8 @@ def load_or_fetch_base(state: StateFolder, client: Client, policy: PolicyInfo) -
         )
     folder = state.base(digest)
     folder.parent.mkdir(exist_ok=True)
-    with locked(folder.with_suffix(".lock")):  # `--preflight` may download while an agent is running
+    # `agent --preflight` may download the same model while an agent is running.
+    with locked(folder.with_suffix(".lock")):
         try:
             return BaseModelFolder.load(folder, digest=digest), "cached"
         except BaseModelError as error:

@@ -1,8 +1,8 @@
 """Fine-tuning at a hospital, from the images to the uploaded data vector.
 
-`Participant._contribute` calls `build_first_vector`, and then `deliver_first_vector`. `retraining` makes later ones.
-Both use `train_and_subtract`, whose next steps are `datavector.training.train` and `datavector.artifacts.vector`, and
-`deliver`, whose next step is `agent.transport.upload`.
+`Participant._contribute` calls `build_first_vector`, and then `deliver_first_vector`. The module `retraining` makes the
+later vectors. Every vector is trained by `train_and_subtract`, whose next steps are `datavector.training.train` and
+`datavector.artifacts.vector`, and is sent by `deliver`, whose next step is `agent.transport.upload`.
 
 A vector's announcement (`VectorInfo`) is the metadata that is sent first: digest, image counts, and a sequence number
 by which a hospital's newer vector replaces its older ones.
@@ -62,7 +62,7 @@ class TrainingInputs:
     """The results of the preflight checks: the merge policy, its base model, and the images with their splits.
 
     Attributes:
-        has_waiting_images: whether newer images are left out for now.
+        has_waiting_images: whether the hospital has new or changed images that are left for a later vector.
         can_train: False if there are too few images to train on.
         check_consent: called at the end of each epoch but the last. It raises to end the training.
     """
@@ -126,9 +126,10 @@ def train_and_subtract(
     """Decode the images, fine-tune from the start weights of `inputs.base`, and write the difference as a vector.
 
     Args:
-        files: the agent's state folder, or a retraining's. A finished training with the same inputs is reused.
+        files: the folder to work in: the agent's state folder, or a retraining's own folder. If it holds a finished
+            training with the same inputs, that training is reused.
         seed: replaces `training.seed`.
-        overwrite: as for `train`.
+        overwrite: if False, raise OtherResult when `files` holds a finished training with other images or settings.
     Returns:
         The training images, and the SHA-256 of the vector.
     """
@@ -161,8 +162,10 @@ def train_and_subtract(
     def on_epoch(report: EpochReport) -> None:
         nonlocal has_trained
         has_trained = True
-        withdraw_due_erasures(agent)  # no poll comes during a training
-        agent.state.ledger.require_consent(base.digest)  # a withdrawal ends the training after this epoch
+        # The loop does not run during a training, so erasure deadlines must be checked here.
+        withdraw_due_erasures(agent)
+        # Raises if the hospital has withdrawn meanwhile, which ends the training.
+        agent.state.ledger.require_consent(base.digest)
         metrics.epoch.set(report.epoch)
         metrics.loss.set(report.train_loss)
         metrics.validation.set(report.val_balanced_accuracy)
@@ -188,7 +191,7 @@ def train_and_subtract(
             on_step=on_step,
             stop=StopOrWindowEnd(agent.stop, settings.hours),
         )
-    # 3. Subtract the start weights from the layers that may leave the hospital.
+    # 3. Subtract the start weights, and write the vector. Layers that must stay at the hospital are left out.
     tuned = result.tensors(base)
     if not was_sent_whole(agent.state.ledger, base, tuned):
         tuned = withhold_local_layers(files.vector, base, tuned)
@@ -205,14 +208,20 @@ def train_and_subtract(
 def _build_announcement(
     agent: Agent, inputs: TrainingInputs, images: DecodedImages, sha256: str, previous: VectorInfo
 ) -> VectorInfo:
-    """Describe the first vector for the aggregator. `previous` is the state folder's announcement so far."""
+    """Build the announcement of the first vector: the metadata that the aggregator gets before the file.
+
+    `previous` is the announcement that the state folder held before this training.
+    """
     base = inputs.base
-    # An unchanged vector keeps its sequence number, which the aggregator knows if the state folder has lost it.
+    # An unchanged vector keeps its sequence number. If the state folder has lost the earlier announcement, take the
+    # number from the aggregator's copy.
     is_only_at_aggregator = not previous.sha256 and inputs.policy.last_vector.sha256 == sha256
     earlier = inputs.policy.last_vector if is_only_at_aggregator else previous
     is_unchanged = (earlier.sha256, earlier.base_digest) == (sha256, base.digest)
     sample_count, class_counts = disclosable_counts(images, base, agent.settings.privacy.min_class_size)
-    if is_unchanged:  # the aggregator keeps the first announcement, so a count that was 0 there must stay 0
+    # The aggregator keeps its first announcement of this vector, so a class count that was suppressed (0) there must
+    # stay 0.
+    if is_unchanged:
         class_counts = [min(pair) for pair in zip(class_counts, announced_counts(earlier, base), strict=True)]
     last_sequence = max(inputs.policy.last_sequence, previous.sequence, agent.state.ledger.last_sequence(base.digest))
     return VectorInfo(
@@ -234,10 +243,15 @@ def deliver_first_vector(agent: Agent, info: VectorInfo) -> None:
 
 
 def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:
-    """Upload the vector file `path`, retrying after disconnects. Return None if a newer vector has replaced it."""
+    """Upload the vector file `path`, retrying after disconnects.
+
+    Return None if the aggregator rejects it because it already has a newer vector of this hospital.
+    """
     uploads = agent.metrics.uploads
     mark = erasure_mark(agent.state.ledger, info.base_digest)
-    if not info.generation and 0 < mark < info.sequence:  # on a copy, as older agents could not read it in vector.json
+    # This first vector replaces vectors that a patient's erasure will withdraw, so tell the aggregator which. Set that
+    # field on a copy, because older agents could not read it in vector.json.
+    if not info.generation and 0 < mark < info.sequence:
         info = copy(info)
         info.erases_through = mark
     with progress("upload") as on_progress:
@@ -285,7 +299,10 @@ def disclosable_counts(training: DecodedImages, base: BaseModelFolder, min_patie
 
 
 def without_suppressed_labels(training: DecodedImages, base: BaseModelFolder, min_patients: int) -> DecodedImages:
-    """Mark the labels of classes with fewer than `min_patients` patients as unknown, so that they shape no vector."""
+    """Mark the labels of classes with fewer than `min_patients` patients as unknown, so that they are not trained on.
+
+    The vector could otherwise reveal those few patients.
+    """
     labels = training.labels.numpy()
     patients = PatientIndex.from_labels(labels, [record.group for record in training.records])
     is_large_enough = np.bincount(patients.labels, minlength=len(base.classes)) >= min_patients
@@ -295,7 +312,10 @@ def without_suppressed_labels(training: DecodedImages, base: BaseModelFolder, mi
 def _log_suppressed_classes(
     base: BaseModelFolder, training: DecodedImages, labelled: DecodedImages, min_patients: int
 ) -> None:
-    """Warn of suppressed classes that have enough images to train on. The data check names the others."""
+    """Warn of each class that has enough images to train on, but is left out because it has too few patients.
+
+    Classes with too few images are not named here, because the data check already reports them.
+    """
     counts, remaining = (count_labels(images.labels.numpy(), len(base.classes)) for images in (training, labelled))
     names = list(compress(base.classes, (counts >= MIN_TRAINING_IMAGES) & (remaining == 0)))
     if names:
@@ -326,7 +346,9 @@ def load_images(agent: Agent, inputs: TrainingInputs, splits: Sequence[str]) -> 
             images = subset.decode(
                 base.input,
                 cache=cache,
-                max_corrupt=1,  # checked below, over all splits: one image is a large part of a small split
+                # No limit here. It is checked below over all splits together, because in a small split a single corrupt
+                # image could exceed it.
+                max_corrupt=1,
                 progress=partial(report_progress, agent, on_progress),
             )
         for remark in report_decode_failures(
@@ -335,13 +357,14 @@ def load_images(agent: Agent, inputs: TrainingInputs, splits: Sequence[str]) -> 
             logger.warning("left out: %s", remark)
         agent.metrics.corrupt_images.labels(split).set(len(images.corrupt))
         datasets.append(images)
-        inputs.images.prune_cache(base.input, cache)  # the entries that this split was copied from
+        # Delete older cache files whose images have just been copied into this split's cache.
+        inputs.images.prune_cache(base.input, cache)
     inputs.images.require_few_failures([corrupt for images in datasets for corrupt in images.corrupt], max_corrupt)
     return datasets
 
 
 def _find_unread(images: ImageDataset, decoded: Sequence[DecodedImages]) -> set[str]:
-    """Return the pixels that a read error has kept from being decoded."""
+    """Return the pixel digests of those `images` that are missing from `decoded` because of a read error."""
     files = {failure.path for part in decoded for failure in part.corrupt if failure.code is DataErrorCode.READ_FAILED}
     if not files:
         return set()

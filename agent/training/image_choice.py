@@ -1,4 +1,8 @@
-"""The preflight check `data`: whether the agent keeps to its roster, or begins with the images that it has now."""
+"""The preflight check `data`, which decides which images the agent works with.
+
+The agent either keeps its roster (the images that it has worked with so far), or starts a new roster from the
+hospital's current images.
+"""
 
 from __future__ import annotations
 
@@ -36,10 +40,10 @@ REMOVED_IMAGES = (
 
 
 class ImageChoice(NamedTuple):
-    """The images with their splits, and the text of the check's line.
+    """The images that the agent has chosen, with their splits, and a summary for the preflight output.
 
     Attributes:
-        new_roster: the images for the next roster, as the data have them; None if the roster stays.
+        new_roster: the images to put on a new roster, before splits are assigned; None if the old roster is kept.
     """
 
     inputs: TrainingInputs
@@ -48,11 +52,16 @@ class ImageChoice(NamedTuple):
 
 
 def choose_images(settings: AgentSettings, base: BaseModelFolder, policy: PolicyInfo, review: Review) -> ImageChoice:
-    """Choose the images, and check that they match the base model, and fit into the state folder once decoded."""
+    """Choose between the roster's images and the hospital's current images.
+
+    Also check that the chosen images match the base model, and fit into the state folder once decoded.
+    """
     if not can_keep_roster(settings, base, policy, review):
         return take_current_images(settings, base, policy, review)
     is_announced = (base.digest, review.roster.vector) in StateFolder(settings.state).ledger.vectors()
-    if not is_announced:  # or a training of several nights would never end
+    # The roster's vector has not been sent yet, so finish it first. If new images restarted it, a training that takes
+    # several nights would never end.
+    if not is_announced:
         return keep_roster(settings, base, policy, review, until="the next vector, as a training has begun")
     if _must_wait(settings, policy) or not calls_for_new_vector(review, policy.next_update):
         return keep_roster(settings, base, policy, review, until=_describe_update(policy.next_update))
@@ -60,14 +69,18 @@ def choose_images(settings: AgentSettings, base: BaseModelFolder, policy: Policy
 
 
 def calls_for_new_vector(review: Review, update: NextUpdate) -> bool:
-    """Whether the images have changed enough. Routine exclusions begin no update, but take part in the next one."""
+    """Whether the hospital's images have changed enough to train a new first vector.
+
+    New images, edited images and a large loss of images count at once. A few exclusions count only when the aggregator
+    has begun its next update (training cycle), so that an objection does not make all hospitals train again.
+    """
     state = review.roster.state
     has_outdated_vector = isinstance(state, Outdated) and 0 < state.kept_for_update < update.number
     return bool(review.added or review.is_edited or review.loss(review.remaining) or has_outdated_vector)
 
 
 def can_keep_roster(settings: AgentSettings, base: BaseModelFolder, policy: PolicyInfo, review: Review) -> bool:
-    """Whether the roster has a training, or a vector, that is still of use."""
+    """Whether the agent can go on with its roster, because a training or a vector on those images is still usable."""
     roster = review.roster
     state = StateFolder(settings.state)
     is_same_task = (roster.base, roster.settings) == (base.digest, vector_settings_digest(settings))
@@ -80,7 +93,9 @@ def can_keep_roster(settings: AgentSettings, base: BaseModelFolder, policy: Poli
             return settings.training.enabled
         case Trained(vector):
             return _is_current_vector(state, base, policy, vector)
-        case Outdated(vector):  # it cannot be sent again
+        # A vector with an excluded image must not be sent again, so it is usable only while the aggregator still has
+        # it.
+        case Outdated(vector):
             return _is_current_vector(state, base, policy, vector) and _aggregator_has_vector(state, policy)
 
 
@@ -91,7 +106,7 @@ def _is_current_vector(state: StateFolder, base: BaseModelFolder, policy: Policy
 
 
 def _aggregator_has_vector(state: StateFolder, policy: PolicyInfo) -> bool:
-    """Whether the first vector was delivered, and has not been lost or quarantined since, as far as is known."""
+    """Whether the aggregator received the first vector, and is not known to have lost or quarantined it since."""
     announced = state.read_announcement()
     is_missing = names_last_vector(policy) and policy.last_vector.sequence < announced.sequence
     return announced.sha256 in delivered_vectors(state) and not is_missing
@@ -100,7 +115,10 @@ def _aggregator_has_vector(state: StateFolder, policy: PolicyInfo) -> bool:
 def keep_roster(
     settings: AgentSettings, base: BaseModelFolder, policy: PolicyInfo, review: Review, *, until: str
 ) -> ImageChoice:
-    """Go on with the roster's remaining images, in their splits. `until` says what new images are left for."""
+    """Choose the images that remain on the roster, in their existing splits.
+
+    `until` completes the summary's sentence "Left for ...", which tells the user when new images will be used.
+    """
     images = review.remaining
     summary = _check_for_training(settings, base, images) + _describe_waiting(review.added, base, until)
     is_waiting = calls_for_new_vector(review, policy.next_update)
@@ -110,7 +128,11 @@ def keep_roster(
 def take_current_images(
     settings: AgentSettings, base: BaseModelFolder, policy: PolicyInfo, review: Review
 ) -> ImageChoice:
-    """Split the current images anew. While new ones must wait, take only those of the last vector, if all are left."""
+    """Choose the hospital's current images for a new roster, and assign their splits.
+
+    If the aggregator does not want new images yet, choose only the images of the last vector, provided that all of them
+    are still there.
+    """
     state = StateFolder(settings.state)
     history = review.history
     listed = review.current
@@ -119,9 +141,10 @@ def take_current_images(
     try:
         images, summary = _split_and_check(settings, base, policy, listed)
     except DataError:
-        log_warnings(listed)  # they may explain the error
+        log_warnings(listed)  # the warnings from indexing may explain the error
         raise
-    is_first_roster = not review.roster.base  # otherwise the guard has logged each exclusion
+    # Without an earlier roster, the consent check could not log exclusions, so mention removed images in the summary.
+    is_first_roster = not review.roster.base
     if is_first_roster and state.ledger.active_vectors() and history.has_removed_images(listed.records):
         summary += f" {REMOVED_IMAGES}"
     waiting = len(review.current) - len(listed)
@@ -132,7 +155,10 @@ def take_current_images(
 
 
 def _must_wait(settings: AgentSettings, policy: PolicyInfo) -> bool:
-    """Whether new images wait for the next update. Offline bundles bring that word too late, so they never do there."""
+    """Whether the aggregator has asked the agent to leave new images for its next update (training cycle).
+
+    An offline agent never waits, because a bundle would tell it too late when that update begins.
+    """
     return policy.next_update.new_images_wait and not settings.offline_dir
 
 
@@ -150,7 +176,10 @@ def _describe_waiting(count: int, base: BaseModelFolder, until: str) -> str:
 def _split_and_check(
     settings: AgentSettings, base: BaseModelFolder, policy: PolicyInfo, listed: ImageDataset
 ) -> tuple[ImageDataset, str]:
-    """Return the images with their splits, and a summary. Before the first training, record the test fraction."""
+    """Assign the splits and check the images. Return them with a summary for the preflight output.
+
+    Before the hospital's first training, also save the fraction of patients that is held out for testing.
+    """
     data = settings.require_data()
     state = StateFolder(settings.state)
     unit = base.classes.unit
@@ -174,7 +203,8 @@ def _split_and_check(
     if images.can_train(settings.privacy.min_class_size):
         return images, _check_for_training(settings, base, images)
     images.summary().raise_for_faults()
-    if not state.vector.is_file():  # no release has seen any of these images
+    # The hospital has too few images to train on, and has no vector, so all its images can be used to test releases.
+    if not state.vector.is_file():
         images = all_for_testing(images)
     _require_disk_space(state, base, images)
     return images, _with_notes(f"{format_count(len(images), unit)}: too few to train on.", images)
@@ -188,12 +218,18 @@ def _check_for_training(settings: AgentSettings, base: BaseModelFolder, images: 
 
 
 def _with_notes(text: str, images: ImageDataset) -> str:
-    """Append the notes from indexing. Warnings are logged on lines of their own."""
+    """Append the notes from indexing the images to `text`.
+
+    Warnings are left out, because they are logged separately.
+    """
     return " ".join((text, *(note for note in images.notes if not isinstance(note, WarningNote))))
 
 
 def _training_cache_bytes(settings: AgentSettings, base: BaseModelFolder, image_count: int) -> int:
-    """Estimate the further disk space for cached activations, and for the inputs that training processes share."""
+    """Estimate the disk space that a training needs besides the decoded images, in bytes.
+
+    This covers the cache of activations, and the copy of the inputs that several training processes share.
+    """
     from datavector.training.device import choose_device, count_processes  # imports torch, which takes seconds
 
     training = settings.training
@@ -217,8 +253,8 @@ def _require_disk_space(state: StateFolder, base: BaseModelFolder, images: Image
 def _require_no_data_loss(state: StateFolder, base: BaseModelFolder, policy: PolicyInfo, images: ImageDataset) -> None:
     """Raise DataError if a class, or over a fifth of the images, is gone since the last vector was trained.
 
-    A vector from the remaining images would replace the better one, which the aggregator then erases permanently. There
-    is no check if the last vector was withdrawn.
+    A drive may be unmounted. A vector trained on the remaining images would replace the better one, which the
+    aggregator then erases permanently. There is no check if the last vector was withdrawn.
     """
     last = read_stored(state.announcement, VectorInfo())
     is_foreign = policy.HasField("last_vector") and has_foreign_vector(state, policy)

@@ -1,4 +1,4 @@
-"""When a running agent looks for new images."""
+"""Decides when a running agent reads the hospital's data again, to look for new images."""
 
 from __future__ import annotations
 
@@ -10,14 +10,19 @@ from datavector.wire.v1.exchange_pb2 import NextUpdate
 
 @dataclass
 class ImageWatch:
-    """Decides when the images are read again: once for each update, and daily while the aggregator would take them.
+    """Schedules the searches for new images.
+
+    The agent searches once for each update (the aggregator's cycle of merging and retraining), and then daily for as
+    long as the aggregator accepts new images.
 
     Attributes:
-        is_enabled: the setting `data.watch`. A policy's minimum interval has the same effect.
-        update: as the aggregator has last described it.
+        is_enabled: the setting `data.watch`. The agent also searches if the policy has a minimum interval between
+            updates.
+        update: the number of the latest update, and whether it accepts new images, from the aggregator's last reply.
         read_at: when the images were last read, in seconds.
-        has_waiting_images: whether that left new ones out. They are trained on even if the agent does not watch.
-        is_scan_unfinished: whether the last attempt has failed. It is repeated even while new images must wait.
+        has_waiting_images: whether that reading found new images which had to wait. They are trained on later, even if
+            `data.watch` is off.
+        is_scan_unfinished: whether the last search failed. A failed search is repeated even while new images must wait.
     """
 
     is_enabled: bool
@@ -31,7 +36,10 @@ class ImageWatch:
 
     @property
     def read_for(self) -> int | None:
-        """The update for which all images are sent, or 0; None if the agent will not look for more."""
+        """The number of the update for which the agent has already looked for new images; 0 if it still has to look.
+
+        The value is None if the agent does not look for new images at all.
+        """
         return self._read_for if self.is_enabled or self.update.is_paced or self.has_waiting_images else None
 
     def observe(self, update: NextUpdate) -> None:

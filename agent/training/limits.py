@@ -1,4 +1,4 @@
-"""What an agent tells the aggregator that it will not do, so that no update waits for it."""
+"""Tells the aggregator which work this agent will decline, so that the aggregator does not wait for that work."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from datavector.wire.v1.exchange_pb2 import AgentLimits, VectorInfo
 
 
 def describe_limits(settings: AgentSettings, base_digest: str, vector: VectorInfo, refusal: str = "") -> AgentLimits:
-    """Name the settings by which the agent declines retrainings and evaluations.
+    """Build the part of a poll that names the settings which make the agent decline retrainings or evaluations.
 
     Args:
-        refusal: why it cannot retrain although its settings allow it.
+        refusal: why the agent declines to retrain although its settings allow retraining; "" if it does not decline.
     """
     evaluation = settings.evaluation
     evaluation_refusal = "" if evaluation.max_per_day else "evaluation.max_per_day"

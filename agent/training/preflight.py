@@ -46,7 +46,8 @@ logger = logging.getLogger(__name__)
 
 RENEW_DAYS = 30  # advise renewal this many days before the certificate expires
 
-SETTINGS_BY_CHECK = {  # the settings that each check concerns, and the chart's values where their names differ
+# The settings that an error of each check points the user to, with their Helm values where the names differ.
+SETTINGS_BY_CHECK = {
     "certificate": "tls.certificate, tls.key, tls.ca; with Helm tls.secret",
     "state": "state; with Helm state.existingClaim",
     "aggregator": "aggregator",
@@ -57,25 +58,28 @@ SETTINGS_BY_CHECK = {  # the settings that each check concerns, and the chart's 
 Result = TypeVar("Result")
 
 CheckReporter = Callable[[str, bool], None]
-"""Called with a check's line, and whether the check passed."""
+"""A callback that receives a check's line of output, and whether the check passed."""
 
 
 class AmbiguousPolicy(UsageError):
-    """Neither the settings nor an earlier start select one of the aggregator's policies."""
+    """The agent cannot tell which of the aggregator's policies to join, from its settings or from an earlier start."""
 
 
 def print_check(line: str, _passed: bool) -> None:
-    """Print a check's line, as the result of `agent --preflight`."""
+    """Print a check's line of output. `datavector agent --preflight` uses this reporter."""
     print_line(line)
 
 
 def log_check(line: str, passed: bool) -> None:
-    """Log a check's line, when the agent starts. Of a `Note`, the log gets only the summary."""
+    """Log a check's line of output, as a starting agent does. If the line is a `Note`, log only its short summary."""
     logger.log(logging.INFO if passed else logging.ERROR, "%s", summary_of(line))
 
 
 class Preflight:
-    """Runs checks, reports a line for each, and keeps the first error. Remedies get the relevant settings appended."""
+    """Runs checks, reports one line for each, and remembers the first error.
+
+    The remedy of a failed check is extended with the names of the settings that affect that check.
+    """
 
     def __init__(self, report: CheckReporter) -> None:
         self._report = report
@@ -118,7 +122,7 @@ def check_certificate(settings: AgentSettings) -> str:
     tls = settings.tls
     credentials = read_credentials(tls.certificate, tls.key, tls.ca)
     require_hospital(credentials.report, settings.hospital)
-    with suppress(OSError):  # the check of the state folder reports it
+    with suppress(OSError):  # if the state folder is unreadable, `check_state` reports that
         require_same_hospital(StateFolder(settings.state), credentials.report.identity.name)
     days = days_until(credentials.expires_at)
     detail = f"issued to {credentials.report.hospital}, valid for {days} days"
@@ -155,7 +159,8 @@ def check_device(settings: AgentSettings) -> str:
         detail += f"; {len(usable) - process_count} more left free"
     if excluded:
         detail += f"; left out: {format_list(excluded)}"
-    if is_within_hours(settings.training.hours):  # at other times, other workloads may fill the GPU
+    # Probe the GPU only within the training hours, because at other times other programs may be using it.
+    if is_within_hours(settings.training.hours):
         try:
             probe_gpu(selected)
         except GpuBusy as error:
@@ -164,7 +169,10 @@ def check_device(settings: AgentSettings) -> str:
 
 
 def check_state(settings: AgentSettings) -> str:
-    """Check that the state folder is an agent's and writable. Create it if needed, and make it private to its owner."""
+    """Check that the state folder is writable, and holds no other program's files.
+
+    Create the folder if it is missing, and make it private to its owner.
+    """
     try:
         settings.state.mkdir(mode=0o700, parents=True, exist_ok=True)
         if not os.access(settings.state, os.W_OK):
@@ -172,10 +180,12 @@ def check_state(settings: AgentSettings) -> str:
         with translate_disk_full(settings.state):
             claim_folder(settings.state, AGENT, allowed=UNCLAIMED_FILES)
         if settings.state.stat().st_uid == os.geteuid():
-            settings.state.chmod(0o700)  # it holds decoded patient images
+            settings.state.chmod(0o700)  # the folder holds decoded patient images
         personalised = StateFolder(settings.state).personalised
         if personalised.is_dir() and not os.access(personalised, os.W_OK):
-            personalised.rmdir()  # as root, a container runtime has created it for a server, which now mounts it again
+            # A container runtime has created this empty folder as root, to mount it into an inference server. Create it
+            # again, so that the agent owns it.
+            personalised.rmdir()
             personalised.mkdir()
     except OSError as error:
         raise UsageError(
@@ -196,8 +206,8 @@ def check_consent(ledger: Ledger, base_digest: str) -> str:
 def was_guest(ledger: Ledger, policy: PolicyInfo) -> bool:
     """Whether the hospital has been a guest, and has not ended that with `datavector rejoin`.
 
-    If the ledger has no such decision, for example because it was lost, the aggregator's list of this hospital's DP
-    queries (`policy.looks`) decides.
+    A guest sends only differentially private statistics. If the ledger does not say, for example because it was lost,
+    the hospital counts as a guest if the aggregator lists such statistics from it (`policy.looks`).
     """
     decision = last_guest_decision(ledger.entries())
     if decision is not None:
@@ -206,10 +216,11 @@ def was_guest(ledger: Ledger, policy: PolicyInfo) -> bool:
 
 
 def check_guarantee(settings: PrivacySettings, ledger: Ledger, policy: PolicyInfo) -> str:
-    """Check that the privacy budget covers everything sent so far, and state how many DP queries are left.
+    """Check that a guest's privacy budget covers everything sent so far, and state how many queries are left.
 
-    First add to the ledger any DP queries that only the aggregator remembers. The check also fails if a former guest
-    has unset `privacy.dp_max_auroc`, or if the aggregator has a vector from this hospital, since vectors have no noise.
+    A query is one upload of differentially private statistics. Queries that only the aggregator remembers are first
+    added to the ledger. The check also fails if a guest has unset `privacy.dp_max_auroc`, or if the aggregator has a
+    vector from this hospital, since vectors have no noise.
     """
     ledger.record_missing_queries((query.base_digest, query.sha256, query.noise) for query in policy.looks)
     if not settings.as_guest:
@@ -286,7 +297,7 @@ def check_aggregator(settings: AgentSettings, client: Client) -> tuple[PolicyInf
     if not reply.policies:
         raise NotReady("the aggregator has no policy yet", remedy="start the agent again when it has one")
     candidates = [policy for policy in reply.policies if settings.policy in (None, policy.name)]
-    if len(candidates) > 1:  # stay with the policy of the last start
+    if len(candidates) > 1:  # no setting names a policy, so keep the one that the agent used at its last start
         candidates = [policy for policy in candidates if policy.name == policy_name(settings)]
     if not candidates:
         names = ", ".join(policy.name for policy in reply.policies)
@@ -313,7 +324,8 @@ def check_base_model(settings: AgentSettings, client: Client, policy: PolicyInfo
     if base.timm is not None:
         from datavector.backbones.factory import build_model  # imports torch, which takes seconds
 
-        build_model(base)  # fails here, before any image is decoded, if timm is missing or builds another network
+        # Build the network once, so that a missing or incompatible timm fails now, before any image is decoded.
+        build_model(base)
     noun = "findings" if base.classes.is_multilabel else "classes"
     detail = f"{base.architecture}, {len(base.classes.output_names)} {noun}, {base.digest[:19]}, {source}"
     if base.origin.licence_warning:

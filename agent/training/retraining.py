@@ -41,10 +41,11 @@ def retrain(
 
     Args:
         inputs: the policy and base model that passed the preflight checks.
-        start: a merged model, or the base model if its version is empty; None if no retraining is requested.
-        announced: the metadata of the hospital's first vector, whose image counts the new one repeats, even after an
-            exclusion: new counts would show the objector's class.
-        guard: provides the images.
+        start: the request, which names the merged model to start from, or no version for the base model. It is None if
+            no retraining is requested.
+        announced: the announcement of the hospital's first vector. The new vector repeats its image counts even after
+            an exclusion, because the change in the counts would reveal the excluded patient's class.
+        guard: checks consent, and provides the images that may be trained on.
     Returns:
         Why the retraining is skipped or postponed; "" if there is nothing to report.
     Raises:
@@ -60,12 +61,14 @@ def retrain(
     # The folder's name is a hash, so that no text from the aggregator becomes a path.
     folder = agent.state.retrainings / hashlib.sha256(start.name.encode()).hexdigest()[:16]
     delete_retraining_files(agent, keep=folder)
-    if agent.state.evaluation_weights.is_file():  # the release that was just evaluated; `fetch` verifies its checksum
+    # A retraining often starts from the release that was just evaluated, so reuse that download. `fetch` verifies the
+    # checksum, and downloads the file again if it is another one.
+    if agent.state.evaluation_weights.is_file():
         folder.mkdir(parents=True, exist_ok=True)
         agent.state.evaluation_weights.replace(folder / START_WEIGHTS_FILE)
     settings = agent.settings.training
     origin = describe_start(start)
-    # A retraining from the base model has generation 0, but max_generation = 0 must forbid it as well.
+    # max_generation = 0 must forbid every retraining, so count one from the base model (generation 0) as 1 here.
     if max(start.generation, 1) > settings.max_generation:
         return (
             f"not retrained {origin}, which would be generation {start.generation}: "
@@ -96,7 +99,8 @@ def _build_and_send(
         agent.client.fetch(start.weights, weights, weights_of=start.version)
         require_near_base(inputs.base, agent.state.vector, weights, agent.settings.privacy.max_update_norm_ratio)
         inputs = replace(inputs, base=inputs.base.starting_from(weights))
-    # The same request may come again after an erasure, and must not give the vector that this has withdrawn.
+    # After a patient's erasure, the aggregator may repeat an earlier request. The number of erasures is added to the
+    # seed, so that the result differs from the vector that the erasure has withdrawn.
     seed = retraining_seed(agent.settings.training.seed, start.name) + len(read_erasures(agent.state.ledger))
     _, sha256 = train_and_subtract(agent, inputs, files, seed)
     info = VectorInfo(
@@ -127,10 +131,10 @@ def retraining_seed(seed: int, name: str) -> int:
 
 
 def _is_repeat(agent: Agent, start: RetrainingRequest) -> bool:
-    """Whether a vector trained from this merged model was sent before.
+    """Whether the agent has already sent a vector for this same request to retrain from a merged model.
 
-    An aggregator that was restored from a backup may ask for it again. That is exempt from the daily limit, unlike a
-    replacement, whose label is not the name of the model.
+    An aggregator that was restored from a backup may repeat a request, and the repeat is exempt from the daily limit. A
+    request to replace an earlier vector is not a repeat: its label has a suffix after the model's name.
     """
     entries = agent.state.ledger.entries()
     return bool(start.version) and any(
@@ -139,7 +143,7 @@ def _is_repeat(agent: Agent, start: RetrainingRequest) -> bool:
 
 
 def _count_recent_retrainings(agent: Agent, announced: VectorInfo) -> int:
-    """Count the vectors sent within the last 24 hours, apart from the `announced` first one."""
+    """Count the retrained vectors sent in the last 24 hours. The first vector, `announced`, does not count."""
     return len({entry.sha256 for entry in agent.state.ledger.recent(EntryKind.VECTOR)} - {announced.sha256})
 
 
@@ -147,4 +151,5 @@ def delete_retraining_files(agent: Agent, keep: Path | None = None) -> None:
     """Delete the folders of all retrainings, except `keep`."""
     for folder in agent.state.retrainings.glob("*"):
         if folder != keep:
-            shutil.rmtree(folder, ignore_errors=True)  # the next call tries again
+            # A folder that cannot be deleted now is tried again at the next call.
+            shutil.rmtree(folder, ignore_errors=True)

@@ -33,7 +33,7 @@ def must_wait(agent: Agent, activity: str) -> bool:
         agent.status.clear("hours")
         return False
     message = f"{activity} waits for its hours, {hours} (training.hours)"
-    local_time = f"{datetime.now().astimezone():%H:%M (UTC%z)}".replace("+0000", "")  # 13:32 (UTC+0100)
+    local_time = f"{datetime.now().astimezone():%H:%M (UTC%z)}".replace("+0000", "")  # for example "13:32 (UTC+0100)"
     agent.status.update("hours", message, detail=f"; it is {local_time} here")
     return True
 
@@ -41,7 +41,8 @@ def must_wait(agent: Agent, activity: str) -> bool:
 def unknown_zone() -> str:
     """Return the value of TZ if this machine lacks that zone and silently falls back on UTC; otherwise ""."""
     zone = os.environ.get("TZ", "").removeprefix(":")
-    is_posix_rule = re.match(r"(<[^>]+>|[A-Za-z]{3,})[+-]?\d", zone)  # such as CET-1CEST, which needs no file
+    # A POSIX rule such as CET-1CEST is valid without a time zone file.
+    is_posix_rule = re.match(r"(<[^>]+>|[A-Za-z]{3,})[+-]?\d", zone)
     is_valid = zone in ("", "UTC") or is_posix_rule or any(Path(folder, zone).is_file() for folder in TZPATH)
     return "" if is_valid else zone
 
