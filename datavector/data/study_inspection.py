@@ -102,16 +102,23 @@ def find_scouts_and_screens(headers: Headers) -> dict[Path, str]:
     }
     for file, header in headers.items():
         is_cross_sectional = header.modality in CROSS_SECTIONAL
-        # Only for CT must ImageType tell a slice from a localizer. A description, as "Skeletal Survey", is free text.
-        is_ct_slice = header.modality == "CT" and "AXIAL" in map(str.strip, header.image_type.split("\\"))
         if header.kind in (SCOUT_KIND, SCREEN_KIND):
             kinds[file] = header.kind
         elif header.kind == CAPTURE_KIND:
             if "SCREEN" in header.image_type or (is_cross_sectional and not header.normal):
                 kinds[file] = SCREEN_KIND
-        elif is_cross_sectional and not is_ct_slice and LOCALIZER.search(header.description):
+        elif is_cross_sectional and LOCALIZER.search(_ct_image_type(header) or header.description):
             kinds[file] = SCOUT_KIND
     return kinds
+
+
+def _ct_image_type(header: DicomInfo) -> str:
+    """Return the third value of a CT's ImageType, such as AXIAL, VOLUME or LOCALIZER; "" if there is none.
+
+    Only for CT must this value tell a slice from a localizer. So it overrules a description such as "Skeletal Survey".
+    """
+    values = header.image_type.split("\\")
+    return values[2].strip() if header.modality == "CT" and len(values) > 2 else ""
 
 
 def _declared_kind(header: DicomInfo) -> str:
@@ -128,9 +135,11 @@ def _by_series(headers: Headers) -> Iterable[Headers]:
 
 
 def _has_three_planes(series: Iterable[DicomInfo]) -> bool:
-    """Return whether a series has a few slices in each of three planes."""
+    """Return whether a series has a few slices in each of three planes, apart from CT slices that state their type."""
     axes = Counter(
-        dominant_axis(header.normal) for header in series if header.normal and header.modality in CROSS_SECTIONAL
+        dominant_axis(header.normal)
+        for header in series
+        if header.normal and header.modality in CROSS_SECTIONAL and not _ct_image_type(header)
     )
     return len(axes) == 3 and max(axes.values()) <= MAX_LOCALIZER_SLICES
 

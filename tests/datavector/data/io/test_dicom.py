@@ -396,9 +396,27 @@ def test_frames_of_a_deflated_file_decode(tmp_path):
 
 @pytest.mark.parametrize(
     ("modality", "image_type", "is_scout"),
-    [("CT", "AXIAL", False), ("CT", "LOCALIZER", True), ("CT", "", True), ("MR", "AXIAL", True)],
+    [
+        ("CT", "AXIAL", False),
+        ("CT", "LOCALIZER", True),
+        ("CT", "", True),
+        ("MR", "AXIAL", True),
+        ("CT", "VOLUME", False),
+        ("CT", "REFORMATTED", False),
+        ("CT", "SCOUT", True),
+    ],
 )
-def test_axial_ct_is_no_scout_whatever_its_description(tmp_path, modality, image_type, is_scout):
+def test_third_image_type_of_a_ct_overrules_its_description(tmp_path, modality, image_type, is_scout):
     elements = {"ImageType": ["ORIGINAL", "PRIMARY", image_type], "SeriesDescription": "Skeletal Survey 2.0"}
     path = write_dicom(tmp_path / "1.dcm", RAMP, Modality=modality, **elements)
     assert bool(inspect_files([path]).warnings([path])) == is_scout
+
+
+@pytest.mark.parametrize(("image_type", "is_scout"), [("REFORMATTED", False), ("", True)])
+def test_third_image_type_of_a_ct_overrules_three_planes(tmp_path, image_type, is_scout):
+    elements = {"ImageType": ["DERIVED", "SECONDARY", image_type], "Modality": "CT", "ImagePositionPatient": [0, 0, 0]}
+    paths = [
+        write_dicom(tmp_path / f"{index}.dcm", RAMP, ImageOrientationPatient=axes, **elements)
+        for index, axes in enumerate(([1, 0, 0, 0, 1, 0], [1, 0, 0, 0, 0, 1], [0, 1, 0, 0, 0, 1]))
+    ]
+    assert bool(inspect_files(paths).non_diagnostic) == is_scout
