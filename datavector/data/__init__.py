@@ -28,10 +28,12 @@ from datavector.data.input_errors import file_error as file_error
 from datavector.data.input_warning import PARTIAL_STUDY_CODES as PARTIAL_STUDY_CODES
 from datavector.data.input_warning import InputWarning as InputWarning
 from datavector.data.input_warning import warn_of_unreadable as warn_of_unreadable
+from datavector.data.io.deflated import inflated_size as inflated_size
 from datavector.data.io.dicom import DATAVECTOR_MANUFACTURER as DATAVECTOR_MANUFACTURER
 from datavector.data.io.dicom import DicomInfo as DicomInfo
 from datavector.data.io.dicom import is_dicom as is_dicom
 from datavector.data.io.dicom import read_dicom_info as read_dicom_info
+from datavector.data.io.dicom import read_tags as read_tags
 from datavector.data.io.formats import RASTER_EXTENSIONS as RASTER_EXTENSIONS
 from datavector.data.io.formats import VIDEO_EXTENSIONS as VIDEO_EXTENSIONS
 from datavector.data.io.formats import VOLUME_EXTENSIONS as VOLUME_EXTENSIONS

@@ -135,13 +135,13 @@ def _open_frame_reader(
         ):
             yield lambda frame: _convert_frame(path, read_frame(frame), input)
     elif is_multi_frame and dicom.is_dicom(path):
-        header = dicom.read_header(path)
-        if is_measured:
-            yield lambda frame: dicom.read_values(path, frame, _with_size_limit(reserve), header)
-        else:
-            yield lambda frame: _convert_mode(
-                dicom.read_8bit_image(path, frame, _with_size_limit(reserve), header), input
-            )
+        with dicom.open_dicom(path) as opened:
+            if is_measured:
+                yield lambda frame: dicom.read_values(path, frame, _with_size_limit(reserve), opened)
+            else:
+                yield lambda frame: _convert_mode(
+                    dicom.read_8bit_image(path, frame, _with_size_limit(reserve), opened), input
+                )
     elif is_multi_frame:
         with Image.open(path, formats=PILLOW_FORMATS) as file:
             needs_rotation = file.getexif().get(ExifTags.Base.Orientation, 1) != 1  # rotating mutates the open file

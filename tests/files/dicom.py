@@ -7,10 +7,20 @@ from pathlib import Path
 import numpy as np
 import pydicom
 from numpy.typing import NDArray
+from pydicom import dcmread
 from pydicom.dataset import Dataset, FileMetaDataset
-from pydicom.uid import CTImageStorage, ExplicitVRLittleEndian, generate_uid
+from pydicom.uid import CTImageStorage, DeflatedExplicitVRLittleEndian, ExplicitVRLittleEndian, generate_uid
 
 FILES = Path(pydicom.__file__).parent / "data/test_files"  # real files that ship with pydicom
+
+
+def deflate(path: Path) -> Path:
+    """Write a copy of a DICOM file in Deflated Explicit VR Little Endian."""
+    dataset = dcmread(path)
+    dataset.file_meta.TransferSyntaxUID = DeflatedExplicitVRLittleEndian
+    copy = path.with_name(f"deflated-{path.name}")
+    dataset.save_as(copy, enforce_file_format=True)
+    return copy
 
 
 def write_dicom(path: Path, pixels: NDArray[np.integer], **elements: object) -> Path:

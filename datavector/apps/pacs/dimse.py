@@ -17,7 +17,7 @@ from tempfile import NamedTemporaryFile
 from typing import Any
 
 from pydicom import Dataset
-from pydicom.uid import UID
+from pydicom.uid import UID, ExplicitVRBigEndian, ExplicitVRLittleEndian, ImplicitVRLittleEndian
 from pynetdicom import AE, _config, dimse_messages, evt
 from pynetdicom.association import Association
 from pynetdicom.pdu import A_RELEASE_RQ
@@ -49,6 +49,8 @@ UNKNOWN_CALLED = (0x01, 0x01, 0x07)
 TIMEOUT_SECONDS = 60.0
 MAX_ASSOCIATIONS = 50
 RESULT_SOP_CLASSES = (EnhancedSRStorage, SecondaryCaptureImageStorage)
+# pynetdicom's defaults without deflate, because it would inflate the response to a query without any limit.
+REQUESTED_SYNTAXES = [ImplicitVRLittleEndian, ExplicitVRLittleEndian, ExplicitVRBigEndian]
 STORAGE_SERVICE = UID("1.2.840.10008.4.2")
 NOT_DICOM = ("Sta2", "Evt19")  # state and event (PS3.8, 9.2) when a new connection sends something else
 
@@ -245,7 +247,7 @@ def _associate(settings: ArchiveSettings, *sop_classes: str) -> Iterator[Associa
     tls = tls_context(settings.tls, lambda _, cause: tls_failures.append(cause), server=False)
     entity = AE(settings.ae_title)
     for sop_class in sop_classes:
-        entity.add_requested_context(sop_class)
+        entity.add_requested_context(sop_class, REQUESTED_SYNTAXES)
     entity.acse_timeout = entity.dimse_timeout = entity.network_timeout = entity.connection_timeout = TIMEOUT_SECONDS
     host, _, port = peer.address.rpartition(":")
     host = host.strip("[]")

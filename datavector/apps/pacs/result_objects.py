@@ -37,7 +37,7 @@ from highdicom.sr import (
     TrackingIdentifier,
 )
 from numpy.typing import NDArray
-from pydicom import DataElement, Dataset, dcmread
+from pydicom import DataElement, Dataset
 from pydicom.sr.codedict import codes
 from pydicom.sr.coding import Code
 from pydicom.uid import EnhancedSRStorage, SecondaryCaptureImageStorage
@@ -53,6 +53,7 @@ from datavector.data import (
     ImageRef,
     file_error,
     read_image_pixels,
+    read_tags,
 )
 from datavector.errors import DataErrorCode
 from datavector.inference.prediction_types import RawPrediction
@@ -114,7 +115,7 @@ def build_result(
         dataset.SeriesDescription = f"DataVector {now:%Y-%m-%d %H:%M} UTC: research only"
         if request_digest:
             make_repeatable(dataset, now, request_digest, samples[0].prediction["version"], kind)
-        source = dcmread(samples[0].images[0][0], force=True, stop_before_pixels=True, specific_tags=list(KEYWORDS))
+        source = read_tags(samples[0].images[0][0], KEYWORDS)
         copy_identification(source, dataset)
     return result
 
@@ -172,7 +173,7 @@ def _read_header(path: Path) -> Dataset:
         DataError: the file is not DICOM, or lacks its UIDs.
     """
     try:
-        source = dcmread(path, force=True, stop_before_pixels=True, specific_tags=[*REQUIRED_UIDS, *DISPLAY_ATTRIBUTES])
+        source = read_tags(path, [*REQUIRED_UIDS, *DISPLAY_ATTRIBUTES])
         header = placeholder_identification()
         for keyword in REQUIRED_UIDS:
             setattr(header, keyword, source[keyword].value)

@@ -11,10 +11,8 @@ from pathlib import Path
 from threading import Lock
 from uuid import uuid4
 
-from pydicom import dcmread
-
 from datavector.apps.pacs.study_spool import digest
-from datavector.data import DicomInfo
+from datavector.data import DicomInfo, read_tags
 from datavector.data.decode import digest_decoded_dicom
 from datavector.errors import UnreadableData
 
@@ -62,7 +60,7 @@ def _differ(known: Mapping[str, str], received: Mapping[str, str]) -> bool:
 def _digest_header(file: Path, header: DicomInfo) -> str:
     # The UID is a salt: the spool has only its digest. A name counts only without an ID, as spellings get corrected.
     keywords = ["SOPInstanceUID", "IssuerOfPatientID" if header.patient else "PatientName"]
-    dataset = dcmread(file, stop_before_pixels=True, specific_tags=[*keywords])
+    dataset = read_tags(file, keywords)
     texts = [str(dataset.get(keyword) or "") for keyword in keywords]
     positions = [f"{plane.position:.2f}" for plane in header.planes if plane]
     return digest([*texts, header.patient, header.kind, header.series, *positions])

@@ -27,9 +27,9 @@ from pathlib import Path
 from threading import Lock
 from typing import TYPE_CHECKING, NamedTuple
 
-from pydicom import Dataset, dcmread
+from pydicom import Dataset
 
-from datavector.data import DATAVECTOR_MANUFACTURER
+from datavector.data import DATAVECTOR_MANUFACTURER, read_tags
 from datavector.errors import ReleaseError, UsageError
 from datavector.release.personalised import release_of
 from datavector.utils.fs import claim_folder, fsync, locked
@@ -114,7 +114,7 @@ class StudySpool:
 
     def add_file(self, arrived: Path, association: Association) -> None:
         """Move a received file into its study. DataVector's own results, which a PACS may forward, are ignored."""
-        header = dcmread(arrived, stop_before_pixels=True, specific_tags=list(HEADER_KEYWORDS))
+        header = read_tags(arrived, HEADER_KEYWORDS)
         if header.get("Manufacturer") == DATAVECTOR_MANUFACTURER:
             return
         study, name = (digest([str(header.get(keyword, ""))]) for keyword in HEADER_KEYWORDS[:2])

@@ -11,13 +11,13 @@ import logging
 import operator
 import re
 import warnings
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass, field
 from functools import cache
 from io import BytesIO
-from math import isfinite
+from math import isfinite, prod
 from pathlib import Path
 from sys import intern
 from typing import Any, BinaryIO, NamedTuple
@@ -28,7 +28,9 @@ from PIL import Image
 
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data.input_errors import REQUEST_MEASURED_MODEL, check_frame_number, file_error, raise_file_problems
+from datavector.data.io.deflated import DEFLATED_UID, InflatingReader, as_uncompressed
 from datavector.data.io.dicom_lut import LookupTable, parse_lookup_table
+from datavector.data.io.nifti import MAX_COMPRESSED_VOLUME_BYTES
 from datavector.data.io.resize import BILINEAR, apply_window, fill_non_finite, size_for_square_pixels
 from datavector.errors import DataErrorCode, UnreadableData
 from datavector.utils.extras import install_remedy
@@ -75,6 +77,13 @@ HEADER_PREFIX_BYTES = 1 << 16  # nearly all headers fit into this
 MAX_BINARY_ATTRIBUTE_BYTES = 64  # longer values are vendors' scanner settings, useless for telling images apart
 ESCAPE = b"\x1b"  # switches to another character set, whose bytes may look like ASCII
 ENCAPSULATED_ITEM_TAG = b"\xfe\xff\x00\xe0"  # compressed pixel data starts with it
+
+
+class OpenDicom(NamedTuple):
+    """A file's header, and the open file from which its frames are read."""
+
+    header: Any
+    file: BinaryIO
 
 
 class Plane(NamedTuple):
@@ -223,17 +232,17 @@ def _read_info_tags(path: Path) -> Any:
 
     Many threads call this at once, and each small read would make them compete for the GIL.
     """
+    tags = [*INFO_TAGS, *PLANE_TAGS]
     with suppress(Exception):  # on any failure, the whole header is read below, which reports real errors
         with path.open("rb") as file:
             prefix = file.read(HEADER_PREFIX_BYTES)
-        header = _pydicom().dcmread(
-            BytesIO(prefix), force=True, specific_tags=[*INFO_TAGS, *PLANE_TAGS], stop_before_pixels=True
-        )
-        # Columns is the last wanted tag in file order, so a prefix that has it has all the others.
-        if len(prefix) < HEADER_PREFIX_BYTES or "Columns" in header:
-            _frame_count(header)  # raises if a number is damaged
-            return header
-    return _dcmread_checked(path, specific_tags=[*INFO_TAGS, *PLANE_TAGS], stop_before_pixels=True)
+        if DEFLATED_UID not in prefix:
+            header = _pydicom().dcmread(BytesIO(prefix), force=True, specific_tags=tags, stop_before_pixels=True)
+            # Columns is the last wanted tag in file order, so a prefix that has it has all the others.
+            if len(prefix) < HEADER_PREFIX_BYTES or "Columns" in header:
+                _frame_count(header)  # raises if a number is damaged
+                return header
+    return read_header(path, tags)
 
 
 def _parse_plane(header: Any) -> Plane | None:
@@ -272,9 +281,7 @@ def _frame_planes(path: Path) -> tuple[Plane | None, ...]:
     """Read the plane of each frame of an enhanced multi-frame file."""
     with suppress(Exception):  # without geometry, the frames stay in stored order
         name = "FunctionalGroupsSequence"
-        header = _dcmread_checked(
-            path, specific_tags=[*PLANE_TAGS, f"Shared{name}", f"PerFrame{name}"], stop_before_pixels=True
-        )
+        header = read_header(path, [*PLANE_TAGS, f"Shared{name}", f"PerFrame{name}"])
         planes = []
         for groups in header[f"PerFrame{name}"].value:
             frame = _pydicom().Dataset()
@@ -349,7 +356,7 @@ def _classify_object(text: Mapping[str, str], frames: int) -> str:
     return kind or (NON_IMAGE_KIND if sop_class_words and not frames and "Image" not in sop_class_words else "")
 
 
-def read_values(path: Path, frame: int, reserve: Callable[[int], None], header: Any = None) -> FloatArray:
+def read_values(path: Path, frame: int, reserve: Callable[[int], None], opened: OpenDicom | None = None) -> FloatArray:
     """Decode a frame's values after the modality LUT (C.11.1): float32, shape (height, width).
 
     Padding pixels get the frame's lowest value (C.7.5.1.1.2).
@@ -360,9 +367,9 @@ def read_values(path: Path, frame: int, reserve: Callable[[int], None], header: 
     Args:
         frame: the frame number, starting at 1; 0 requires a single-frame file.
         reserve: called with the pixel count before decoding, to reserve memory.
-        header: the result of `read_header`, to avoid parsing it again for each frame.
+        opened: the result of `open_dicom`, so that the file is not parsed or inflated again for each frame.
     """
-    header, stored = _read_frame(path, frame, reserve, header)
+    header, stored = _read_frame(path, frame, reserve, opened)
     if stored.ndim == 3 or header.PhotometricInterpretation == PALETTE:
         raise file_error(
             path,
@@ -379,15 +386,17 @@ def read_values(path: Path, frame: int, reserve: Callable[[int], None], header: 
     return values if size is None else np.array(Image.fromarray(values).resize(size, BILINEAR))
 
 
-def read_8bit_image(path: Path, frame: int, reserve: Callable[[int], None], header: Any = None) -> Image.Image:
+def read_8bit_image(
+    path: Path, frame: int, reserve: Callable[[int], None], opened: OpenDicom | None = None
+) -> Image.Image:
     """Render a frame as a viewer does, with the file's VOI window: 8 bits, mode L or RGB.
 
     Args:
         frame: the frame number, starting at 1; 0 requires a single-frame file.
         reserve: called with the pixel count before decoding, to reserve memory.
-        header: the result of `read_header`, to avoid parsing it again for each frame.
+        opened: the result of `open_dicom`, so that the file is not parsed or inflated again for each frame.
     """
-    header, stored = _read_frame(path, frame, reserve, header)
+    header, stored = _read_frame(path, frame, reserve, opened)
     if stored.ndim == 3 or header.PhotometricInterpretation == PALETTE:
         colours, bits = (stored, int(header.BitsStored)) if stored.ndim == 3 else _apply_palette(header, stored)
         pixels = colours >> max(bits - 8, 0)
@@ -401,34 +410,80 @@ def read_8bit_image(path: Path, frame: int, reserve: Callable[[int], None], head
 
 def digest_frames(path: Path, reserve: Callable[[int], None]) -> str:
     """Hash all decoded frames with their display windows. Lossless transcoding does not change the result."""
-    header = read_header(path)
-    is_grey = str(header.get("PhotometricInterpretation")).startswith("MONOCHROME")
-    read = read_values if is_grey else read_8bit_image
     digest = hashlib.sha256()
-    for index in range(_frame_count(header)):
-        pixels = np.ascontiguousarray(read(path, index + 1, reserve, header))
-        digest.update(repr(pixels.shape).encode())
-        digest.update(pixels.data)
-        if is_grey:
-            with suppress(ValueError, TypeError):  # a malformed window, which a model of raw intensities ignores
-                _, window = describe_rendering(frame_header(header, index))
-                digest.update(repr((str(header.PhotometricInterpretation), window)).encode())
+    with open_dicom(path) as opened:
+        header = opened.header
+        is_grey = str(header.get("PhotometricInterpretation")).startswith("MONOCHROME")
+        read = read_values if is_grey else read_8bit_image
+        for index in range(_frame_count(header)):
+            pixels = np.ascontiguousarray(read(path, index + 1, reserve, opened))
+            digest.update(repr(pixels.shape).encode())
+            digest.update(pixels.data)
+            if is_grey:
+                with suppress(ValueError, TypeError):  # a malformed window, which a model of raw intensities ignores
+                    _, window = describe_rendering(frame_header(header, index))
+                    digest.update(repr((str(header.PhotometricInterpretation), window)).encode())
     return digest.hexdigest()[:32]
 
 
-def read_header(path: Path) -> Any:
-    """Read all elements of a file except the pixel data."""
-    return _dcmread_checked(path, stop_before_pixels=True)
+@contextmanager
+def open_dicom(path: Path, tags: list[str] | None = None) -> Iterator[OpenDicom]:
+    """Open a file and read its header: the elements named in `tags`, or by default all but the pixel data.
+
+    Raises:
+        UnreadableData: the extra `dicom` is not installed, or the header is damaged.
+    """
+    with ExitStack() as stack:
+        try:
+            pydicom = _pydicom()
+            file = as_uncompressed(stack.enter_context(path.open("rb")))
+            header = pydicom.dcmread(file, force=True, stop_before_pixels=True, specific_tags=tags)
+            _frame_count(header)  # pydicom parses numbers only when they are used, so this finds damaged ones
+        except MemoryError:
+            raise
+        except ImportError as error:
+            raise file_error(
+                path,
+                DataErrorCode.MISSING_PACKAGE,
+                "is a DICOM file, and the packages that read it are not installed",
+                remedy=install_remedy("dicom"),
+            ) from error
+        except Exception as error:  # damaged headers make pydicom raise nearly anything
+            reason = error.strerror if isinstance(error, OSError) and error.errno else type(error).__name__
+            raise file_error(
+                path,
+                DataErrorCode.DICOM_DAMAGED_HEADER,
+                f"has a damaged header ({reason})",
+                remedy="replace or remove it",
+            ) from error
+        yield OpenDicom(header, file)
+
+
+def read_header(path: Path, tags: list[str] | None = None) -> Any:
+    """Return the header that `open_dicom` reads."""
+    with open_dicom(path, tags) as opened:
+        return opened.header
+
+
+def read_tags(path: Path, tags: Iterable[str]) -> Any:
+    """Read some elements of a header. Unlike `read_header`, this passes on an OSError and pydicom's own errors."""
+    with path.open("rb") as file:
+        return _pydicom().dcmread(as_uncompressed(file), force=True, stop_before_pixels=True, specific_tags=[*tags])
 
 
 def read_without_pixels(file: BinaryIO) -> Any:
     """Parse an open file, but skip its long values, of which pydicom then notes the position and the length."""
-    return _pydicom().dcmread(file, force=True, defer_size=1 << 20)
+    return _pydicom().dcmread(as_uncompressed(file), force=True, defer_size=1 << 20)
 
 
-def _read_frame(path: Path, frame: int, reserve: Callable[[int], None], header: Any) -> tuple[Any, NDArray[Any]]:
+def _read_frame(
+    path: Path, frame: int, reserve: Callable[[int], None], opened: OpenDicom | None
+) -> tuple[Any, NDArray[Any]]:
     """Return the header with this frame's attributes, and the stored values: shape (height, width[, 3])."""
-    header = header or read_header(path)
+    if opened is None:
+        with open_dicom(path) as opened:
+            return _read_frame(path, frame, reserve, opened)
+    header, file = opened
     if not (frames := _frame_count(header)):
         raise file_error(
             path,
@@ -437,21 +492,28 @@ def _read_frame(path: Path, frame: int, reserve: Callable[[int], None], header: 
             remedy="remove it, or its row in the manifest",
         )
     raise_file_problems(path, check_frame_number(frames, frame))
+    if isinstance(file, InflatingReader) and _pixel_data_bytes(header) > MAX_COMPRESSED_VOLUME_BYTES:
+        raise file_error(
+            path,
+            DataErrorCode.VOLUME_TOO_LARGE,
+            f"is a deflated DICOM file of more than {MAX_COMPRESSED_VOLUME_BYTES // 1_000_000} MB",
+            remedy="export it with another transfer syntax",
+        )
     index = max(frame, 1) - 1
     header = frame_header(header, index)
     reserve(int(header.Rows) * int(header.Columns))
     from pydicom.pixels.utils import pixel_array
 
     # Of a multi-frame file with a preamble, only the wanted frame is read. Any other file is parsed completely, because
-    # pydicom then tolerates more encoding errors. So is a deflated one, which is compressed as a whole.
-    is_deflated = header.file_meta.get("TransferSyntaxUID") == _pydicom().uid.DeflatedExplicitVRLittleEndian
-    can_seek_frame = frames > 1 and header.preamble and not is_deflated
-    path_or_dataset = path if can_seek_frame else _ensure_transfer_syntax(path, _pydicom().dcmread(path, force=True))
+    # pydicom then tolerates more encoding errors.
+    file.seek(0)
+    can_seek_frame = frames > 1 and header.preamble
+    source = file if can_seek_frame else _ensure_transfer_syntax(path, _pydicom().dcmread(file, force=True))
     try:
-        with path.open("rb") as file:  # `path` may be an upload held in memory, which pydicom cannot open itself
-            return header, pixel_array(file if path_or_dataset is path else path_or_dataset, index=index)
+        return header, pixel_array(source, index=index)
     except (NotImplementedError, RuntimeError) as error:  # no decoder is installed, or all have failed
-        if (stored := _decode_12bit_jpeg(header, path_or_dataset, index)) is not None:
+        file.seek(0)
+        if (stored := _decode_12bit_jpeg(header, source, index)) is not None:
             return header, stored
         raise file_error(
             path,
@@ -461,7 +523,7 @@ def _read_frame(path: Path, frame: int, reserve: Callable[[int], None], header: 
         ) from error
 
 
-def _decode_12bit_jpeg(header: Any, path_or_dataset: Any, index: int) -> NDArray[Any] | None:
+def _decode_12bit_jpeg(header: Any, source: Any, index: int) -> NDArray[Any] | None:
     """Decode a 12-bit greyscale JPEG, which pydicom never passes to GDCM; None for any other image.
 
     GDCM is a DICOM codec library. It is told the bit depth, because it writes to standard error if it has to detect it.
@@ -476,7 +538,7 @@ def _decode_12bit_jpeg(header: Any, path_or_dataset: Any, index: int) -> NDArray
         import gdcm
     except ImportError:
         return None
-    dataset = pydicom.dcmread(path_or_dataset, force=True) if isinstance(path_or_dataset, Path) else path_or_dataset
+    dataset = source if isinstance(source, pydicom.Dataset) else pydicom.dcmread(source, force=True)
     content = pydicom.encaps.get_frame(dataset.PixelData, index, number_of_frames=_frame_count(header))
     compressed, pixels = (gdcm.DataElement(gdcm.Tag(0x7FE0, 0x0010)) for _ in range(2))  # the PixelData tag
     compressed.SetByteStringValue(content)
@@ -523,28 +585,6 @@ def _ensure_transfer_syntax(path: Path, dataset: Any) -> Any:
     return dataset
 
 
-def _dcmread_checked(path: Path, **options: Any) -> Any:
-    """Call pydicom's `dcmread` with `options`, and raise UnreadableData if that fails or pydicom is missing."""
-    try:
-        header = _pydicom().dcmread(path, force=True, **options)
-        _frame_count(header)  # pydicom parses numbers only when they are used, so this finds damaged ones
-        return header
-    except MemoryError:
-        raise
-    except ImportError as error:
-        raise file_error(
-            path,
-            DataErrorCode.MISSING_PACKAGE,
-            "is a DICOM file, and the packages that read it are not installed",
-            remedy=install_remedy("dicom"),
-        ) from error
-    except Exception as error:  # damaged headers make pydicom raise nearly anything
-        reason = error.strerror if isinstance(error, OSError) and error.errno else type(error).__name__
-        raise file_error(
-            path, DataErrorCode.DICOM_DAMAGED_HEADER, f"has a damaged header ({reason})", remedy="replace or remove it"
-        ) from error
-
-
 def frame_header(header: Any, index: int) -> Any:
     """Return a copy with a frame's rescale, window and spacing at the top level, where single-frame files have them."""
     elements = header._dict
@@ -572,6 +612,12 @@ def _pydicom() -> Any:
 def _frame_count(header: Any) -> int:
     """Return the number of frames; 0 for an object without an image. Raises if the numbers are damaged."""
     return int(header.get("NumberOfFrames") or 1) if header.get("Rows") else 0
+
+
+def _pixel_data_bytes(header: Any) -> int:
+    """Return the size of all frames, uncompressed."""
+    factors = ("NumberOfFrames", "Rows", "Columns", "SamplesPerPixel", "BitsAllocated")
+    return prod(int(header.get(name) or 1) for name in factors) // 8
 
 
 def hash_identifier(text: str) -> str:

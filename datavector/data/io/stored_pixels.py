@@ -96,7 +96,7 @@ def _read_pixel_data(header: Any, file: BinaryIO) -> Iterator[bytes]:
     element = next((header.get_item(name, keep_deferred=True) for name in dicom.PIXEL_TAGS if name in header), None)
     if element is None:
         raise EOFError
-    source = header.buffer or file  # pydicom inflates a deflated file into a buffer
+    source = header.buffer or file  # the buffer is the inflated view of a deflated file
     if element.length == DICOM_UNDEFINED_LENGTH:
         source.seek(element.value_tell)
         parse_basic_offsets(source)
