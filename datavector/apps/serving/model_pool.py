@@ -192,6 +192,7 @@ class ModelPool:
         default_name: the model for requests that name none; "" if there is no default.
         confirmed: when the aggregator last confirmed the served versions; None if that is unknown.
         is_detached: the release folder was replaced under its mount, so the server must be restarted.
+        has_gpu_failed_at_load: a required GPU could not load a release, and none has been loaded since.
 
     Args:
         max_staleness: refuse requests once `confirmed` is older than this; by default never.
@@ -202,6 +203,7 @@ class ModelPool:
         self.confirmed: datetime | None = None
         self.default_name = ""
         self.is_detached = False
+        self.has_gpu_failed_at_load = False
         self.served: dict[str, ServedModel] = {}
         self.ended: dict[str, str] = {}
         self._memory = MemoryBudget()
@@ -216,7 +218,9 @@ class ModelPool:
 
     @property
     def live(self) -> bool:
-        """False if only a restart can make the server work again."""
+        """False if only a restart can make the server work again; see docs/inference.md#faults."""
+        if self.has_gpu_failed_at_load and not self.served:  # a restart would also end a model that still works
+            return False
         return not (self.is_detached or any(served.model.runtime.is_broken for served in self.served.values()))
 
     def _is_stale(self) -> bool:
@@ -235,8 +239,9 @@ class ModelPool:
             NotReady: the model has no version now, or its confirmation is stale.
             UsageError: no name is given, and there are several models but no default.
         """
-        if self.is_detached and not self.served:
-            raise NotReady("the server's folder of releases is gone", remedy="restart the server, as Kubernetes does")
+        if not (self.served or self.live):
+            problem = "the server's folder of releases is gone" if self.is_detached else "the required GPU has failed"
+            raise NotReady(problem, remedy="restart the server, as Kubernetes does")
         names = ", ".join(sorted(self.served))
         name = name or self.default_name
         if name and name == self.default_name and name not in (*self.served, *self.ended):
@@ -266,6 +271,7 @@ class ModelPool:
         """Serve a release from now on. Requests that are queued for the previous version still run on that one."""
         PREDICTIONS.track(served.name, served.version, served.model.labels)
         self.served[served.name] = served
+        self.has_gpu_failed_at_load = False
         self.ended.pop(served.name, None)
 
     def unload(self, name: str, reason: str) -> None:

@@ -30,6 +30,7 @@ from datavector.release import (
     SIGNATURE_FILE,
     local_model_path,
 )
+from datavector.release.graph.gpu_check import GpuFailed
 from datavector.release.signature import Trust
 from datavector.status.overview import OVERVIEW_FILE, read_default_model
 
@@ -154,6 +155,7 @@ class ReleaseWatcher:
             if not (link or self._last_messages):  # at startup, with `path` itself the release: nothing can replace it
                 raise
             self._refused[link] = release, time.monotonic()
+            models.has_gpu_failed_at_load |= isinstance(error, GpuFailed)
             self._log_once(link, f"{release.folder.name} is not served: {error}", logging.ERROR)
             return
         name = link

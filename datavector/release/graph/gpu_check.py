@@ -12,19 +12,33 @@ from numpy.typing import NDArray
 from datavector.errors import ReleaseError
 from datavector.release.graph.parity_probes import Parity
 
-# ONNX Runtime has no error code for it. These are the words of its arena, of C++, CUDA, cuBLAS and cuDNN.
+# ONNX Runtime has no error code for a lack of memory. These are the words of its allocators, and of C++, CUDA, cuBLAS
+# and cuDNN. It words cuBLAS's errors with `cublasGetStatusString`; older builds give the status's name.
 ALLOCATION_FAILURE = re.compile(
-    "Failed to allocate|smaller than requested|bad_alloc|out of memory|ALLOC(ATION)?_FAILED"
+    "failed to allocate|smaller than requested|bad_alloc|out of memory|MemoryAllocation|alloc(ation)?[ _]fail", re.I
+)
+# cuBLAS and cuDNN cannot create their handles on a nearly full GPU, and another process may hold a GPU exclusively.
+CONTENTION = re.compile(
+    r"library was not initialized|_STATUS_NOT_INITIALIZED|CUDNN_STATUS_INTERNAL_ERROR\b|busy or unavailable"
 )
 
 
+class GpuFailed(ReleaseError):
+    """A required GPU cannot load a model that the CPU can. Only a new process may be able to use that GPU again."""
+
+
 def is_allocation_failure(error: Exception) -> bool:
-    """Whether memory was lacking. Unlike other errors, that leaves a CUDA context usable."""
+    """Whether memory was lacking, on the host or on the GPU."""
     return isinstance(error, MemoryError) or bool(ALLOCATION_FAILURE.search(str(error)))
 
 
+def is_gpu_full(error: Exception) -> bool:
+    """Whether waiting can cure an error of the GPU. Unlike other errors, these leave a CUDA context usable."""
+    return is_allocation_failure(error) or bool(CONTENTION.search(str(error)))
+
+
 def compare_outputs(on_cpu: Sequence[NDArray[Any]], on_gpu: Sequence[NDArray[Any]]) -> Parity:
-    """Compare all outputs for one batch.
+    """Compare the outputs of two devices, array by array.
 
     A single image has no spread from which to take a tolerance. So the spread counts as 1, and values beyond 1, whose
     rounding errors are larger, are compared relatively.

@@ -8,6 +8,7 @@ import io
 import logging
 import os
 import platform
+import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
@@ -19,8 +20,8 @@ import onnxruntime
 
 from datavector.errors import NotReady, ReleaseError
 from datavector.release import IMAGES, PIXELS
-from datavector.release.graph.gpu_check import compare_outputs, is_allocation_failure, require_parity
-from datavector.release.graph.parity_probes import ImageArray, Logits, Probes, compare_logits
+from datavector.release.graph.gpu_check import GpuFailed, compare_outputs, is_gpu_full, require_parity
+from datavector.release.graph.parity_probes import ImageArray, Logits, Probes
 from datavector.utils import nvidia_driver
 from datavector.utils.cpu_memory import available_cores
 from datavector.utils.extras import install_remedy
@@ -32,6 +33,7 @@ CUDA = "CUDAExecutionProvider"
 FATAL = 4  # ONNX Runtime's log severity; hides its warnings about missing CUDA libraries
 REQUIRE_GPU_VARIABLE = "DATAVECTOR_REQUIRE_GPU"  # if it is 1, the CPU does not replace a failed GPU
 CUDNN = "libcudnn.so.9"
+GPU_RETRY_SECONDS = 10  # between attempts to load a model on a full GPU, each of which delays a batch
 # ONNX Runtime's default, TF32, rounds the factors of matrix products to 10 bits of mantissa. That exceeds the export's
 # parity tolerance, and a release's thresholds and signed figures are those of float32.
 CUDA_OPTIONS = {"use_tf32": "0"}
@@ -82,17 +84,19 @@ class SplitSession:
 class Runtime:
     """Runs a model on the GPU if there is one, and switches to the CPU for good if the GPU fails. Threads may share it.
 
-    No result of a GPU is used before it has matched the release's probes, or else the CPU on a first batch.
-    Later, one that is not finite is compared with the CPU's: NaN reaches no threshold, and would count as negative.
+    No result of a GPU is used before all its outputs have matched the CPU's: on the release's probes, or else on a
+    first batch. Later, a result that is not finite is compared too: NaN reaches no threshold, and counts as negative.
+    A GPU that is merely full has not failed. The CPU computes meanwhile, and later batches try the GPU again.
 
     Args:
         resizing: the first half of a split graph, of which `model` is the second; see `SplitSession`.
         read_probes: called only if there is a GPU to test. It may raise any error if the probes are unusable.
     Attributes:
         gpu_failure: why a GPU that is present goes unused, with a remedy; otherwise "".
-        on_fallback: called with a line like `description` whenever the CPU takes over, for good or for one batch.
+        on_fallback: called with a line like `description` whenever the CPU takes over, for good or for a while.
     Raises:
-        ReleaseError: the model is missing or cannot be loaded, or REQUIRE_GPU_VARIABLE is set and no GPU works.
+        ReleaseError: the model is missing or cannot be loaded.
+        GpuFailed: REQUIRE_GPU_VARIABLE is set, and no GPU works.
     """
 
     def __init__(
@@ -109,31 +113,38 @@ class Runtime:
         self.gpu_failure = ""
         self._is_gpu_proven = False
         self._lock = Lock()
-        self._cpu_session: onnxruntime.InferenceSession | None = None
-        self._model = b""  # kept while the GPU is in use: the file may be replaced before a fallback
+        self._full_gpu_error = ""
+        self._retry_gpu_at = 0.0  # on the monotonic clock
+        self._model = b""  # kept unless the GPU is given up: the file may be replaced before another session opens
         self._requires_gpu = use_gpu and os.environ.get(REQUIRE_GPU_VARIABLE) == "1"
+        self.session = self._whole(open_model(model))  # first, so that a damaged model is not blamed on the GPU
+        self._cpu_session: onnxruntime.InferenceSession | None = self.session
         try:
             if use_gpu and nvidia_driver.has_gpu():
-                self.session = self._open_on_gpu(model)
-                self._is_gpu_proven = read_probes is not None and self._passes_probes(read_probes)
+                self._model = model.read_bytes() if isinstance(model, Path) else model
+                if self._move_to_gpu() and read_probes:
+                    self._self_test(read_probes)
                 return
         except Exception as error:  # ONNX Runtime's exceptions have no narrower base class
-            self.gpu_failure = _explain_gpu_failure(error)
+            self._give_up_gpu(error)
         if self._requires_gpu:
-            raise ReleaseError(
+            raise GpuFailed(
                 f"a GPU is required, but unusable: {self.gpu_failure or 'none is visible'}",
                 remedy=f"to use the CPU, unset {REQUIRE_GPU_VARIABLE} (with Helm, serving.gpu.enabled)",
             )
-        self._model = b""
-        self.session = self._cpu_session = self._whole(open_model(model))
-        if self.gpu_failure:
-            self.on_fallback(self.description)
 
     @property
     def description(self) -> str:
         """A log line that names the execution provider, with reason and remedy if a GPU is present but unusable."""
-        provider = CPU if self.session is self._cpu_session else CUDA
-        return f"runs on {provider}" + (f", as the GPU is unusable: {self.gpu_failure}" if self.gpu_failure else "")
+        if self.gpu_failure:
+            return f"runs on {CPU}, as the GPU is unusable: {self.gpu_failure}"
+        if self._waits_for_gpu:
+            return f"runs on {CPU} while the GPU is full: {self._full_gpu_error}"
+        return f"runs on {CPU if self.session is self._cpu_session else CUDA}"
+
+    @property
+    def _waits_for_gpu(self) -> bool:
+        return bool(self._model) and self.session is self._cpu_session
 
     @property
     def is_broken(self) -> bool:
@@ -151,63 +162,74 @@ class Runtime:
         """
         if self.is_broken:
             raise self._broken_error()
-        session = self.session
-        is_on_cpu = session is self._cpu_session
+        is_on_cpu = False
         try:
+            if self._waits_for_gpu:
+                with self._lock:
+                    if self._waits_for_gpu and time.monotonic() >= self._retry_gpu_at and self._move_to_gpu():
+                        logger.info("the GPU has memory again, and the model %s", self.description)
+            session = self.session
+            is_on_cpu = session is self._cpu_session
             outputs = list(session.run(None, inputs))
-            is_trusted = is_on_cpu or (self._is_gpu_proven and _are_finite(outputs))
-            return outputs if is_trusted else self._compare_with_cpu(inputs, outputs)
+            if is_on_cpu or (self._is_gpu_proven and _are_finite(outputs)):
+                return outputs
+            with self._lock:
+                cpu_outputs = self._run_on_cpu(inputs)
+                self._judge_gpu(cpu_outputs, outputs)
+            return cpu_outputs
         except Exception as error:
             if is_on_cpu:
                 raise
             return self._fall_back(inputs, error)
 
-    def _open_on_gpu(self, model: Path | bytes) -> onnxruntime.InferenceSession:
+    def _move_to_gpu(self) -> bool:
+        """Load the model on the GPU. Return False if the GPU is full, and raise any other failure."""
+        try:
+            self.session = self._open_on_gpu()
+        except Exception as error:
+            if not is_gpu_full(error):
+                raise
+            self._retry_gpu_at = time.monotonic() + GPU_RETRY_SECONDS
+            self._full_gpu_error = _explain_gpu_failure(error)
+            self.on_fallback(self.description)
+            return False
+        return True
+
+    def _open_on_gpu(self) -> onnxruntime.InferenceSession:
         if CUDA not in onnxruntime.get_available_providers():
             is_supported = platform.machine() in ("x86_64", "AMD64")
             remedy = PACKAGE_REMEDY if is_supported else "DataVector installs onnxruntime-gpu only on x86-64"
             raise ReleaseError("this build of ONNX Runtime has no CUDA", remedy=remedy)
         _load_cuda_libraries()
-        content = model.read_bytes() if isinstance(model, Path) else model
-        session = _session(content, GPU_PROVIDERS)
+        session = _session(self._model, GPU_PROVIDERS)
         if CUDA not in session.get_providers():
             raise ReleaseError(f"ONNX Runtime cannot load {CUDA}", remedy=INSTALL_REMEDY)
-        self._model = content
         return self._whole(session)
 
     def _whole(self, session: onnxruntime.InferenceSession) -> onnxruntime.InferenceSession:
         return SplitSession(session, self.resizing) if self.resizing else session
 
-    def _passes_probes(self, read_probes: Callable[[], Probes]) -> bool:
-        """Test the GPU, and raise its failure. Return False if the probes decide nothing."""
+    def _self_test(self, read_probes: Callable[[], Probes]) -> None:
+        """Compare GPU and CPU on the probes, and raise the GPU's failure. Without a result, a first batch decides."""
         try:
-            _check_probes(self.session, read_probes())
+            batches = [{IMAGES: images} for images in read_probes()[0]]
+            cpu_outputs = [output for inputs in batches for output in self._run_on_cpu(inputs)]
+        except Exception:  # a damaged archive raises errors of many kinds, and none is the GPU's fault
+            return
+        try:
+            self._judge_gpu(cpu_outputs, [output for inputs in batches for output in self.session.run(None, inputs)])
         except Exception as error:
-            if is_allocation_failure(error) or not self._are_probes_usable(read_probes):
-                return False
-            raise
-        return True
+            if not is_gpu_full(error):
+                raise
 
-    def _are_probes_usable(self, read_probes: Callable[[], Probes]) -> bool:
-        """Whether the CPU passes them. Missing or damaged probes, or another model's, are not the GPU's fault."""
-        try:
-            probes = read_probes()
-            _check_probes(self._whole(open_model(self._model)), probes)
-        except Exception:  # a damaged archive raises errors of many kinds
-            return False
-        return True
-
-    def _compare_with_cpu(self, inputs: Mapping[str, Any], gpu_outputs: Sequence[Any]) -> list[Any]:
-        """Return the CPU's outputs. Raise ReleaseError if the GPU's differ."""
-        with self._lock:
-            outputs = self._run_on_cpu(inputs)
-            # A client's NaN must neither prove the GPU nor fail it. Another thread may have failed it meanwhile.
-            is_comparable = all(output.size for output in outputs) and _are_finite(outputs)
-            if is_comparable and not self.gpu_failure:
-                require_parity(compare_outputs(outputs, gpu_outputs))
-                self._is_gpu_proven = True
-                self._cpu_session = None  # frees a copy of the weights
-            return outputs
+    def _judge_gpu(self, cpu_outputs: Sequence[Any], gpu_outputs: Sequence[Any]) -> None:
+        """Trust the GPU from now on, or raise ReleaseError if its outputs differ. The caller holds the lock."""
+        # A client's NaN must neither prove the GPU nor fail it. Another thread may have failed it meanwhile.
+        is_comparable = all(output.size for output in cpu_outputs) and _are_finite(cpu_outputs)
+        if is_comparable and not self.gpu_failure:
+            require_parity(compare_outputs(cpu_outputs, gpu_outputs))
+            self._is_gpu_proven = True
+            self._cpu_session = None  # frees a copy of the weights
 
     def _run_on_cpu(self, inputs: Mapping[str, Any]) -> list[Any]:
         """The caller holds the lock."""
@@ -217,18 +239,21 @@ class Runtime:
     def _fall_back(self, inputs: Mapping[str, Any], failure: Exception) -> list[Any]:
         with self._lock:
             outputs = self._run_on_cpu(inputs)  # if this fails too, the input is at fault
-            if is_allocation_failure(failure):
+            if is_gpu_full(failure):
                 self.on_fallback(f"ran one batch on {CPU}, as the GPU is full: {_explain_gpu_failure(failure)}")
-                return outputs
-            if self._requires_gpu:
-                self.gpu_failure = _explain_gpu_failure(failure)
+            elif not self.gpu_failure:
+                self._give_up_gpu(failure)
+            if self.is_broken:
                 raise self._broken_error() from failure
-            if self.session is not self._cpu_session:
-                self.session = self._cpu_session
-                self.gpu_failure = _explain_gpu_failure(failure)
-                self._model = b""
-                self.on_fallback(self.description)
             return outputs
+
+    def _give_up_gpu(self, failure: Exception) -> None:
+        """Switch to the CPU for good. If the GPU is required, `is_broken` becomes true instead."""
+        self.gpu_failure = _explain_gpu_failure(failure)
+        self.session = self._cpu_session
+        self._model = b""
+        if not self._requires_gpu:
+            self.on_fallback(self.description)
 
 
 def open_model(model: Path | bytes, *, optimised: bool = True) -> onnxruntime.InferenceSession:
@@ -259,11 +284,6 @@ def _are_finite(outputs: Sequence[Any]) -> bool:
     return all(np.isfinite(output).all() for output in outputs)
 
 
-def _check_probes(session: onnxruntime.InferenceSession, probes: Probes) -> None:
-    images, logits = probes
-    require_parity(compare_logits(logits, onnx_logits(session, images)))
-
-
 def _session(model: Path | bytes, providers: list[Provider], *, optimised: bool = True) -> onnxruntime.InferenceSession:
     options = onnxruntime.SessionOptions()
     options.log_severity_level = FATAL
@@ -272,9 +292,8 @@ def _session(model: Path | bytes, providers: list[Provider], *, optimised: bool 
     options.enable_cpu_mem_arena = False  # the arena would never release the memory of the largest image
     if not optimised:
         options.graph_optimization_level = onnxruntime.GraphOptimizationLevel.ORT_DISABLE_ALL
-    with contextlib.redirect_stdout(io.StringIO()):  # ONNX Runtime prints when it falls back to another provider
-        session = onnxruntime.InferenceSession(model, options, providers=providers)
-    session.disable_fallback()  # ONNX Runtime's own fallback would print to stdout, among the predictions
+    # ONNX Runtime's own fallback would hide why the GPU failed, and print to stdout, among the predictions.
+    session = onnxruntime.InferenceSession(model, options, providers=providers, enable_fallback=0)
     session._model_bytes = None  # a second copy of the weights, which it keeps only for that fallback
     return session
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ctypes
 import json
+import math
+import shutil
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
@@ -23,21 +25,34 @@ from datavector.apps.serving.release_watcher import ReleaseWatcher
 from datavector.commands.main import command_line
 from datavector.errors import NotReady, ReleaseError, UsageError
 from datavector.inference.predict import Model, predict
-from datavector.release import MODEL_FILE, PROBES_FILE
+from datavector.release import MODEL_FILE, OOD_SCORE, PROBES_FILE
 from datavector.release.checksums import hash_files
 from datavector.release.graph.ensemble import Ensemble, Output
 from datavector.release.graph.parity_probes import load_probes, save_probes
 from datavector.release.signature import write_signature
+from datavector.utils.fs import replace_symlink
+from tests.datavector.inference.edited_releases import notice_bright
 
 CPU, CUDA = "CPUExecutionProvider", "CUDAExecutionProvider"
 IMAGES = np.full((1, 9, 9, 3), 90, np.uint8)
-ALLOCATION_ERRORS = {
+FULL_GPU_ERRORS = {  # in the words of the locked libraries
     "arena": "Failed to allocate memory for requested buffer of size 144000000",
+    "arena's limit": "Available memory of 0 is smaller than requested bytes of 144000000",
+    "allocator": "Memory allocation failed. Size=144000000",
+    "output": "Memcpy: Failed to allocate output tensor.",
     "cudaMalloc": "CUDA failure 2: out of memory",
-    "cuBLAS memory": "CUBLAS failure 3: CUBLAS_STATUS_ALLOC_FAILED",
-    "cuDNN memory": "CUDNN_STATUS_INTERNAL_ERROR_DEVICE_ALLOCATION_FAILED",
+    "kernel": "CUDA error cudaErrorMemoryAllocation:out of memory",
+    "exclusive mode": "CUDA failure 46: CUDA-capable device(s) is/are busy or unavailable",
+    "cuBLAS memory": "CUBLAS failure 3: the resource allocation failed",
+    "cuBLAS memory, by name": "CUBLAS failure 3: CUBLAS_STATUS_ALLOC_FAILED",
+    "cuBLAS handle": "CUBLAS failure 1: the library was not initialized",
+    "cuDNN memory": "CUDNN failure 4004: CUDNN_STATUS_INTERNAL_ERROR_DEVICE_ALLOCATION_FAILED",
+    "cuDNN handle": "CUDNN failure 1001: CUDNN_STATUS_NOT_INITIALIZED",
+    "cuDNN stream": "CUDNN failure 4000: CUDNN_STATUS_INTERNAL_ERROR ; GPU=0",
 }
-RUN_ERRORS = {"inference": "CUDA error cudaErrorNoKernelImageForDevice", **ALLOCATION_ERRORS}
+STICKY_ERROR = "CUDA failure 700: an illegal memory access was encountered"
+SESSION_ERRORS = {"session": STICKY_ERROR, "full at load": FULL_GPU_ERRORS["cuBLAS memory"]}
+RUN_ERRORS = {"inference": "CUDA error cudaErrorNoKernelImageForDevice", **FULL_GPU_ERRORS}
 OFFSETS = {"rounding": 1e-5, "values": 0.01, "NaN": np.nan}  # added to every output
 
 
@@ -48,11 +63,13 @@ class Gpu:
     Attributes:
         fails_at: the stage at which it fails; "" if it works.
         options: the CUDA provider's options in the last session.
+        wrong_output: the name of the only output that it gets wrong.
         runs: how many batches it has computed.
     """
 
     fails_at: str = ""
     options: dict[str, str] | None = None
+    wrong_output: str = ""
     runs: int = 0
 
 
@@ -85,10 +102,15 @@ def gpu(monkeypatch: pytest.MonkeyPatch) -> Gpu:
             providers, provider_options = check_and_normalize_provider_args(providers, None, [CUDA, CPU])
             if CUDA in providers:
                 gpu.options = provider_options[providers.index(CUDA)]
-            if CUDA in providers and gpu.fails_at == "session":
-                raise Fail("CUBLAS failure 3: CUBLAS_STATUS_ALLOC_FAILED")
-            super().__init__(model, options, providers=[CPU], **kwargs)
             self.on_gpu = CUDA in providers and gpu.fails_at != "provider"
+            super().__init__(model, options, providers=[CPU], **kwargs)
+
+        def _create_inference_session(self, *arguments: Any) -> None:
+            if self.on_gpu and gpu.fails_at in SESSION_ERRORS:
+                self.on_gpu = False  # ONNX Runtime's own fallback, if it is enabled, calls this method again
+                self._fallback_providers = [CPU]
+                raise RuntimeError(SESSION_ERRORS[gpu.fails_at])
+            super()._create_inference_session(*arguments)
 
         def get_providers(self) -> list[str]:
             return [CUDA, CPU] if self.on_gpu else [CPU]
@@ -100,7 +122,9 @@ def gpu(monkeypatch: pytest.MonkeyPatch) -> Gpu:
             if gpu.fails_at in RUN_ERRORS:
                 raise Fail(RUN_ERRORS[gpu.fails_at])
             gpu.runs += 1
-            return [output + OFFSETS.get(gpu.fails_at, 0) for output in outputs]
+            names = arguments[0] or [output.name for output in self.get_outputs()]
+            offsets = (0.1 if name == gpu.wrong_output else OFFSETS.get(gpu.fails_at, 0) for name in names)
+            return [output + offset for output, offset in zip(outputs, offsets, strict=True)]
 
     monkeypatch.setattr(ctypes, "CDLL", load_driver)
     monkeypatch.setattr(
@@ -132,7 +156,8 @@ def run_predict(release: Path, image: Path) -> tuple[dict[str, Any], str]:
         ("libraries", "file too short", "pip install '.[gpu]'"),
         ("cuDNN", "libcudnn.so.9", "pip install '.[gpu]'"),
         ("provider", CUDA, "pip install '.[gpu]'"),
-        ("session", "CUBLAS_STATUS_ALLOC_FAILED", "nvidia-smi"),
+        ("session", "illegal memory access", "nvidia-smi"),
+        ("full at load", "allocation failed", "nvidia-smi"),
         ("inference", "cudaErrorNoKernelImageForDevice", "nvidia-smi"),
         ("values", "differ from the CPU's by 0.01", "another driver"),
         ("arena", "Failed to allocate", "nvidia-smi"),
@@ -157,6 +182,86 @@ def test_required_gpu_that_is_unusable_is_an_error(gpu: Gpu, tiny_release: Path,
     gpu.fails_at = stage
     with pytest.raises(ReleaseError, match="a GPU is required"):
         Model.open(tiny_release, None)
+
+
+@pytest.mark.parametrize("output", ["logits", "probabilities", OOD_SCORE])
+def test_self_test_compares_every_output(gpu: Gpu, tiny_release: Path, tmp_path: Path, monkeypatch, output: str):
+    monkeypatch.setenv("DATAVECTOR_REQUIRE_GPU", "1")
+    release = notice_bright(tiny_release, tmp_path / "release")
+    assert output in Model.open(release, None).outputs
+    gpu.wrong_output = output
+    with pytest.raises(ReleaseError, match="differ from the CPU's"):
+        Model.open(release, None)
+
+
+def publish(release: Path, folder: Path, name: str) -> Path:
+    """Copy a release into a watched folder, and move the link to it."""
+    shutil.copytree(release, folder / name)
+    replace_symlink(folder / "current", name)
+    return folder / name
+
+
+@pytest.mark.parametrize("stage", ["session", "inference", "values", "driver", "no driver"])
+async def test_required_gpu_that_fails_during_a_load_needs_a_restart_once_no_model_is_left(
+    gpu, tiny_release, tmp_path, monkeypatch, stage
+):
+    monkeypatch.setenv("DATAVECTOR_REQUIRE_GPU", "1")
+    old = publish(tiny_release, tmp_path, "old")
+    models, watcher = ModelPool(), ReleaseWatcher(tmp_path, None)
+    await watcher.poll(models)
+    gpu.fails_at = stage
+    publish(tiny_release, tmp_path, "new")
+    await watcher.poll(models)
+    assert (models.live, models.find().folder) == (True, old)
+    shutil.rmtree(old)
+    await watcher.poll(models)
+    assert not models.live
+    with pytest.raises(NotReady, match="required GPU has failed; restart"):
+        models.find()
+
+    gpu.fails_at = ""
+    newest = publish(tiny_release, tmp_path, "newest")
+    await watcher.poll(models)
+    shutil.rmtree(newest)
+    await watcher.poll(models)
+    assert (models.live, models.ready) == (True, False), "a revocation after the GPU has recovered needs no restart"
+
+
+async def test_damaged_release_does_not_restart_a_server_that_requires_its_gpu(
+    gpu, tiny_release, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("DATAVECTOR_REQUIRE_GPU", "1")
+    (publish(tiny_release, tmp_path, "damaged") / MODEL_FILE).write_bytes(b"no model")
+    models = ModelPool()
+    await ReleaseWatcher(tmp_path, None).poll(models)
+    assert (models.live, models.ready) == (True, False)
+
+
+@pytest.mark.parametrize("required", ["0", "1"])
+@pytest.mark.parametrize("stage", ["full at load", "cuBLAS memory", "cuBLAS handle"])
+async def test_gpu_that_is_full_during_a_load_is_used_once_it_has_memory(
+    gpu, tiny_release, monkeypatch, stage, required
+):
+    monkeypatch.setenv("DATAVECTOR_REQUIRE_GPU", required)
+    monkeypatch.setattr("datavector.release.graph.onnx_session.GPU_RETRY_SECONDS", 0)
+    gpu.fails_at = stage
+    models = ModelPool()
+    await ReleaseWatcher(tiny_release, None).poll(models)
+    by_cpu = await models.find().infer(IMAGES)
+    assert (gpu.runs, models.live, models.ready) == (0, True, True)
+    gpu.fails_at = ""
+    np.testing.assert_equal(await models.find().infer(IMAGES), by_cpu)
+    assert gpu.runs
+    assert models.find().model.runtime.description == f"runs on {CUDA}"
+
+
+def test_full_gpu_is_not_asked_to_load_the_model_for_every_batch(gpu, tiny_release, monkeypatch):
+    monkeypatch.setattr("datavector.release.graph.onnx_session.GPU_RETRY_SECONDS", math.inf)
+    gpu.fails_at = "full at load"
+    model = Model.open(tiny_release, None)
+    gpu.options = None
+    model.run(IMAGES)
+    assert gpu.options is None
 
 
 def test_gpu_session_disables_tf32(gpu: Gpu, tiny_release: Path):
@@ -218,8 +323,8 @@ def spoil_probes(release: Path, damage: str) -> None:
         path.unlink()
     elif damage == "truncated":
         path.write_bytes(path.read_bytes()[:1000])
-    else:
-        save_probes(path, images, [rows + 1 for rows in logits])
+    else:  # of a model that takes measured values
+        save_probes(path, [batch.mean(axis=3) for batch in images], logits)
 
 
 @pytest.mark.parametrize("damage", ["missing", "truncated", "another model's"])
@@ -246,7 +351,7 @@ def test_signed_release_tests_the_gpu_only_with_its_signed_probes(gpu, release_c
     assert model.runtime.gpu_failure
 
 
-@pytest.mark.parametrize("stage", ALLOCATION_ERRORS)
+@pytest.mark.parametrize("stage", FULL_GPU_ERRORS)
 async def test_cpu_answers_one_request_while_a_required_gpu_is_full(gpu, tiny_release, monkeypatch, caplog, stage):
     monkeypatch.setenv("DATAVECTOR_REQUIRE_GPU", "1")
     models = ModelPool()
@@ -259,16 +364,21 @@ async def test_cpu_answers_one_request_while_a_required_gpu_is_full(gpu, tiny_re
     assert np.array_equal(by_cpu["logits"], by_gpu["logits"])
     assert (gpu.runs, models.live, models.ready) == (2, True, True)  # the two halves of the graph
     (warning,) = (record.getMessage() for record in caplog.records if record.levelname == "WARNING")
-    assert ALLOCATION_ERRORS[stage] in warning
+    assert FULL_GPU_ERRORS[stage] in warning
 
 
-def test_gpu_that_was_too_full_for_the_probes_must_still_prove_itself(gpu, tiny_release, monkeypatch):
+@pytest.mark.parametrize("full_at", ["arena", "full at load"])
+@pytest.mark.parametrize(("stage", "cause"), [("values", "differ from the CPU's"), ("inference", "NoKernelImage")])
+def test_gpu_that_was_too_full_for_the_probes_must_still_prove_itself(
+    gpu, tiny_release, monkeypatch, full_at, stage, cause
+):
     monkeypatch.setenv("DATAVECTOR_REQUIRE_GPU", "1")
-    gpu.fails_at = "arena"
+    monkeypatch.setattr("datavector.release.graph.onnx_session.GPU_RETRY_SECONDS", 0)
+    gpu.fails_at = full_at
     model = Model.open(tiny_release, None)
     model.run(IMAGES)
-    gpu.fails_at = "values"
-    with pytest.raises(NotReady, match="differ from the CPU's"):
+    gpu.fails_at = stage
+    with pytest.raises(NotReady, match=cause):
         model.run(IMAGES)
 
 
