@@ -29,7 +29,14 @@ from datavector.apps.serving.metrics import PREDICTIONS
 from datavector.apps.serving.middleware import JsonLineResponse, RequestGate
 from datavector.apps.serving.model_pool import ModelPool, client_errors
 from datavector.apps.serving.openapi import OPENAPI_PATH, PREDICT_PATH, describe_api
-from datavector.apps.serving.request_files import MAX_FILES_PER_REQUEST, UploadedFile, as_files, unpack
+from datavector.apps.serving.request_files import (
+    MAX_FILES_PER_REQUEST,
+    RequestTooLarge,
+    UploadedFile,
+    as_files,
+    check_inflated_size,
+    unpack,
+)
 from datavector.apps.serving.v2_protocol import (
     EXTENSIONS,
     HEADER_LENGTH,
@@ -53,7 +60,7 @@ from datavector.utils.extras import install_remedy
 GZIP_OR_ZLIB = 32  # added to wbits, makes zlib detect the format
 SEND_IMAGE_HINT = "send an image file, as `curl --data-binary @image.jpg` does"
 PREDICT_METHODS = ["GET", "POST", "PUT"]  # GET only gets a usage hint
-HTTP_STATUSES: dict[type[Exception], int] = {NotFound: 404, NotReady: 503}
+HTTP_STATUSES: dict[type[Exception], int] = {NotFound: 404, NotReady: 503, RequestTooLarge: 413}
 
 
 def make_app(
@@ -117,6 +124,7 @@ class ApiHandlers:
         name = request.path_params.get("name", "")
         served = self._models.find(name)
         if not served.model.classes.is_case_level:
+            await in_thread(check_inflated_size, files[:1], self._max_request_mib)
             prediction = await self._models.classify(files[0].content, served.name, frame)
             if wants_dicom(request):
                 return await in_thread(write_dicom, files[:1], prediction, served.model, frame)

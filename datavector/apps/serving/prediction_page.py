@@ -14,7 +14,7 @@ from starlette.responses import HTMLResponse, Response
 
 from datavector.apps.serving.http import HTTP_STATUSES, read_form, read_form_files, read_number
 from datavector.apps.serving.model_pool import ModelPool, ServedModel
-from datavector.apps.serving.request_files import UploadedFile
+from datavector.apps.serving.request_files import UploadedFile, check_inflated_size
 from datavector.errors import DataVectorError, UnreadableData
 from datavector.inference.heatmap import explained_label, heatmap_from_outputs, occluded_batches, require_label
 from datavector.inference.result_text import (
@@ -93,6 +93,7 @@ class PredictionPage:
         else:
             if len(files) > 1:
                 raise HTTPException(400, f"{served.name} takes one image: choose one file.")
+            await to_thread(check_inflated_size, files, self._max_request_mib)
             prediction = await self._models.classify(files[0].content, served.name, frame, route="web")
             image_weights = np.ones((1, len(model.labels)), dtype=np.float32)
             sources = [(files[0].name, frame)]

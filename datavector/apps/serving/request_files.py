@@ -16,7 +16,14 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from datavector.apps.serving.memory_budget import MEBIBYTE
-from datavector.data import detect_extension, extension, is_dicom, is_hidden_or_system_path, lacks_extension
+from datavector.data import (
+    detect_extension,
+    extension,
+    inflated_size,
+    is_dicom,
+    is_hidden_or_system_path,
+    lacks_extension,
+)
 from datavector.errors import DataVectorError, NotReady, UnreadableData, UsageError
 
 MFD_CLOEXEC = 1  # from <sys/mman.h>
@@ -31,6 +38,22 @@ class UploadedFile(NamedTuple):
 
     name: str
     content: bytes | bytearray
+
+
+class RequestTooLarge(UsageError):
+    """Deflated DICOM files exceed the request limit once they are inflated."""
+
+
+def check_inflated_size(files: Sequence[UploadedFile], max_request_mib: int) -> None:
+    """Raise RequestTooLarge if the files exceed the limit, with deflated DICOM counted at its inflated size."""
+    remaining = max_request_mib * MEBIBYTE
+    for file in files:
+        remaining -= inflated_size(file.content, remaining)
+        if remaining < 0:
+            raise RequestTooLarge(
+                f"a request may have {max_request_mib:,} MiB, and the DICOM files have more once they are inflated",
+                remedy="send fewer images, or start the server with a higher --max-request-mib",
+            )
 
 
 def unpack(files: Sequence[UploadedFile], max_request_mib: int) -> Sequence[UploadedFile]:
@@ -50,6 +73,7 @@ def unpack(files: Sequence[UploadedFile], max_request_mib: int) -> Sequence[Uplo
         unpacked += members
     if len(unpacked) > MAX_FILES_PER_REQUEST:
         raise _too_many_files_error(len(unpacked))
+    check_inflated_size(unpacked, max_request_mib)
     # Padding numbers with zeros makes the alphabetical order numerical.
     return sorted(unpacked, key=lambda file: re.sub(r"\d+", lambda number: number[0].zfill(20), file.name))
 

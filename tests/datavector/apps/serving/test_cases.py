@@ -25,7 +25,7 @@ from tests.datavector.apps.serving.conftest import Server, serving
 from tests.datavector.apps.serving.page_requests import form, get
 from tests.datavector.release.pages.page_checks import text_of
 from tests.datavector.release.samples import CLASSES
-from tests.files.dicom import write_dicom
+from tests.files.dicom import deflate, write_dicom
 
 CASE_OUTPUTS = ("picture_probabilities", "shares")
 
@@ -200,3 +200,21 @@ def test_web_page_shows_most_influential_images_of_case(server: Server, study: P
     assert page.count('<img src="data:image/png;base64,') in range(1, 5)
     assert page.count("<rect x=") == 5
     assert "classifies a whole case" in get(server.url, form(image=slices, frame="1"))[1]
+
+
+def test_deflated_dicom_counts_at_its_inflated_size_on_every_route(server, tiny_release, tmp_path):
+    small = deflate(write_dicom(tmp_path / "small", np.zeros((600, 1000), np.uint8), StudyInstanceUID="1.2"))
+    large = deflate(write_dicom(tmp_path / "large", np.zeros((1100, 1000), np.uint8)))
+
+    def post(url, *arguments):
+        command = ["curl", "-s", "-o/dev/null", "-w%{http_code}", *arguments, url]
+        return int(subprocess.run(command, capture_output=True).stdout)
+
+    with serving(tiny_release, "--web", "--max-request-mib=1") as image_server:
+        for url in (server.url, image_server.url):
+            for file, status in ((small, 200), (large, 413)):
+                assert post(f"{url}/api/v1/predict", "--data-binary", f"@{file}") == status
+                assert post(f"{url}/api/v1/predict", f"-Ffile=@{file}") == status
+                assert post(f"{url}/", f"-Fimage=@{file}") == status
+    assert post(f"{server.url}/api/v1/predict", f"-Fa=@{small}", f"-Fb=@{small}") == 413
+    assert server.request("/api/v1/predict", make_zip(a=small.read_bytes(), b=small.read_bytes())).status == 413
