@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
@@ -83,41 +84,61 @@ def build_first_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
     Raises:
         Interrupted: the agent is stopped, or there is something to train outside `training.hours`.
     """
+    previous = agent.state.read_announcement()
+    agent.state.ledger.require_consent(inputs.base.digest)
+    images, sha256 = _train_with_safe_seed(agent, inputs, previous)
+    announcement = _build_announcement(agent, inputs, images, sha256, previous)
+    _record_first_vector(agent, inputs, announcement, previous)
+    return announcement
+
+
+def _train_with_safe_seed(agent: Agent, inputs: TrainingInputs, previous: VectorInfo) -> tuple[DecodedImages, str]:
+    """Run `train_and_subtract`, with a new seed if the result replaces a vector that was already sent.
+
+    After a small change, such as a few corrected labels, the old seed would give almost the old vector. Old and new
+    would then cancel in the difference of two releases, which would reveal the vector of the cohort's other hospital.
+
+    Args:
+        previous: the announcement that the state folder holds before this training; empty if there is none.
+    """
     from datavector.training.train import OtherResult
 
     state = agent.state
     seed = agent.settings.training.seed
-    previous = state.read_announcement()
-    state.ledger.require_consent(inputs.base.digest)
     history = TrainingHistory.read(state)
     sent = [sha256 for base, sha256 in state.ledger.vectors() if base == inputs.base.digest]
     was_sent = previous.sha256 in sent
     sent += filter(None, [inputs.policy.last_vector.sha256])
     last_sha256 = previous.sha256 or (sent[-1] if sent else "0")
     new_offset = int(last_sha256[:7], 16)
-    # 1. Train with the seed of the previous vector, which gives that vector again if nothing has changed.
-    try:
+    # 1. Try the seed of the previous vector, which gives the same vector again if nothing has changed. If that vector
+    # was sent, and the images or settings have changed since, OtherResult is raised before anything is trained.
+    with suppress(OtherResult):
         images, sha256 = train_and_subtract(agent, inputs, state, seed + history.seed, overwrite=not was_sent)
-        # A restored or empty state folder has no earlier training to compare with, so only the result tells.
+        # A restored or empty state folder has no earlier training to compare the inputs with. There, a change shows
+        # only after training, as a vector that differs from all those that were sent.
         replaces_sent_vector = not previous.sha256 and bool(sent) and sha256 not in sent
         needs_new_seed = replaces_sent_vector and history.seed != new_offset
-        needs_new_seed |= is_listed(state.ledger, inputs.base.digest, sha256)  # as after a test patient's erasure
-    except OtherResult:
-        needs_new_seed = True
-    # 2. To replace a sent vector, take a new seed. After a few corrected labels, the old one would give almost the old
-    # vector. The two would cancel in the difference of two releases, and leave that of the cohort's other hospital.
-    if needs_new_seed:
-        logger.info("the images or settings have changed: training a new vector, with a new seed")
-        history.model_copy(update={"seed": new_offset}).write(state)
-        (state.training / RESULT_FILE).unlink()
-        images, sha256 = train_and_subtract(agent, inputs, state, seed + new_offset)
-    # 3. Record the vector. The history comes first, so that no announced vector has patients whom it lacks.
-    announcement = _build_announcement(agent, inputs, images, sha256, previous)
-    history = TrainingHistory.read(state).reconciled(state, inputs.policy, announcement, previous.sha256)
-    history.after_training(inputs.images, agent.settings.require_data().folder, sha256).write(state)
-    write_json(state.announcement, MessageToDict(announcement))
-    record_vector(state, sha256)
-    return announcement
+        # A vector that an erasure withdraws cannot be sent again. The training reproduces such a vector if the erased
+        # patient was only in the test split.
+        if not (needs_new_seed or is_listed(state.ledger, inputs.base.digest, sha256)):
+            return images, sha256
+    # 2. Train with a new seed. Save the seed first, so that an interrupted training resumes with it.
+    logger.info("the images or settings have changed: training a new vector, with a new seed")
+    history.model_copy(update={"seed": new_offset}).write(state)
+    (state.training / RESULT_FILE).unlink()
+    return train_and_subtract(agent, inputs, state, seed + new_offset)
+
+
+def _record_first_vector(agent: Agent, inputs: TrainingInputs, vector: VectorInfo, previous: VectorInfo) -> None:
+    """Record a newly trained vector in the training history, the announcement file and the roster, in that order.
+
+    The history comes first, so that even after a crash it knows all patients of any vector that can be uploaded.
+    """
+    history = TrainingHistory.read(agent.state).reconciled(agent.state, inputs.policy, vector, previous.sha256)
+    history.after_training(inputs.images, agent.settings.require_data().folder, vector.sha256).write(agent.state)
+    write_json(agent.state.announcement, MessageToDict(vector))
+    record_vector(agent.state, vector.sha256)
 
 
 def train_and_subtract(
