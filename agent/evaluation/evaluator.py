@@ -37,7 +37,7 @@ from agent.local_head.fitting import LocalHeads
 from agent.settings import PrivacySettings
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
-from agent.transport.disclosure_ledger import EntryKind, Ledger
+from agent.transport.disclosure_ledger import EntryKind
 from datavector.artifacts.base_model import BaseModelFolder, is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray
 from datavector.artifacts.vector import open_vector
@@ -93,12 +93,11 @@ class ReleaseEvaluator:
 
     Attributes:
         max_per_day: the maximum number of evaluations in 24 hours.
-        ledger: the log of everything that the hospital has sent.
+        state: the agent's state folder, which holds the ledger, and gets the local HTML report.
         vector: the file of the hospital's vector; None for an evaluation-only hospital.
         announced: the number of training images per class, as uploaded with the vector; 0 for a suppressed class.
         load_images: returns the decoded images of a split.
         held_out: name of the split to evaluate on: "test", or "val" if there is no test split.
-        page: path of the local HTML report, which compares the release with the own model.
         records: all images of the hospital, with their splits.
         has_complete_history: False if held-out patients may have been trained on before the agent began to record its
             training patients.
@@ -112,13 +111,12 @@ class ReleaseEvaluator:
     settings: PrivacySettings
     max_per_day: int
     client: Client
-    ledger: Ledger
+    state: StateFolder
     base: BaseModelFolder
     vector: Path | None
     announced: Sequence[int]
     load_images: Callable[[str], DecodedImages]
     held_out: str
-    page: Path
     device: torch.device
     records: Sequence[ImageRecord]
     has_complete_history: bool = True
@@ -129,7 +127,7 @@ class ReleaseEvaluator:
     def skip_reason(self, poll: PollReply) -> str:
         """Explain why the evaluation must wait for the daily limit, or return "". Declined ones do not count."""
         # Each report has exactly one ledger entry in the state "sending", and only that entry holds the payload.
-        entries = [*self.ledger.recent(EntryKind.EVALUATION)]
+        entries = [*self.state.ledger.recent(EntryKind.EVALUATION)]
         sent = {
             entry.sha256 for entry in entries if entry.state == "sending" and "refusal" not in (entry.payload or {})
         }
@@ -167,7 +165,7 @@ class ReleaseEvaluator:
 
     def _build_report(self, poll: PollReply, weights_file: Path) -> EvaluationReport:
         """Download the release to `weights_file`, run it, write the local HTML page, and build the report."""
-        answers = Answers(StateFolder(self.page.parent))
+        answers = Answers(self.state)
         if answers.is_version_closed(poll.version):
             raise EvaluationDeclined(
                 ANSWERED_BEFORE, remedy="the next release is evaluated as usual", cause=Cause.IMAGES
@@ -216,9 +214,8 @@ class ReleaseEvaluator:
             is_ood = self._detect_ood(outputs, held_out_images, ood_detector) if ood_detector else None
             if evaluation := self._evaluate(held_out_images, outputs.logits.numpy(), is_ood):
                 write_evaluation(report, evaluation)
-            cache_folder = StateFolder(self.page.parent).baselines
             baselines = run_baselines(
-                self.base, self.vector, inputs, held_out_images.case_sizes, cache_folder, self.device
+                self.base, self.vector, inputs, held_out_images.case_sizes, self.state.baselines, self.device
             )
             if local_head:
                 logits = local_head.sample_logits(outputs.features.numpy(), held_out_images.case_sizes)
@@ -270,13 +267,13 @@ class ReleaseEvaluator:
             is_provisional=poll.is_provisional,
             is_independent=self._is_test_set_independent,
         )
-        comparison.write(self.page)
-        write_tables(comparison, self.page)
+        comparison.write(self.state.page)
+        write_tables(comparison, self.state.page)
         if warning := comparison.contradiction_warning:
-            logger.warning("%s: %s See %s", poll.version, warning, self.page)
+            logger.warning("%s: %s See %s", poll.version, warning, self.state.page)
         gain = comparison.overview.gains.get((RELEASE, OWN_MODEL))
         if gain and gain.is_clearly_worse and not gain.is_clearly_better:
-            logger.warning("%s is worse than this hospital's own model: see %s", poll.version, self.page)
+            logger.warning("%s is worse than this hospital's own model: see %s", poll.version, self.state.page)
 
     def _detect_ood(self, outputs: ModelOutputs, images: DecodedImages, detector: OodDetector) -> NDArray[np.bool_]:
         """Flag each image, or case, that is out of distribution, so that the release abstains."""
@@ -296,7 +293,7 @@ class ReleaseEvaluator:
         labels = images.labels.numpy()
         patients = [record.group for record in images.records]
         min_patients = self.settings.min_class_size
-        noise = score_noise(StateFolder(self.page.parent), images)
+        noise = score_noise(self.state, images)
         results = evaluate_logits(labels, logits, patients, min_patients=min_patients, is_ood=is_ood, noise=noise)
         if not (results.confusion.any() or (results.ood_patients is not None and results.ood_patients.any())):
             return None

@@ -14,6 +14,7 @@ import torch
 
 from agent.evaluation.evaluator import ReleaseEvaluator, statistics_to_upload
 from agent.settings import PrivacySettings
+from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import Entry, read_ledger
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FLOAT
@@ -38,6 +39,8 @@ REFERENCE_SET = {"images": {"red": 9, "green": 9}}
 @pytest.fixture
 def evaluate(aggregator: AggregatorWithVector, train_set: DecodedImages, tmp_path: Path) -> Callable[..., str]:
     """A function that runs north's evaluation and returns its log message, `evaluate(offer, max_per_day=1)`."""
+    state = StateFolder(tmp_path)
+    state.ledger = aggregator.client.ledger
 
     def run(
         offer: PollResponse,
@@ -55,13 +58,12 @@ def evaluate(aggregator: AggregatorWithVector, train_set: DecodedImages, tmp_pat
             settings=PrivacySettings(**{"min_class_size": 3, **settings}),
             max_per_day=max_per_day,
             client=aggregator.client,
-            ledger=aggregator.client.ledger,
+            state=state,
             base=base,
             vector=aggregator.vector,
             announced=announced,
             load_images=images.__getitem__,
             held_out="val",
-            page=tmp_path / "page.html",
             device=torch.device("cpu"),
             records=records,
         )
@@ -180,7 +182,7 @@ def test_local_page_states_the_limits_of_the_release(aggregator, evaluate, tmp_p
     offer.provisional = is_provisional
     offer.untrained.extend([label, "no class of ours"])
     evaluate(offer)
-    page = (tmp_path / "page.html").read_text()
+    page = StateFolder(tmp_path).page.read_text()
     assert ("This model is provisional" in page) == is_provisional
     assert f"never predicts {label}, for lack" in page
 
