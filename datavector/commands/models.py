@@ -81,8 +81,8 @@ def base_create(
         int | None,
         typer.Option(
             min=1,
-            help="Train only this many of DINOv2's last blocks, without augmentation: faster, less accurate, and "
-            "readable by agents before 0.15.0. Default: full fine-tuning.",
+            help="Train only this many of DINOv2's last blocks, without augmentation: faster, but less accurate. "
+            "Default: full fine-tuning.",
         ),
     ] = None,
     min_steps: MinStepsOption = None,
