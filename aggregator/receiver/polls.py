@@ -57,6 +57,10 @@ def status_after_withdrawal(status: AgentStatus) -> AgentStatus:
     return status.model_copy(update={"evaluation_refusal": Cause.WITHDRAWAL.value})
 
 
+def status_after_guest_poll(hospital: str, state: PolicyState) -> AgentStatus:
+    return state.agents.get(hospital, AgentStatus()).model_copy(update={"is_guest": True})
+
+
 def next_update(hospital: str, state: PolicyState, now: datetime) -> NextUpdate:
     """Say when a hospital's next first vector is wanted."""
     update = state.admission.update
@@ -78,7 +82,7 @@ def _new_images_wait(hospital: str, state: PolicyState, now: datetime) -> bool:
     if admission.stage is Stage.MERGING:
         has_min_interval = bool(state.policy.spec.trigger.min_interval_seconds) and admission.has_final_model
         return has_min_interval and hospital in state.table.generations[0].waiting
-    if hospital not in admission.members | admission.with_new_data:
+    if hospital not in admission.members | admission.with_new_data or state.training_plan.takes_corrections(now):
         return False
     if admission.update and admission.update.failed_version:  # the remedy may be a corrected vector
         return hospital in admission.with_new_data
@@ -106,6 +110,7 @@ def _status_after_poll(status: AgentStatus, poll: PollRequest, state: PolicyStat
         "max_generation": limits.max_generation if poll.HasField("limits") else None,
         "evaluation_refusal": read_cause(limits.evaluation_refusal),
         "failure": read_cause(limits.failure),
+        "is_guest": False,
         "releases": tuple(sorted({version.name for version in state.versions} & in_use)),
     }
     is_standing_by = status.evaluation_refusal == Cause.WITHDRAWAL and not poll.HasField("limits")

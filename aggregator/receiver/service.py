@@ -37,6 +37,7 @@ from aggregator.receiver.polls import (
     answer_poll,
     next_update,
     status_after_evaluation,
+    status_after_guest_poll,
     status_after_withdrawal,
     version_to_offer,
 )
@@ -523,6 +524,8 @@ class Receiver:
         if state:
             reply.notices.extend(notices_for(hospital, state, self.store))
         if request.guest:
+            if state:
+                self._save_agent(policy_name, hospital, status_after_guest_poll(hospital, state))
             await self._offer_dp_query(reply, hospital, newest_ready(self._offered_versions(policy_name)), state)
         elif state:
             reply.alone = hospital in state.policy.status.alone  # its vector waits for a cohort

@@ -54,13 +54,14 @@ class Update(FrozenModel):
         base: The digest of the base model.
         replaces_final_model: Whether clients have a model with a final head, and so need no interim ones.
         merged_at: When the stage FINISHING began.
+        first_merged_at: When the policy's first merge began. Only update 1 has it, and later merges do not change it.
         first_backbone: The backbone of generation 0.
         inputs: The names of the vectors, and the digests of the feature statistics, that were taken so far.
         revoked: The versions that were Revoked when it began.
         reason, choices, outcome: None in a record of DataVector 0.17. `choices` are those at `merged_at`.
         follows: If it began without notice, as after a withdrawal or a remedy, the last update that did not.
         interval_start: If it is a repair or serves an erasure, the start of the last update that did neither.
-            The minimum interval counts from then.
+            If it waits for founders, when it last took members' new data. The minimum interval counts from then.
         members: The hospitals that had a first vector at `merged_at`, even a quarantined one.
         failed_version: The version whose failure has ended it, until that resource expires.
         lost: The served model's inputs that were already lost when it ended.
@@ -73,6 +74,7 @@ class Update(FrozenModel):
     started_at: datetime
     replaces_final_model: bool = False
     merged_at: datetime = UNIX_EPOCH
+    first_merged_at: datetime | None = None
     first_backbone: Annotated[str, Field(alias="firstBody")] = ""
     inputs: frozenset[str] = frozenset()
     revoked: frozenset[str] = frozenset()
@@ -108,6 +110,7 @@ class AgentStatus(FrozenModel):
         version_refusal: Why it declined that version.
         failure: The cause of a failed task. The agent tries again, so updates still wait for it.
         releases: The policy's versions that it may be serving, as they are or personalised.
+        is_guest: Whether it last polled as a guest. A guest sends no vector, so no update waits for one.
     """
 
     connected: int = 0
@@ -119,6 +122,7 @@ class AgentStatus(FrozenModel):
     version_refusal: str = Field(default="", alias="visitRefusal")
     failure: str = ""
     releases: tuple[str, ...] = ()
+    is_guest: bool = False
 
     def refusal_to_train(self, generation: int) -> str:
         is_too_high = self.max_generation is not None and generation > self.max_generation

@@ -13,7 +13,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from aggregator.control.planning.admission import Admission
-from aggregator.control.planning.founding import founders_deadline
+from aggregator.control.planning.founding import founders_deadline, may_wait_for_founders
 from aggregator.control.planning.slot_table import SlotTable, TableRow
 from aggregator.control.planning.update_start import UpdateStart
 from aggregator.resources.common import MAX_CLOCK_SKEW, UNIX_EPOCH
@@ -50,10 +50,18 @@ class OpenCohort(NamedTuple):
 
 
 class Wait(NamedTuple):
-    """The expected members whose vectors a generation lacks, and the time at which it goes on without them."""
+    """A generation's wait for the vectors of expected members.
+
+    Attributes:
+        until: When the generation goes on without the `hospitals`. None for founders before the first merge, because
+            their ten days have not begun.
+    """
 
     hospitals: tuple[str, ...]
-    until: datetime
+    until: datetime | None
+
+    def is_running(self, now: datetime) -> bool:
+        return self.until is None or now < self.until
 
 
 @dataclass(frozen=True)
@@ -89,7 +97,10 @@ class TrainingPlan:
     def open_cohort(self, now: datetime) -> OpenCohort | None:
         """Return the earliest generation's incomplete cohort, unless expected members may still complete it."""
         row = next((row for row in self._open_generations(now) if row.waiting), None)
-        if row is None or row.number in self.waits(now):
+        if row is None:
+            return None
+        wait = self.waits(now).get(row.number)
+        if wait and wait.until:  # without a deadline, the wait could block the very merge that gives it one
             return None
         if self.policy.spec.suspend or self.resting_chain:  # nothing would be merged
             return None
@@ -128,22 +139,37 @@ class TrainingPlan:
         """Return, by number, the generations that wait for expected members."""
         # A later deadline comes from a wrong clock.
         latest = now + self.policy.spec.generations.max_wait + MAX_CLOCK_SKEW
-        waits = {number: wait for number, wait in self._deadlines.items() if wait.until <= latest}
+        waits = {number: wait for number, wait in self._deadlines.items() if not wait.is_running(latest)}
         if founders := self.missing_founders(now):  # also once expired, so that a latecomer starts no ordinary wait
             waits[0] = founders
-        return {number: wait for number, wait in sorted(waits.items()) if now < wait.until}
+        return {number: wait for number, wait in sorted(waits.items()) if wait.is_running(now)}
 
     def missing_founders(self, now: datetime) -> Wait | None:
         """Return the first update's wait for expected members that have not uploaded, even if it has expired."""
-        deadline = founders_deadline(self.admission, self.table, now)
-        hospitals = self._awaited_hospitals(self.rows[0]) if deadline and self.rows else set()
-        return Wait(tuple(sorted(hospitals)), deadline) if deadline and hospitals else None
+        may_wait = self.rows and may_wait_for_founders(self.admission, self.table, now)
+        hospitals = self._awaited_hospitals(self.rows[0]) if may_wait else set()
+        return Wait(tuple(sorted(hospitals)), founders_deadline(self.admission)) if hospitals else None
+
+    def awaits_founders(self, now: datetime) -> bool:
+        """Whether a founder is missing, and the first update still waits for that founder."""
+        founders = self.missing_founders(now)
+        return founders is not None and founders.is_running(now)
+
+    def takes_corrections(self, now: datetime) -> bool:
+        """Whether the running update takes a member's new data, although its first vectors are already merged.
+
+        It does while it waits for founders: nobody has retrained yet, and the next update may be ten days away. The
+        policy's minimum interval still applies, or hospitals that add images daily would train daily.
+        """
+        return self.awaits_founders(now) and not self.next_start.not_before(now)
 
     def is_founding(self, now: datetime) -> bool:
         """Whether the first update is within its wait for founders, or within one step's wait after that."""
         spec = self.policy.spec
-        deadline = founders_deadline(self.admission, self.table, now) if spec.expected_members else None
-        return deadline is not None and now < deadline + spec.generations.max_wait
+        if not (spec.expected_members and may_wait_for_founders(self.admission, self.table, now)):
+            return False
+        deadline = founders_deadline(self.admission)
+        return deadline is None or now < deadline + spec.generations.max_wait
 
     def merge_held_until(self, generation: int, now: datetime) -> datetime | None:
         """Return until when a merge waits for the last expected members, who are too few for a cohort of their own."""
@@ -156,7 +182,8 @@ class TrainingPlan:
         arrived_at = self._first_arrival_since(self.rows[0], self.table.released_names)
         if arrived_at is None or arrived_at > now + MAX_CLOCK_SKEW:
             return None
-        return min(wait.until, arrived_at + self.policy.spec.generations.max_wait)
+        held_until = arrived_at + self.policy.spec.generations.max_wait
+        return min(held_until, wait.until or held_until)
 
     @property
     def rows(self) -> Sequence[TableRow]:
@@ -254,6 +281,7 @@ class TrainingPlan:
         """The expected members without a vector, apart from guests and those that are known to only evaluate."""
         missing = set(self.policy.spec.expected_members or ())
         missing -= {vector.spec.hospital for vector in self.table.vectors.oldest_first}
+        missing -= {hospital for hospital, agent in self.admission.agents.items() if agent.is_guest}
         for version in self.table.versions.values():
             missing -= {guest.hospital for guest in version.spec.guests}
             if version.status.evaluation:

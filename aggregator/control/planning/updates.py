@@ -6,6 +6,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 
 from aggregator.control.planning.actions import Action, SaveUpdate
+from aggregator.control.planning.founding import wait_start
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.update_steps import current_step, has_timed_out
 from aggregator.control.planning.versions import plan_gate
@@ -56,7 +57,11 @@ def _advance(state: PolicyState, now: datetime) -> Update | None:
     if update.choices is None:
         return update.model_copy(update={"choices": state.admin_choices})
 
-    # 4. Leave the current stage if its work is done.
+    # 4. Record the policy's first merge, from which the wait for founders counts.
+    if update.number == 1 and state.table.versions and wait_start(update) is None:
+        return update.model_copy(update={"first_merged_at": now})
+
+    # 5. Leave the current stage if its work is done.
     merging = update.model_copy(update={"stage": Stage.MERGING})
     match update.stage:
         case Stage.ENDED:
@@ -69,6 +74,9 @@ def _advance(state: PolicyState, now: datetime) -> Update | None:
         case Stage.COLLECTING:
             have_all_answered = admission.stage is Stage.MERGING
             return merging if have_all_answered or current_step(state, now) is None else None
+        case Stage.FINISHING if admission.with_new_data and state.training_plan.takes_corrections(now):
+            is_joining = bool(admission.joiners)  # only members' new data count towards the minimum interval
+            return merging if is_joining else merging.model_copy(update={"interval_start": now})
         case Stage.FINISHING:
             takes_joiner = admission.joiners and not update.replaces_final_model  # clients get interim models meanwhile
             return merging if takes_joiner else _end(update, state, now)

@@ -5,10 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 
-from aggregator.control.planning.founding import founders_deadline
+from aggregator.control.planning.founding import may_wait_for_founders
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.update_steps import Step, current_step
-from aggregator.control.status.update_status import STEP_ACTIVITIES, TIME_FORMAT, format_names, how_to_go_on
+from aggregator.control.status.update_status import (
+    STEP_ACTIVITIES,
+    TIME_FORMAT,
+    format_deadline,
+    format_names,
+    how_to_go_on,
+)
 from aggregator.resources.update import Outcome, StepName, UpdateReason, UpdateStatus
 from aggregator.resources.version import newest_ready
 from aggregator.store.updates import Stage, Update
@@ -60,7 +66,7 @@ def update_status(state: PolicyState, now: datetime) -> UpdateStatus | None:
     elif not state.spec_error and (current := current_step(state, now)):
         step, wait = _explain_step(current, state, now)
         progress = f"is {STEP_ACTIVITIES[step.name]}: it waits {wait}"
-        if not state.policy.spec.expected_members and founders_deadline(state.admission, state.table, now):
+        if not state.policy.spec.expected_members and may_wait_for_founders(state.admission, state.table, now):
             progress += f"; {FOUNDERS_ADVICE}"
     else:  # the planner is paused, or has yet to record the next stage
         return previous
@@ -96,7 +102,7 @@ def _explain_step(step: Step, state: PolicyState, now: datetime) -> tuple[Step, 
         step = Step(StepName.RETRAINING if generation else StepName.COLLECTING, *waits[generation])
     if step.hospitals:
         work = f"for {format_names(step.hospitals)} to {AWAITED_WORK[step.name]}"
-        return step, f"{work}, until {step.until:{TIME_FORMAT}}{how_to_go_on(state, now)}"
+        return step, f"{work}, until {format_deadline(step.until)}{how_to_go_on(state, now)}"
     if not state.pending and not state.collected_backbone and (trainers := plan.trainers(0, now)):
         return Step(step.name, trainers), (
             f"without a time limit for a new vector from any of {format_names(trainers)}, because vectors are merged "

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from datetime import datetime
 
 from aggregator.control.planning.erasures import awaited_followers
+from aggregator.control.planning.founding import FOUNDERS_WAIT
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.trainings import Purpose
 from aggregator.control.planning.update_steps import current_step
@@ -77,7 +78,7 @@ def describe_trainings(state: PolicyState, now: datetime) -> list[str]:
     """Return clauses that say for whom the policy waits, who is asked for which training and why, and who declines."""
     plan = state.training_plan
     clauses = [
-        f"generation {number} waits until {wait.until:{TIME_FORMAT}} "
+        f"generation {number} waits until {format_deadline(wait.until)} "
         f"for the expected members {format_names(wait.hospitals)}{'' if number else how_to_go_on(state, now)}"
         for number, wait in plan.waits(now).items()
     ]
@@ -102,8 +103,7 @@ def describe_trainings(state: PolicyState, now: datetime) -> list[str]:
 
 def how_to_go_on(state: PolicyState, now: datetime) -> str:
     """Return the remark that follows a wait for founders; empty if the others could not go on without them."""
-    founders = state.training_plan.missing_founders(now)
-    is_waiting = founders is not None and now < founders.until
+    is_waiting = state.training_plan.awaits_founders(now)
     has_enough = len(state.hospitals) >= state.policy.spec.trigger.min_hospitals
     return " (to go on now, list only the others in expectedMembers)" if is_waiting and has_enough else ""
 
@@ -117,6 +117,11 @@ def describe_declined_evaluations(state: PolicyState) -> Iterator[str]:
         # Every hospital can read the status, and need not learn who has withdrawn.
         if names := [f"{name} ({cause})" for name, cause in refusals.items() if cause not in ("", Cause.WITHDRAWAL)]:
             yield f"declined to evaluate {version.name}: {format_names(names)}"
+
+
+def format_deadline(until: datetime | None) -> str:
+    """Format the end of a wait for hospitals. Only the wait for founders can lack a date."""
+    return f"{until:{TIME_FORMAT}}" if until else f"{FOUNDERS_WAIT.days} days after the first merge"
 
 
 def format_names(hospitals: Iterable[str]) -> str:

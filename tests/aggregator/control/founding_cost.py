@@ -7,6 +7,7 @@ bench/README.md#founders-that-start-over-a-week.
 from __future__ import annotations
 
 import sys
+from datetime import timedelta
 from itertools import product
 from statistics import median
 from typing import NamedTuple
@@ -17,6 +18,13 @@ from tests.aggregator.samples import START
 
 # Whom `expectedMembers` lists besides the founders; None for a policy without that list.
 ABSENTEES = {"None": None, "All": (), "All, and one that never comes": ("absent",)}
+
+# The table's further rows, in which `expectedMembers` lists all founders: whom it lists besides, and what happens.
+EVENTS = {
+    "A pilot upload": ((), {"pilot": 2 * WEEK}),
+    "One correction": (("absent",), {"corrections": 1}),
+    "Two corrections": (("absent",), {"corrections": 2}),
+}
 
 
 class Cost(NamedTuple):
@@ -30,13 +38,26 @@ class Cost(NamedTuple):
     last_model_day: float
 
 
-def start_over_a_week(size: int, absentees: tuple[str, ...] | None) -> Consortium:
-    """The founders start at even intervals, stay online, and train for 30 to 120 minutes."""
+def start_over_a_week(
+    size: int, absentees: tuple[str, ...] | None, pilot: timedelta = timedelta(), corrections: int = 0
+) -> Consortium:
+    """The founders start at even intervals, stay online, and train for 30 to 120 minutes.
+
+    Args:
+        pilot: How much earlier the first founder starts.
+        corrections: How many founders restart with corrected data, a day after the last founder has started.
+    """
     minutes = {f"h{number:02}": 30 + 30 * (number % 4) for number in range(size)}
     consortium = Consortium(minutes, expectedMembers=None if absentees is None else [*minutes, *absentees])
-    for hospital in minutes:
-        consortium.send_new_data(hospital)
+    first, *others = minutes
+    consortium.send_new_data(first)
+    consortium.run(pilot)
+    for hospital in others:
         consortium.run(WEEK / (size - 1))
+        consortium.send_new_data(hospital)
+    if corrections:
+        consortium.run(DAY)
+        consortium.send_new_data(*[*minutes][:corrections])
     consortium.run()
     assert consortium.served.has_final_head
     assert set(consortium.served.latest_contributors) == set(minutes)
@@ -54,3 +75,7 @@ if __name__ == "__main__":
     for hospitals, listed in product(map(int, sys.argv[1:]), ABSENTEES):
         cost = measure(start_over_a_week(hospitals, ABSENTEES[listed]))
         print("", hospitals, listed, *(f"{figure:g}" for figure in cost), "", sep=" | ", flush=True)
+    for hospitals, event in product(map(int, sys.argv[1:]), EVENTS):
+        absentees, options = EVENTS[event]
+        cost = measure(start_over_a_week(hospitals, absentees, **options))
+        print("", hospitals, event, *(f"{figure:g}" for figure in cost), "", sep=" | ", flush=True)

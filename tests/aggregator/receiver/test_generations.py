@@ -404,3 +404,16 @@ def test_neither_retraining_nor_a_guests_query_is_spent_while_founders_are_await
         return bool(federation.start_model("north")), bool(federation.clients["west"].poll(as_guest=True).version)
 
     assert [requests_on(day) for day in (9.5, 10.5, 11.5)] == [(False, False), (True, False), (True, True)]
+
+
+def test_guest_among_the_expected_members_does_not_hold_the_first_update(start, base):
+    federation = start()
+    policy = policy_for_base(base, expectedMembers=[*HOSPITALS], trigger={"quietPeriodSeconds": 0})
+    federation.receiver.registry.set_policies([policy])
+    federation.receiver.publish()
+    federation.clients["west"].poll(as_guest=True)
+    federation.send("north", "south")
+    assert federation.receiver.release().hospitals == ("north", "south")
+    assert federation.start_model("north")
+    federation.clients["west"].poll()  # no longer a guest
+    assert not federation.start_model("south")
