@@ -1,5 +1,7 @@
 """The inference server of the agent's chart."""
 
+import subprocess
+
 import pytest
 
 from agent.settings import PREFIX, AgentSettings
@@ -8,6 +10,7 @@ from datavector.config import load_settings
 from tests.charts.rendering import AGENT, AGENTS, HelmFailed, environment, find, pod_of, render
 
 FULL = AGENTS["serving"]
+PREFERRED = "preferredDuringSchedulingIgnoredDuringExecution"
 
 
 def server_of(objects):
@@ -29,8 +32,41 @@ def test_server_has_no_gpu_and_of_the_agents_files_only_the_models_folder(helm):
 
 def test_one_value_serves_the_release_apart_from_the_agent_and_admits_nobody(helm):
     objects = render(helm, "agent", {**AGENT, "serving": {"enabled": True}})
-    assert ("north-state" in str(server_of(objects)), "affinity" in server_of(objects)) == (False, False)
+    assert "north-state" not in str(server_of(objects))
+    assert "required" not in str(server_of(objects)["affinity"]), "an existing volume may be on another node"
     assert not find(objects, "NetworkPolicy", "north-serving")["spec"]["ingress"]
+
+
+@pytest.mark.parametrize("mode", ["deployment", "cronjob", "job"])
+def test_server_of_the_release_prefers_the_agent_in_addition_to_the_users_placement(helm, mode):
+    term = {"weight": 1, "podAffinityTerm": {"topologyKey": "rack"}}
+    affinity = {**FULL["affinity"], "podAffinity": {PREFERRED: [term]}}
+    objects = render(helm, "agent", {**FULL, "mode": mode, "personalisedModel": False, "affinity": affinity})
+    (agent,) = (pod for pod in map(pod_of, objects) if pod and pod["spec"]["containers"][0]["name"] == "agent")
+    server = server_of(objects)
+    assert agent["spec"]["affinity"] == affinity
+    assert (server["affinity"]["nodeAffinity"], server["nodeSelector"]) == (affinity["nodeAffinity"], {"pool": "gpu"})
+    users_term, node, zone = server["affinity"]["podAffinity"][PREFERRED]
+    assert users_term == term
+    for added, key in ((node, "kubernetes.io/hostname"), (zone, "topology.kubernetes.io/zone")):
+        assert added["podAffinityTerm"]["topologyKey"] == key
+        assert added["podAffinityTerm"]["labelSelector"]["matchLabels"].items() <= agent["metadata"]["labels"].items()
+
+
+def test_init_container_leaves_a_writable_folder_and_keeps_its_models(helm, tmp_path):
+    pod = server_of(render(helm, "agent", FULL))
+    (init,), (server,) = pod["initContainers"], pod["containers"]
+    assert all(init[key] == server[key] for key in ("image", "securityContext", "resources"))
+    assert init["volumeMounts"] == [{"name": "state", "mountPath": "/state"}]
+    command = [word.replace("/state", str(tmp_path)) for word in init["command"]]
+    folder = tmp_path / "personalised"
+    subprocess.run(command, check=True)
+    assert folder.stat().st_mode & 0o777 == 0o700
+    folder.chmod(0o555)  # to the agent, the kubelet's folder is read-only
+    subprocess.run(command, check=True)
+    (folder / "signer.crt").touch()
+    subprocess.run(command, check=True)
+    assert (folder / "signer.crt").exists()
 
 
 def test_read_write_many_frees_the_server_from_the_agents_node(helm):

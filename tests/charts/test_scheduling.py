@@ -186,3 +186,21 @@ def test_adding_a_gpu_moves_a_hospitals_agent_and_server(cluster, pause):
     until(has_tried_new_server, "the scheduler, while the old agent is still stopping", interval=0.3)
     assert set(cluster.nodes_of("south-serving")) <= {"", "gpu"}
     until(lambda: cluster.nodes_of("south") == ["gpu"] * 2, "both Pods on the GPU node", interval=0.3)
+
+
+@pytest.mark.parametrize("mode", ["deployment", "cronjob"])
+def test_server_of_the_release_starts_beside_the_agents_volume_and_can_be_personalised(cluster, mode):
+    values = f"{HOSPITAL_WITH_SERVER},personalisedModel=false,serving.enabled=false,mode={mode},cronjob.suspend=true"
+    cluster.run(f"helm install south charts/agent --set {values}")
+    (node,) = cluster.roll_out("south") if mode == "deployment" else ["new"]
+    # The scheduler writes this for a volume that is made on demand. The other node has more room.
+    cluster.run(f"kubectl annotate pvc south-state --overwrite volume.kubernetes.io/selected-node={node}")
+    container = {"name": "load", "image": "none", "resources": {"requests": {"cpu": 12, "memory": "48Gi"}}}
+    spec = {"nodeName": node, "containers": [container], "automountServiceAccountToken": False}
+    cluster.create({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "load"}, "spec": spec})
+    upgrade = "helm upgrade south charts/agent --reset-then-reuse-values --set"
+    cluster.run(f"{upgrade} serving.enabled=true")
+    assert cluster.roll_out("south-serving") == [node]
+    cluster.run(f"{upgrade} personalisedModel=true")
+    until(lambda: len(nodes := {*cluster.nodes_of("south")}) == 1 and all(nodes), "one node", interval=0.3)
+    cluster.roll_out("south-serving")

@@ -228,6 +228,15 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- toYaml $resources -}}
 {{- end -}}
 
+{{/* The fields that all containers share. */}}
+{{- define "agent.containerDefaults" -}}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end -}}
+
 {{/* A container. Takes (dict "root" $ "name" ... "args" (list ...)); "device" replaces training.device. */}}
 {{- define "agent.container" -}}
 {{- $root := .root -}}
@@ -249,11 +258,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
   {{- end }}
   resources:
     {{- ternary (include "agent.resources" $root) (toYaml $root.Values.test.resources) (eq .name "agent") | nindent 4 }}
-  terminationMessagePolicy: FallbackToLogsOnError
-  securityContext:
-    allowPrivilegeEscalation: false
-    readOnlyRootFilesystem: true
-    capabilities: {drop: [ALL]}
+  {{- include "agent.containerDefaults" $root | nindent 2 }}
   volumeMounts:
     - {name: state, mountPath: /state}
     - {name: data, mountPath: /data, readOnly: true}

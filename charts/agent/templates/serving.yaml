@@ -45,12 +45,31 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
       annotations:
-        {{- merge (dict "checksum/settings" (sha256sum $settings)) $.Values.podAnnotations | toYaml | nindent 8 }}
+        {{- merge (dict "checksum/settings" (sha256sum $settings) "kubectl.kubernetes.io/default-container" "serving") $.Values.podAnnotations | toYaml | nindent 8 }}
     spec:
       {{- include "agent.podWithoutVolumes" $ | nindent 6 }}
       {{- /* An agent that always runs chooses the node, as it may need a GPU. */}}
       {{- $neighbours := eq $.Values.mode "deployment" | ternary (list "agent") (list "agent" "serving") }}
-      {{- include "agent.affinity" (dict "root" $ "neighbours" $neighbours) | nindent 6 }}
+      {{- include "agent.affinity" (dict "root" $ "neighbours" $neighbours "isServer" true) | nindent 6 }}
+      {{- if $.Values.personalisedModel }}
+      # The kubelet creates an absent subPath as root. Where the volume ignores fsGroup, as NFS does, the agent could not
+      # write to it. So create the folder first, and replace an empty one that the kubelet has already created.
+      initContainers:
+        - name: create-folder
+          image: {{ include "agent.image" $ }}
+          imagePullPolicy: {{ $.Values.image.pullPolicy }}
+          command:
+            - sh
+            - -c
+            - test -w /state/personalised || rmdir /state/personalised 2>/dev/null; mkdir -p -m 0700 /state/personalised
+          env:
+            - {name: NVIDIA_VISIBLE_DEVICES, value: void}
+          resources:
+            {{- toYaml .resources | nindent 12 }}
+          {{- include "agent.containerDefaults" $ | nindent 10 }}
+          volumeMounts:
+            - {name: state, mountPath: /state}
+      {{- end }}
       containers:
         - name: serving
           image: {{ include "agent.image" $ }}
@@ -102,11 +121,7 @@ spec:
             timeoutSeconds: 10
           resources:
             {{- toYaml .resources | nindent 12 }}
-          terminationMessagePolicy: FallbackToLogsOnError
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+          {{- include "agent.containerDefaults" $ | nindent 10 }}
           volumeMounts:
             {{- if $.Values.personalisedModel }}
             - {name: state, mountPath: /state/personalised, subPath: personalised}  # writable, to erase a revoked model
