@@ -1,4 +1,7 @@
-"""Load the images of one study as the input of a released case-level model."""
+"""Load the images of one study as the input of a released case-level model.
+
+Tests: tests/datavector/apps/serving/test_cases.py.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A hospital's dataset, from files on disk to network input: the entry point for training, evaluation and inference."""
+"""A hospital's dataset, from files on disk to network input: the entry point for training, evaluation and inference.
+
+Tests: tests/datavector/data/test_decoded_cache.py, tests/agent/data/test_splits.py.
+"""
 
 from __future__ import annotations
 

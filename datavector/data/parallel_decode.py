@@ -1,4 +1,7 @@
-"""Decode many images at the network's input size, on all CPU cores and within a limit on memory."""
+"""Decode many images at the network's input size, on all CPU cores and within a limit on memory.
+
+Tests: tests/datavector/data/test_decoded_cache.py.
+"""
 
 from __future__ import annotations
 

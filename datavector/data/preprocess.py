@@ -6,6 +6,8 @@ caches and checkpoints, and the thresholds of released models were chosen on it.
 
 A release's graph has a port of these steps, `ServedNetwork` in `datavector.base_creation.trace_base_model`, for clients
 that send tensors. The port does not round, and it always gets a JPEG at its full size.
+
+Tests: tests/datavector/data/test_decoded_cache.py, tests/datavector/apps/pacs/test_one_score.py.
 """
 
 from __future__ import annotations

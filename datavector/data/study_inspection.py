@@ -3,6 +3,8 @@
     inspect_study(headers).warnings(files_that_the_model_saw)
 
 Every route to a prediction reports these, and so does `datavector check`. They select no images for training.
+
+Tests: tests/datavector/apps/pacs/test_every_route.py, tests/datavector/data/io/test_dicom.py.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ orthogonal vector of r times its length, its cosine to the sum is 1 / sqrt(1 + r
 
 A vector's *update size* is the root mean square of its elements, without weight decay, in units of the recipe's
 learning rate. One AdamW step gives about 0.6, and DINOv2's default training about 4.
+
+Tests: tests/aggregator/pipeline/test_short_vectors.py.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The input of a merge method: the hospitals' vectors, read block by block, with their Gram matrices."""
+"""The input of a merge method: the hospitals' vectors, read block by block, with their Gram matrices.
+
+Tests: tests/datavector/merge/test_methods.py, tests/datavector/merge/test_engine.py.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,8 @@ The workers rendezvous through a file and communicate over loopback. torchrun is
 interfaces and resolves the machine's host name. Rank 0 reports to the parent process on standard output, in lines such
 as `training:step [3, 80]`. The parent stops the workers by closing their standard input, which also closes if the
 parent is killed.
+
+Tests: tests/datavector/training/test_train.py, tests/gpu/test_commands.py.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Starting from a head that already fits keeps the first gradients from distorting the pretrained features (LP-FT, arXiv
 2202.10054). The head is scaled down, so that the loss is not near zero on images that it already classifies correctly.
+
+Tests: tests/datavector/training/test_low_rank_head.py, tests/datavector/training/test_full_fine_tuning.py.
 """
 
 from __future__ import annotations

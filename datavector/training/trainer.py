@@ -6,6 +6,8 @@ that is interrupted at any step and resumed therefore produces bit-identical wei
 A sample is one image or one case. The images of a case are stored consecutively.
 
 `train` calls `fit`, directly or in each process of `distributed`, and then completes the best epoch's weights.
+
+Tests: tests/datavector/training/test_train.py, tests/datavector/training/test_full_fine_tuning.py.
 """
 
 from __future__ import annotations

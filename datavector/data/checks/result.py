@@ -1,6 +1,8 @@
 """Run every check of `datavector check`, decoding each image, and hold the result.
 
 A signature is a compact summary of an image: its hash, thumbnail and histogram.
+
+Tests: tests/datavector/data/checks/test_sample_datasets.py, tests/agent/data/test_dataset_check.py.
 """
 
 from __future__ import annotations

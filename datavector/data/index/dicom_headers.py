@@ -1,6 +1,8 @@
 """Read and cache the headers of many DICOM files, and identify the files that are unsuitable for training.
 
 A header's `kind` names its non-diagnostic type, such as a scout or localizer, and is empty for ordinary images.
+
+Tests: tests/datavector/data/index/test_series_selection.py, tests/datavector/data/index/test_slice_stacks.py.
 """
 
 from __future__ import annotations

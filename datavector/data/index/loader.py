@@ -1,4 +1,7 @@
-"""Index a hospital's images from an image folder or a manifest, and resolve their labels and patients."""
+"""Index a hospital's images from an image folder or a manifest, and resolve their labels and patients.
+
+Tests: tests/datavector/data/index/test_manifest.py, tests/datavector/data/index/test_image_folder.py.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Resolve the names in a manifest to files: paths of files or folders, or patient and study IDs from DICOM headers.
 
 Paths may come from another machine, lack their extension, or use macOS's decomposed accents.
+
+Tests: tests/datavector/data/index/test_manifest.py, tests/datavector/data/index/test_study_lookup.py.
 """
 
 from __future__ import annotations

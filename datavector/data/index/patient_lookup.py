@@ -1,6 +1,8 @@
 """What `datavector patient show` needs of an index: the spellings of its IDs, and the images that it leaves out.
 
 The index alone decides which images are used. This module reads the same source again, only to explain the others.
+
+Tests: tests/agent/participant/test_patient_show.py, tests/agent/patient/test_images_now.py.
 """
 
 from __future__ import annotations

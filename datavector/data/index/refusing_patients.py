@@ -1,6 +1,8 @@
 """Find the patient of each refusal, and that patient's accepted files. `refusals` then excludes them, or warns.
 
 An accepted file has the one ID that the split gives it. A refusal has every ID that it may mean, in any spelling.
+
+Tests: tests/datavector/data/index/test_consent.py, tests/agent/consent/test_layouts.py.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@
 | has another answer than yes for `data.consent` | also all other images of its patient |
 
 The last two are *refusals*, and the last is an *objection*. Next, `refusals` and `refusing_patients` find their images.
+
+Tests: tests/datavector/data/index/test_consent.py, tests/datavector/data/index/test_row_filter.py.
 """
 
 from __future__ import annotations

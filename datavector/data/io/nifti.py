@@ -1,6 +1,8 @@
 """Read NIfTI volumes slice by slice, in radiological orientation: the patient's right is on the image's left.
 
 nibabel (extra `medical-formats`) is imported lazily.
+
+Tests: tests/datavector/data/index/test_case_grouping.py.
 """
 
 from __future__ import annotations

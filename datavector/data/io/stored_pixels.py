@@ -10,6 +10,8 @@
 | others, and malformed files | the whole file |
 
 Decoded pixels would take longer, and change with the decoder. The price is that a transcoded image is another one.
+
+Tests: tests/datavector/data/test_image_identity.py.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Read video files, such as ultrasound and endoscopy clips, frame by frame.
 
 OpenCV (extra `medical-formats`) is imported lazily.
+
+Tests: tests/datavector/data/index/test_case_grouping.py.
 """
 
 from __future__ import annotations

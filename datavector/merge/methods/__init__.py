@@ -2,6 +2,8 @@
 
 To add a method, write a module with a function decorated with `@method(name)`, and import it here. The first paragraph
 of the module's docstring is shown by `datavector merge --methods`.
+
+Tests: tests/datavector/merge/test_methods.py, tests/datavector/merge/test_determinism.py.
 """
 
 from datavector.merge.methods import dare as dare

@@ -2,6 +2,8 @@
 
 Vectors of fully fine-tuned backbones are nearly orthogonal, so the mean of N of them is up to sqrt(N) times shorter
 than a single one. The result is a scalar times the sum of the vectors, which anonymity cohorts require.
+
+Tests: tests/datavector/merge/test_methods.py.
 """
 
 from __future__ import annotations
