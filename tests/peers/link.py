@@ -20,13 +20,13 @@ class Link:
     """Forwards connections from `address` to `target` (host:port).
 
     Attributes:
+        target: where new connections go. Open connections keep theirs, as with a Kubernetes Service.
         sent: bytes forwarded to the target so far.
         speed: the limit in bytes per second for each direction; 0 means unlimited.
     """
 
     def __init__(self, target: str, speed: float = 0) -> None:
-        host, _, port = target.rpartition(":")
-        self._target = host, int(port)
+        self.target = target
         self._lock = threading.Lock()
         self._mode: Mode = "open"
         self._open: set[socket.socket] = set()
@@ -100,8 +100,9 @@ class Link:
                     if not self._hang_ups:
                         self.set(self._then)
                     continue
+                host, _, port = self.target.rpartition(":")
                 try:
-                    server = socket.create_connection(self._target)
+                    server = socket.create_connection((host, int(port)))
                 except OSError:
                     _reset(client)
                     continue

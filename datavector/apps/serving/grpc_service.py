@@ -54,13 +54,20 @@ CONTENT_FIELDS = {"UINT8": "uint_contents", "FP32": "fp32_contents"}
 
 
 async def start_grpc(
-    models: ModelPool, address: str, *, max_request_mib: int, tokens: Tokens | None, certificate: Certificate | None
+    models: ModelPool,
+    address: str,
+    *,
+    max_request_mib: int,
+    max_connection_age_seconds: int,
+    tokens: Tokens | None,
+    certificate: Certificate | None,
 ) -> grpc.aio.Server:
     """Start the gRPC server at `address` (HOST:PORT), with TLS if there is a certificate."""
     limit = max_request_mib * MEBIBYTE
     options = [
         ("grpc.max_receive_message_length", limit),
         ("grpc.max_send_message_length", limit),
+        ("grpc.max_connection_age_ms", max_connection_age_seconds * 1000),  # running calls finish, however long
         ("grpc.so_reuseport", 0),  # else two servers share a port, and each gets some of the calls
     ]
     server = grpc.aio.server(options=options)

@@ -47,6 +47,8 @@ GRACE_SECONDS = 20  # at shutdown, for requests in progress
 MAX_WAIT_FOR_CONTACT = timedelta(seconds=30)  # at startup
 ALL_INTERFACES = ("0.0.0.0", "::")  # noqa: S104
 KEEP_ALIVE_SECONDS = 75  # longer than the 60 s after which load balancers close idle connections
+# A Kubernetes Service balances connections, not requests, so a client reaches a new replica only by connecting again.
+MAX_CONNECTION_AGE_SECONDS = 30
 REPEAT_LOG_SECONDS = 600  # between two log messages about too many open files
 
 
@@ -153,7 +155,12 @@ async def _serve(
         from datavector.apps.serving.grpc_service import start_grpc  # its protobuf messages take a second to import
 
         grpc_server = await start_grpc(
-            models, options.grpc, max_request_mib=options.max_request_mib, tokens=tokens, certificate=certificate
+            models,
+            options.grpc,
+            max_request_mib=options.max_request_mib,
+            max_connection_age_seconds=MAX_CONNECTION_AGE_SECONDS,
+            tokens=tokens,
+            certificate=certificate,
         )
 
     async def poll_forever() -> None:
@@ -231,6 +238,7 @@ def _uvicorn_config(app: ASGIApp, certificate: Certificate | None) -> uvicorn.Co
         server_header=False,
         http=ClientConnection,
         timeout_keep_alive=KEEP_ALIVE_SECONDS,
+        limit_connection_max_age=MAX_CONNECTION_AGE_SECONDS,
         timeout_graceful_shutdown=GRACE_SECONDS,
     )
     config.load()

@@ -45,8 +45,8 @@ class Server(NamedTuple):
 
 
 @contextmanager
-def serving(source: Path, *options: str) -> Iterator[Server]:
-    command = (sys.executable, "-m", "datavector", "serve", str(source), "--unsigned", "--listen=127.0.0.1:0")
+def serving(source: Path, *options: str, program: tuple[str, str] = ("-m", "datavector")) -> Iterator[Server]:
+    command = (sys.executable, *program, "serve", str(source), "--unsigned", "--listen=127.0.0.1:0")
     process = subprocess.Popen([*command, *options], stdout=subprocess.PIPE, text=True)
     try:
         grpc = url = ""
