@@ -236,8 +236,8 @@ serving:
     enabled: false
     # Maximum number of Pods.
     maxReplicas: 20
-    # The autoscaler's metrics. By default it aims at half a core for each Pod, and needs the cluster's metrics server.
-    metrics: [{type: Resource, resource: {name: cpu, target: {type: AverageValue, averageValue: 500m}}}]
+    # The autoscaler's metrics. By default it aims at 80% of the CPU request, and needs the cluster's metrics server.
+    metrics: [{type: Resource, resource: {name: cpu, target: {type: Utilization, averageUtilization: 80}}}]
   # Name of a Secret whose key `token` holds bearer tokens, one per line. By default requests need no token.
   token: ""
   # Name of a Secret with tls.crt and tls.key; by default TLS is off.
@@ -248,7 +248,7 @@ serving:
   largest: 64
   # Stop serving after this many days without a sign of life from the aggregator, since a revocation would go unnoticed;
   # 0 for no limit.
-  atMostDays: 0
+  maxStaleDays: 0
   # Allowed clients, as a list of NetworkPolicyPeers; by default every Pod in the cluster. An empty list allows any
   # source, which a load balancer or an ingress outside the Pod network needs.
   from: [{namespaceSelector: {}}]
@@ -267,10 +267,10 @@ serving:
     # RuntimeClass of Pods with a GPU, such as nvidia, where the cluster needs one.
     runtimeClassName: ""
   # CPU and memory; see docs/kubernetes.md#sizing. Add about 230 MiB for each further policy, or 950 MiB for each ViT-B
-  # policy. Images in requests need memory too.
+  # policy. Images in requests need memory too. An empty CPU request means 100m, or 500m with autoscaling.
   resources:
     requests:
-      cpu: 100m
+      cpu: ""
       memory: 768Mi
     limits:
       memory: 4Gi

@@ -1,4 +1,4 @@
-"""A Kubernetes control plane on this machine's loopback: etcd, an API server, and the controllers that Jobs need."""
+"""A Kubernetes control plane on this machine's loopback: etcd, an API server, and the controllers that tests need."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ SERVICES, API_SERVICE = "10.96.0.0/16", "10.96.0.1"  # the Service CIDR, and the
 CONTROLLERS = (
     "clusterrole-aggregation-controller",
     "garbage-collector-controller",
+    "horizontal-pod-autoscaler-controller",
     "job-controller",
     "namespace-controller",
     "root-ca-certificate-publisher-controller",

@@ -18,6 +18,7 @@ from tests.charts.rendering import (
     SETS,
     Json,
     find,
+    for_helm,
     pod_of,
     render,
     run_helm,
@@ -143,6 +144,24 @@ def test_release_upgrades_rolls_back_and_keeps_its_volume_on_uninstall(
     remove_finalizers(space)
     kept = {"agent": "state", "aggregator": "store"}[chart]
     assert f"real-{chart}-{kept}" in [claim["metadata"]["name"] for claim in space.items("pvc")]
+
+
+@pytest.mark.parametrize("way_back", ["rollback", "upgrade"])
+def test_release_takes_the_number_of_servers_back_from_the_autoscaler(helm, cluster, namespace, release, way_back):
+    space = Namespace(cluster, namespace)
+    serving = {"enabled": True, "policy": "trial"}
+    fixed = {"serving": serving | {"replicas": 3}}
+
+    def replicas():
+        return space.get("deployments/real-aggregator-serving")["spec"]["replicas"]
+
+    release("install", "aggregator", fixed)
+    release("upgrade", "aggregator", {"serving": serving | {"replicas": 2, "autoscaling": {"enabled": True}}})
+    space.until(lambda: replicas() == 2)  # the autoscaler's minimum
+
+    verb = for_helm(helm, f"$ helm {way_back} --force-conflicts").removeprefix("$ helm ")
+    release(verb, "aggregator", fixed if way_back == "upgrade" else None)
+    assert (replicas(), space.items("horizontalpodautoscalers")) == (3, [])
 
 
 def remove_finalizers(space: Namespace) -> None:

@@ -12,6 +12,7 @@ from urllib.request import urlopen
 import pytest
 
 from aggregator.store.files import RESTORED_MARKER
+from datavector.apps.serving.server import GRACE_SECONDS, MAX_CONNECTION_AGE_SECONDS
 from datavector.pki.authority import issue
 from datavector.pki.certificate import READER as READER_ROLE
 from datavector.pki.certificate import expiry_timestamp
@@ -54,6 +55,43 @@ def test_autoscaler_owns_the_number_of_replicas(helm):
     autoscaler = find(objects, "HorizontalPodAutoscaler")["spec"]
     assert (autoscaler["minReplicas"], autoscaler["maxReplicas"]) == (2, 20)
     assert "replicas" not in find(objects, "Deployment", autoscaler["scaleTargetRef"]["name"])["spec"]
+
+
+@pytest.mark.parametrize(
+    ("resources", "without_autoscaling", "with_autoscaling"),
+    [
+        ({}, "100m", "500m"),
+        ({"requests": {"memory": "1Gi"}}, "100m", "500m"),
+        ({"requests": {"cpu": "100m"}}, "100m", "100m"),
+        ({"requests": {"cpu": 4}}, 4, 4),
+        ({"limits": {"cpu": "300m"}}, "100m", "300m"),
+        ({"limits": {"cpu": 0.3}}, "100m", 0.3),
+        ({"limits": {"cpu": 2}}, "100m", "500m"),
+        ({"requests": None}, None, "500m"),
+        ({"requests": None, "limits": {"cpu": 2}}, None, None),  # Kubernetes then requests the limit
+    ],
+)
+def test_autoscaler_aims_at_80_percent_of_the_cpu_request(helm, resources, without_autoscaling, with_autoscaling):
+    for enabled, expected in ((False, without_autoscaling), (True, with_autoscaling)):
+        values = {"serving": VALUES["serving"] | {"resources": resources, "autoscaling": {"enabled": enabled}}}
+        objects = render(helm, "aggregator", values)
+        (container,) = pod(objects, "serving")["spec"]["containers"]
+        assert container["resources"].get("requests", {}).get("cpu") == expected
+    (metric,) = find(objects, "HorizontalPodAutoscaler")["spec"]["metrics"]
+    assert metric["resource"] == {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 80}}
+
+
+def test_stopping_server_waits_until_its_clients_have_reconnected(helm):
+    spec = pod(render(helm, "aggregator", VALUES), "serving")["spec"]
+    before_sigterm = spec["containers"][0]["lifecycle"]["preStop"]["sleep"]["seconds"]
+    assert before_sigterm >= 5 + 1.1 * MAX_CONNECTION_AGE_SECONDS  # gRPC varies the age by a tenth
+    assert spec["terminationGracePeriodSeconds"] > before_sigterm + 2 * GRACE_SECONDS
+
+
+@pytest.mark.parametrize("name", ["maxStaleDays", "atMostDays"])
+def test_limit_on_stale_models_applies_under_either_name(helm, name):
+    objects = render(helm, "aggregator", {"serving": VALUES["serving"] | {name: 7}})
+    assert "--at-most=7" in pod(objects, "serving")["spec"]["containers"][0]["args"]
 
 
 def test_preferred_anti_affinity_adds_to_the_spread_over_zones(helm):

@@ -74,24 +74,32 @@ datavector.dev/metrics: "true"
 {{ include "aggregator.image" (dict "Chart" .Chart "Values" (dict "global" .Values.global "image" $image)) }}
 {{- end -}}
 
-{{/* A quantity of memory, such as 1.5Gi, in bytes. */}}
-{{- define "aggregator.bytes" -}}
+{{/* A quantity, such as 1.5Gi or 500m, as a plain number. */}}
+{{- define "aggregator.number" -}}
 {{- $unit := regexFind "[A-Za-z]*$" (toString .) -}}
 {{- $factors := dict "m" 1e-3 "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 -}}
-{{- mulf (toString . | trimSuffix $unit | float64) (get $factors $unit) | int64 -}}
+{{- mulf (toString . | trimSuffix $unit | float64) (get $factors $unit) -}}
 {{- end -}}
 
-{{/* The resources of the inference server, which uses at most one GPU. Older charts requested less memory, so a
-     user's limit may be below today's request, which Kubernetes would reject. */}}
+{{/* The resources of the inference server, which uses at most one GPU.
+     The autoscaler's target is a share of the CPU request, and nodes are added by requests, so autoscaling asks for more.
+     A user's limit may be below a default request, which Kubernetes would reject, so the request is then lowered. */}}
 {{- define "aggregator.servingResources" -}}
 {{- $resources := deepCopy .resources -}}
-{{- $limit := get ($resources.limits | default dict) "memory" -}}
-{{- $request := get ($resources.requests | default dict) "memory" -}}
-{{- if and $limit (lt (include "aggregator.bytes" $limit | int64) (include "aggregator.bytes" $request | int64)) -}}
-{{- $_ := set $resources.requests "memory" $limit -}}
+{{- $requests := $resources.requests | default dict -}}
+{{- $limits := $resources.limits | default dict -}}
+{{- $autoscaled := not (empty .autoscaling.enabled) -}}
+{{- $isEmpty := eq (toString (dig "cpu" "absent" $requests)) "" -}}
+{{- if or $isEmpty (and $autoscaled (not $requests.cpu) (not $limits.cpu)) -}}
+{{- $_ := set $resources "requests" (set $requests "cpu" (ternary "500m" "100m" $autoscaled)) -}}
+{{- end -}}
+{{- range $name, $limit := pick $limits "cpu" "memory" -}}
+{{- if and $limit (lt (include "aggregator.number" $limit | float64) (include "aggregator.number" (get $requests $name) | float64)) -}}
+{{- $_ := set $requests $name $limit -}}
+{{- end -}}
 {{- end -}}
 {{- if .gpu.enabled -}}
-{{- $_ := set $resources "limits" (merge (dict .gpu.resource 1) ($resources.limits | default dict)) -}}
+{{- $_ := set $resources "limits" (merge (dict .gpu.resource 1) $limits) -}}
 {{- end -}}
 {{- toYaml $resources -}}
 {{- end -}}

@@ -4,6 +4,10 @@
 {{- with .Values.serving }}
 {{- $folders := ternary (list "releases" "overview" "seen") (list "releases" "overview") .web }}
 {{- $scheme := empty .tls | ternary "HTTP" "HTTPS" }}
+{{- /* A stopping Pod waits 5 seconds, until every node has removed it from the Service's endpoints. A server that may be
+       evicted also waits until its connections have reached their maximum age, because stopping a gRPC server cancels
+       the calls that are just arriving. */}}
+{{- $drainSeconds := empty .policy | ternary 5 40 }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -33,7 +37,7 @@ spec:
       {{- if and .gpu.enabled .gpu.runtimeClassName }}
       runtimeClassName: {{ .gpu.runtimeClassName }}
       {{- end }}
-      terminationGracePeriodSeconds: 50  # 5 before SIGTERM, then up to 20 each for requests over HTTP and over gRPC
+      terminationGracePeriodSeconds: {{ add $drainSeconds 45 }}  # after SIGTERM, up to 20 each for requests over HTTP and over gRPC
       {{- if not .policy }}
       # The kubelet creates an absent subPath as root. Where the volume ignores fsGroup, nothing could then write to it.
       initContainers:
@@ -50,7 +54,7 @@ spec:
                 until [ -e "/store/$path" ]; do sleep 1; done
               done
           resources:
-            {{- include "aggregator.servingResources" (dict "resources" .resources "gpu" dict) | nindent 12 }}
+            {{- include "aggregator.servingResources" (dict "resources" .resources "autoscaling" dict "gpu" dict) | nindent 12 }}
           securityContext:
             {{- include "aggregator.containerSecurity" $ | nindent 12 }}
           volumeMounts:
@@ -72,8 +76,8 @@ spec:
             - --grpc=0.0.0.0:8001
             - --metrics-port=9090
             - --largest={{ .largest }}
-            {{- if .atMostDays }}  {{- /* not --max-stale-days, which images before 0.14.0 reject */}}
-            - --at-most={{ .atMostDays }}
+            {{- with .maxStaleDays | default .atMostDays }}  {{- /* not --max-stale-days, which images before 0.14.0 reject */}}
+            - --at-most={{ . }}
             {{- end }}
             - {{ empty $signed | ternary "--unsigned" "--ca=/tls/ca.crt" }}
             {{- if .token }}
@@ -127,7 +131,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 30  # a busy node slows all its servers at once, and must not take them out of the Service
           lifecycle:
-            preStop: {sleep: {seconds: 5}}  # until every node has removed this Pod from the Service's endpoints
+            preStop: {sleep: {seconds: {{ $drainSeconds }}}}
           resources:
             {{- include "aggregator.servingResources" . | nindent 12 }}
           terminationMessagePolicy: FallbackToLogsOnError
