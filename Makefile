@@ -118,7 +118,7 @@ e2e-helm: $(READY)      ## the parts of check and e2e-api that run Helm; HELM_VE
 	$(BIN)/python -m tests.charts.lint
 
 e2e-node: $(READY)
-	@$(BIN)/python -m devcluster.choice node
+	@$(BIN)/python -m devcluster.choice e2e
 	$(BIN)/pytest tests/e2e
 
 e2e-smoke: $(READY)     ## the beginning of e2e-node: install, upload, Job and serve

@@ -1,21 +1,23 @@
 """Which cluster the tests and the demo use.
 
 `python -m devcluster.choice api` fails unless the tests can have an API server, and `node` unless they can run Pods.
+`e2e` does both, and first names every missing program that the tests of `make e2e` start.
 """
 
 from __future__ import annotations
 
 import os
+import shutil
 import sys
 from enum import StrEnum
 from pathlib import Path
 
 from datavector.commands.main import exit_on_error
 from datavector.errors import UsageError
-from devcluster.local.node import require_node
+from devcluster.local.node import PACKAGES, PROGRAMS, require_node
 from devcluster.local.node_lock import require_no_demo
 from devcluster.prerequisites import require_kind, require_programs
-from devcluster.programs import install
+from devcluster.programs import NoCluster, install
 
 
 class ClusterChoice(StrEnum):
@@ -53,7 +55,23 @@ def require_cluster(*, with_node: bool) -> None:
             install()
 
 
+def require_e2e_programs() -> None:
+    """Raise NoCluster with all missing programs: those of the chosen cluster, and those that the tests start."""
+    programs = {
+        ClusterChoice.KUBECONFIG: ("kubectl", "helm"),
+        ClusterChoice.KIND: ("docker", "kind", "kubectl", "helm"),
+        ClusterChoice.HERE: ("micromamba", *PROGRAMS, "Orthanc"),  # only this node reaches a PACS on this machine
+    }[e2e_choice()]
+    if missing := [name for name in (*programs, "bash", "curl", "git", "tar") if not shutil.which(name)]:
+        remedy = "install them (docs/run-on-kubernetes.md#requirements)"
+        if e2e_choice() is ClusterChoice.HERE:
+            remedy = f"install micromamba, and run: apt-get install {' '.join(PACKAGES)} orthanc curl git"
+        raise NoCluster(f"these programs are not on PATH: {', '.join(missing)}", remedy=remedy)
+
+
 def main() -> None:
+    if sys.argv[1:] == ["e2e"]:
+        require_e2e_programs()
     require_cluster(with_node=sys.argv[1:] != ["api"])
     if e2e_choice() is ClusterChoice.KUBECONFIG:
         print(f"The tests install CRDs into the cluster of {os.environ['KUBECONFIG']}. CLUSTER=kind makes a new one.")

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from datavector.errors import UsageError
-from devcluster.choice import ClusterChoice, demo_choice, e2e_choice, require_cluster
+from devcluster.choice import ClusterChoice, demo_choice, e2e_choice, require_cluster, require_e2e_programs
 from devcluster.cluster_demo import guide, reuse, workspace
 from devcluster.cluster_demo.providers import KindProvider
 from devcluster.images import build_with_docker
@@ -80,6 +80,16 @@ def test_e2e_without_any_cluster_says_what_to_install(use_programs, monkeypatch)
         monkeypatch.delenv(name, raising=False)
     with pytest.raises(NoCluster, match="docker, kind"):
         require_cluster(with_node=False)
+
+
+@pytest.mark.parametrize(
+    ("choice", "missing"), [("kind", "kind, curl, git"), ("here", "micromamba, containerd, .*, Orthanc, curl, git")]
+)
+def test_e2e_names_all_missing_programs_at_once(choice, missing, use_programs, monkeypatch):
+    use_programs(kind=None, curl=None)
+    monkeypatch.setenv("CLUSTER", choice)
+    with pytest.raises(NoCluster, match=f"not on PATH: {missing}"):
+        require_e2e_programs()
 
 
 @pytest.mark.parametrize("backend", ["", "auto", "cpu"])
