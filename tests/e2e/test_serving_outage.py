@@ -1,16 +1,22 @@
-"""A client of the aggregator's inference servers notices no outage of the aggregator, but a withdrawal at once."""
+"""Clients of the aggregator's inference servers notice neither scaling nor an outage, but a withdrawal at once."""
 
+import json
+import re
 import time
 from collections import Counter
 from contextlib import ExitStack
 
 import pytest
 
+from datavector.pki.authority import issue_aggregator
 from devcluster.images import AGGREGATOR
 from devcluster.pages import blocks, not_printed, page, section
 from devcluster.ports import free_port
+from tests.charts.rendering import for_helm
 from tests.e2e.conftest import terminal
+from tests.e2e.pod_metrics import pod_metrics_api, report_cpu
 from tests.e2e.space import Space
+from tests.e2e.test_network_policies import CONNECT, GRPC, HTTP, UPLOADS
 from tests.integration.conftest import draw_images
 from tests.integration.processes import Consortium, policy_file
 
@@ -20,7 +26,10 @@ NAMES = {
     "--namespace datavector": f"--namespace {NAMESPACE}",
     ".datavector.svc": f".{NAMESPACE}.svc",
 }
-UPGRADE = f"helm upgrade aggregator charts/aggregator --namespace {NAMESPACE} --wait --values aggregator.yaml"
+UPGRADE = (
+    f"helm upgrade aggregator charts/aggregator --namespace {NAMESPACE} --wait --values aggregator.yaml "
+    "--set serving.resources.requests.cpu=100m"  # several servers of the autoscaler's 500m would not fit on two cores
+)
 SERVERS = "deployments/aggregator-serving"
 AGGREGATOR_PARTS = "deployments/aggregator-receiver", "deployments/aggregator-operator"
 POLICY = {"baseModelRef": "dinov2-small", "trigger": {"minHospitals": 1, "quietPeriodSeconds": 0}}
@@ -35,9 +44,30 @@ while True:
         print(getattr(error, "code", error))
     time.sleep(0.25)
 """
+# One gRPC channel and one HTTP session, neither of which retries a request.
+LASTING_CLIENTS = """
+import io, time, numpy, PIL.Image, tritonclient.grpc as triton, urllib3
+pixels, image = numpy.zeros((1, 42, 42, 3), "uint8"), io.BytesIO()
+PIL.Image.fromarray(pixels[0]).save(image, "PNG")
+tensor = triton.InferInput("images", pixels.shape, "UINT8").set_data_from_numpy(pixels)
+channel = triton.InferenceServerClient("aggregator-serving:8001")
+session = urllib3.HTTPConnectionPool("aggregator-serving", 8000, retries=False, timeout=300)
+requests = {
+    "grpc": lambda: channel.infer("trial", [tensor]) and 200,
+    "http": lambda: session.request("POST", "/api/v1/predict", body=image.getvalue()).status,
+}
+while True:
+    for protocol, request in requests.items():
+        try:
+            print(protocol, request())
+        except Exception as error:
+            print(protocol, repr(str(error)))
+    time.sleep(0.25)
+"""
+SHORT_VALIDITY_DAYS = 2 / (24 * 60)  # two minutes, within which the receiver must load the certificate
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def shell(shell_environment, tmp_path_factory):
     shell = terminal(NAMESPACE, shell_environment, tmp_path_factory)
     yield shell
@@ -45,7 +75,7 @@ def shell(shell_environment, tmp_path_factory):
     shell.type(f"kubectl delete namespace {NAMESPACE} --ignore-not-found --wait=false")
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def consortium(shell):
     """The guide's aggregator, whose server is ready before there is a policy, and the vector of south."""
     folder = shell.folder
@@ -74,24 +104,125 @@ def forward_receiver(shell):
     return f"127.0.0.1:{port}"
 
 
+class Installation(Space):
+    """The namespace of the aggregator and its inference servers."""
+
+    def pods(self, part):
+        items = self.get("pods", f"--selector=app.kubernetes.io/name=datavector-{part}")["items"]
+        return {pod["metadata"]["name"]: pod for pod in items}
+
+    def servers(self):
+        return set(self.pods("serving"))
+
+    def wait_for_servers(self, count):
+        self.wait(SERVERS, f"jsonpath={{.spec.replicas}}={count}")
+        self.kubectl("rollout", "status", SERVERS)
+        self.until(lambda: len(self.servers()) == count)
+
+    def wait_for_log(self, text):
+        self.until(lambda: all(text in self.kubectl("logs", name, check=False) for name in self.servers()))
+
+    def metrics(self, server):
+        script = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:9090/metrics').read().decode())"
+        return self.kubectl("exec", server, "--", "python", "-ISc", script)
+
+    def routes_answered_by(self, servers):
+        pattern = r'(?m)^datavector_serving_results_total\{.*route="(\w+)".* [1-9]\S*$'
+        return {route for server in servers for route in re.findall(pattern, self.metrics(server))}
+
+    def last_confirmation(self, server):
+        return float(re.search(r"(?m)^datavector_serving_confirmed_timestamp.* (\S+)$", self.metrics(server))[1])
+
+    def restarts(self):
+        return sum(pod["status"]["containerStatuses"][0]["restartCount"] for pod in self.pods("serving").values())
+
+
+@pytest.fixture(scope="module")
+def space(cluster, consortium):
+    """The installation, once its one server has the model."""
+    space = Installation(cluster, NAMESPACE)
+    space.wait("mergepolicies/trial", "condition=ModelAvailable")
+    space.wait_for_log(" is served")
+    space.wait_for_servers(1)
+    return space
+
+
 @pytest.mark.timeout(3600)
-def test_requests_succeed_through_an_outage_with_a_rollout_and_a_scale_up_until_a_withdrawal(
-    cluster, shell, consortium
+def test_lasting_clients_lose_no_request_to_a_scale_up_an_eviction_a_lapsed_certificate_and_a_rollback(
+    cluster, helm, shell, space
 ):
-    space = Space(cluster, NAMESPACE)
+    def statuses():
+        return Counter(space.kubectl("logs", "lasting-clients").splitlines())
 
-    def pods(part):
-        items = space.get("pods", f"--selector=app.kubernetes.io/name=datavector-{part}")["items"]
-        return {pod["metadata"]["name"] for pod in items}
+    def end_step(name):
+        """Let each client send 20 more requests, and check that all so far have succeeded."""
+        start = statuses().total()
+        space.until(lambda: statuses().total() >= start + 40)
+        print(f"after {name}: {dict(statuses())}")
+        assert set(statuses()) == {"grpc 200", "http 200"}
+        assert space.restarts() == 0
 
-    def wait_for_servers(count):
-        space.wait(SERVERS, f"jsonpath={{.spec.replicas}}={count}")
-        space.kubectl("rollout", "status", SERVERS)
-        space.until(lambda: len(pods("serving")) == count)
+    (first_server,) = space.servers()
+    space.run_pod("lasting-clients", AGGREGATOR.tag, ["python", "-c", LASTING_CLIENTS])
+    end_step("the start")
 
-    def wait_for_log(text):
-        space.until(lambda: all(text in space.kubectl("logs", name, check=False) for name in pods("serving")))
+    # The receiver ends connections sooner, so that the servers meet its certificate without waiting ten minutes.
+    shell.type(f"{UPGRADE} --set serving.autoscaling.enabled=true,limits.maxConnectionAgeSeconds=10")
+    assert space.servers() == {first_server}
+    with pod_metrics_api(cluster):
+        report_cpu(space, space.pods("serving")[first_server], "220m")  # three servers' work, at 80% of 100m each
+        space.wait_for_servers(3)
+    scaled_at = time.monotonic()
+    space.until(lambda: space.routes_answered_by(space.servers() - {first_server}) == {"http", "v2_grpc"})
+    print(f"each client had 20 answers of a new server after {time.monotonic() - scaled_at:.0f} s")
+    end_step("the scale-up")
 
+    if not cluster.is_local:  # whose node enforces no network policies
+        assert_only_allowed_paths_are_open(space, first_server)
+
+    for server in space.servers():  # all in turn, so that each client loses the one that it is connected to
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": server}}
+        space.wait("poddisruptionbudgets/aggregator-serving", "jsonpath={.status.disruptionsAllowed}=1")
+        space.kubectl("create", f"--raw=/api/v1/namespaces/{NAMESPACE}/pods/{server}/eviction", "-f-", input=eviction)
+    space.wait_for_servers(3)
+    end_step("the evictions")
+
+    give_receiver_certificate(shell, space, days=SHORT_VALIDITY_DAYS)
+    space.wait_for_log("expired on")
+    end_step("the lapse of the receiver's certificate")
+    renewed_at = time.time()
+    give_receiver_certificate(shell, space, days=30)
+    space.until(lambda: all(space.last_confirmation(server) > renewed_at for server in space.servers()))
+    end_step("its renewal")
+
+    shell.follow(for_helm(helm, f"```console\n$ helm rollback aggregator -n {NAMESPACE} --wait --force-conflicts\n```"))
+    space.wait_for_servers(1)
+    end_step("the rollback")
+    space.delete("pods/lasting-clients")
+
+
+def give_receiver_certificate(shell, space, *, days):
+    issue_aggregator(shell.folder / "certs", server_names=[f"aggregator-receiver.{NAMESPACE}.svc"], days=days)
+    shell.type(f"datavector certs secret --server --namespace {NAMESPACE} | kubectl apply -f -")
+    # Any change to a Pod makes the kubelet refresh its Secrets at once.
+    space.kubectl("annotate", "pods", *space.pods("receiver"), f"validity-days={days}", "--overwrite")
+
+
+def assert_only_allowed_paths_are_open(space, server):
+    """Probe the real Pods, on every port that any of them listens on."""
+    pods = {part: next(iter(space.pods(part).values())) for part in ("receiver", "operator")}
+    pods["server"] = next(pod for name, pod in space.pods("serving").items() if name != server)
+    addresses = json.dumps({name: pod["status"]["podIP"] for name, pod in pods.items()})
+
+    def open_paths(source):
+        return json.loads(space.kubectl("exec", source, "--", "python", "-c", CONNECT, addresses))
+
+    assert open_paths(server) == [["receiver", UPLOADS]]
+    assert open_paths("lasting-clients") == [["receiver", UPLOADS], ["server", HTTP], ["server", GRPC]]
+
+
+@pytest.mark.timeout(3600)
+def test_requests_succeed_through_an_outage_with_a_rollout_and_a_scale_up_until_a_withdrawal(shell, consortium, space):
     def statuses():
         return space.kubectl("logs", "client").splitlines()
 
@@ -102,41 +233,38 @@ def test_requests_succeed_through_an_outage_with_a_rollout_and_a_scale_up_until_
 
     def waiting_servers():
         events = (event for event in space.items("events") if "receiver has not answered" in event["message"])
-        return {event["involvedObject"]["name"] for event in events} & pods("serving")
+        return {event["involvedObject"]["name"] for event in events} & space.servers()
 
-    space.wait("mergepolicies/trial", "condition=ModelAvailable")
-    wait_for_log(" is served")
-    wait_for_servers(1)
     space.run_pod("client", AGGREGATOR.tag, ["python", "-c", CLIENT])
     shell.type(f"{UPGRADE} --set serving.policy=")  # the way back, from which existing installations start
-    wait_for_servers(1)
+    space.wait_for_servers(1)
     manual = section(page("docs/kubernetes.md", NAMES | {"brain-mri": "trial"}), "Serving on any node")
     shell.follow(manual)
     shell.save("serving.yaml", dict(blocks(manual))["yaml"])
     shell.type(f"{UPGRADE} --values serving.yaml")
-    wait_for_servers(2)
-    with_model = pods("serving")
+    space.wait_for_servers(2)
+    with_model = space.servers()
 
     space.kubectl("scale", *AGGREGATOR_PARTS, "--replicas=0")
-    space.until(lambda: not (pods("receiver") or pods("operator")))
+    space.until(lambda: not (space.pods("receiver") or space.pods("operator")))
     before_outage = len(statuses())
     space.kubectl("scale", SERVERS, "--replicas=3")
     space.kubectl("rollout", "restart", SERVERS)
     space.until(lambda: len(waiting_servers() - with_model) == 2)
     assert next_statuses() == {"200"}
-    assert with_model < pods("serving")
+    assert with_model < space.servers()
     assert space.get(SERVERS)["status"]["readyReplicas"] == 2
     print(f"requests during the outage: {Counter(statuses()[before_outage:])}")
 
     space.kubectl("scale", *AGGREGATOR_PARTS, "--replicas=1")
-    wait_for_servers(3)
-    assert with_model.isdisjoint(pods("serving"))
+    space.wait_for_servers(3)
+    assert with_model.isdisjoint(space.servers())
     assert set(statuses()) == {"200"}
     print(f"all requests: {Counter(statuses())}")
 
     consortium.config("south", forward_receiver(shell))
     consortium.run("south", "withdraw", "--yes").succeed()
     withdrawn_at = time.monotonic()
-    wait_for_log("is no longer served")
+    space.wait_for_log("is no longer served")
     print(f"all servers ended the model within {time.monotonic() - withdrawn_at:.1f} s")
     assert next_statuses() == {"503"}
