@@ -1,4 +1,7 @@
-"""`SHA256SUMS`: one line per file, in the format of `sha256sum -c`."""
+"""`SHA256SUMS`: one line per file, in the format of `sha256sum -c`.
+
+Tests: tests/datavector/release/test_verify.py, tests/datavector/release/test_signature.py.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Bearer tokens for clients, and the server's TLS certificate."""
+"""Bearer tokens for clients, and the server's TLS certificate.
+
+Tests: tests/datavector/apps/serving/test_serving.py.
+"""
 
 from __future__ import annotations
 

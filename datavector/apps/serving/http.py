@@ -1,4 +1,7 @@
-"""The HTTP API: KServe's v2 inference protocol, and /api/v1/predict for plain image files."""
+"""The HTTP API: KServe's v2 inference protocol, and /api/v1/predict for plain image files.
+
+Tests: tests/datavector/apps/serving/test_serving.py, tests/datavector/apps/serving/test_openapi.py.
+"""
 
 from __future__ import annotations
 

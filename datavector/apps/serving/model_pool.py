@@ -1,6 +1,8 @@
 """The served models, with dynamic batching: requests that wait for the same model run as one batch.
 
 The aggregator can revoke releases, and regularly *confirms* that the served ones are still valid.
+
+Tests: tests/datavector/apps/serving/test_serving.py, tests/datavector/apps/serving/test_cases.py.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The web page on which a person classifies an image or a study."""
+"""The web page on which a person classifies an image or a study.
+
+Tests: tests/datavector/apps/serving/test_web_ui.py.
+"""
 
 from __future__ import annotations
 

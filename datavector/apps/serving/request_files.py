@@ -1,4 +1,7 @@
-"""Uploaded files: unpacks zip archives, and gives decoders paths for content that is held in memory."""
+"""Uploaded files: unpacks zip archives, and gives decoders paths for content that is held in memory.
+
+Tests: tests/datavector/apps/serving/test_cases.py, tests/datavector/apps/serving/test_serving.py.
+"""
 
 from __future__ import annotations
 

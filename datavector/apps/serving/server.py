@@ -1,6 +1,8 @@
 """The process behind `datavector serve`.
 
 The aggregator can revoke releases, and regularly *confirms* that the served ones are still valid.
+
+Tests: tests/datavector/apps/serving/test_serving.py.
 """
 
 from __future__ import annotations

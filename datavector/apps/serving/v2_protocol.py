@@ -1,6 +1,8 @@
 """Tensors and metadata of the v2 inference protocol. Over HTTP, tensors are JSON, or binary after a JSON header.
 
 https://github.com/kserve/open-inference-protocol, with Triton's extensions for binary tensors and classification.
+
+Tests: tests/datavector/apps/serving/test_serving.py.
 """
 
 from __future__ import annotations

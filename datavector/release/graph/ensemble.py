@@ -1,4 +1,7 @@
-"""A release's ONNX graph with a hospital's own network beside it. They share preprocessing and frozen layers."""
+"""A release's ONNX graph with a hospital's own network beside it. They share preprocessing and frozen layers.
+
+Tests: tests/datavector/personalisation/test_model_folder.py, tests/agent/participant/test_personalisation.py.
+"""
 
 from __future__ import annotations
 

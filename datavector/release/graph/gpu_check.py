@@ -1,4 +1,7 @@
-"""Whether a GPU computes a model correctly. An open session says little, because opening launches no kernel."""
+"""Whether a GPU computes a model correctly. An open session says little, because opening launches no kernel.
+
+Tests: tests/datavector/release/graph/test_onnx_session.py.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 The file refers to `base.safetensors` for every weight, so it is small but runnable. `trace_base_model` writes
 it once. A release's model is a copy with the merged weights embedded. This module needs onnx, but not torch.
+
+Tests: tests/datavector/release/test_write.py, tests/datavector/release/test_preprocessing.py.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Tests an out-of-distribution detector on synthetic images that no hospital has.
 
 Clients take an image that is not flagged for a familiar one. A detector that misses even these is worse than none.
+
+Tests: tests/datavector/release/graph/test_ood.py.
 """
 
 from __future__ import annotations

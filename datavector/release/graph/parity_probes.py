@@ -2,6 +2,8 @@
 
 A release contains its probes with the logits computed at export, so that users can check that their machine computes
 the same logits (parity). No probe is a hospital's image.
+
+Tests: tests/datavector/release/test_write.py, tests/datavector/release/test_verify.py.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 The *patient flow* counts a hospital's patients who were trained on, held out, excluded and evaluated.
 `datavector.release.schema` explains the dictionary keys, such as "points" (thresholds).
+
+Tests: tests/datavector/release/pages/test_report.py.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 The counts come from `release.json`, whose keys `datavector.release.schema` explains: "refused" is out-of-distribution
 (OOD), "others" is negatives, and "points" is thresholds.
+
+Tests: tests/datavector/release/pages/test_report.py.
 """
 
 from __future__ import annotations

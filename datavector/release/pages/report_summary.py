@@ -2,6 +2,8 @@
 
 The input is the content of `release.json`, whose keys `datavector.release.schema` explains. *External validation* is an
 evaluation at a hospital that did not contribute to the model.
+
+Tests: tests/datavector/release/pages/test_report.py.
 """
 
 from __future__ import annotations

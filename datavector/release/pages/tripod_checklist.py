@@ -6,6 +6,8 @@ devices and the test's thresholds. What a program cannot know, such as the ethic
 (the key "about"; see `datavector.release.card_fields`).
 
 `datavector.release.schema` explains the keys of `release.json`.
+
+Tests: tests/datavector/release/pages/test_report.py, tests/datavector/release/test_write.py.
 """
 
 from __future__ import annotations
