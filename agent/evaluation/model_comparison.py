@@ -229,18 +229,18 @@ class Comparison:
     @cached_property
     def decisions(self) -> list[ClassDecisions]:
         """The decisions on patients' mean scores: on the critical class if it occurs, then by rising sensitivity."""
-        refused = self._count(RELEASE, min_patients=0).ood_patients
-        if refused is None:
+        abstained = self._count(RELEASE, min_patients=0).ood_patients
+        if abstained is None:
             return []
-        refused_by_group = refused.reshape(-1, self.classes.softmax_size).sum(axis=1)
+        abstained_by_group = abstained.reshape(-1, self.classes.softmax_size).sum(axis=1)
         decisions = []
         for label, is_positive, scores in self._patient_scores():
             if thresholds := self._thresholds.get(label):
                 index = self.classes.index(label)
-                refused_others = refused_by_group[index // self.classes.softmax_size] - refused[index]
+                abstained_others = abstained_by_group[index // self.classes.softmax_size] - abstained[index]
                 with_class, without_class = (
                     DecisionCounts.from_scores(Counter(scores[mask].tolist()).items(), thresholds, int(count))
-                    for mask, count in ((is_positive, refused[index]), (~is_positive, refused_others))
+                    for mask, count in ((is_positive, abstained[index]), (~is_positive, abstained_others))
                 )
                 decisions.append(ClassDecisions(label, with_class, without_class))
         return sorted(
@@ -312,8 +312,8 @@ class Comparison:
             total = format_count(patients, self.total_noun)
             if self.total_noun != self.noun:
                 total += f" of {format_count(count_patients(self.images.labels, self.patients), self.noun)}"
-            refusals = ", if a refusal counts as wrong" if any(result.abstentions for result in results) else ""
-            sentences.append(f"{self.subject.capitalize()} is correct for {correct} of {total}{refusals}.")
+            caveat = ", if a refusal counts as wrong" if any(result.abstentions for result in results) else ""
+            sentences.append(f"{self.subject.capitalize()} is correct for {correct} of {total}{caveat}.")
             sentences.append(f"Always predicting {majority.label} would be correct for {majority.patients}.")
         if absent := [result.label for result in results if not result.patients]:
             sentences.append(f"No evaluated {self.noun} has {format_list(absent)}.")
@@ -458,7 +458,7 @@ class Comparison:
             self.logits.get(OWN_MODEL),
             find_trained_classes(self.classes, self.training_counts),
             None if self.points is None else self._thresholds,
-            release_refuses=self.is_ood,
+            release_abstains=self.is_ood,
             suppressed=self.suppressed,
         )
 
@@ -481,7 +481,7 @@ class Comparison:
             test = replace(test, release_thresholds=self.counterpart.thresholds)  # the fetched ones may be older
         elif self.counterpart:
             release = self.counterpart.predictions
-            test = replace(test, release_logits=release.logits, release_refuses=release.refused)
+            test = replace(test, release_logits=release.logits, release_abstains=release.abstained)
             servable = {RELEASE: release, **servable}
         return Overview.of(test, servable)
 

@@ -127,8 +127,8 @@ def print_detectors(hospitals: Sequence[Hospital], foreign: Sequence[Path]) -> N
         is_lacking = [not trained.issuperset(names) for names in labels]
         lacking = {output: values[is_lacking] for output, values in on_all_tests.items()}
         inverted = ensemble.run(255 - hospital.images.images.numpy()[:FOREIGN_IMAGES], outputs)
-        before = [model.test.release_refuses]
-        after = [model.choice.refuses(model.test)]
+        before = [model.test.release_abstains]
+        after = [model.choice.abstains(model.test)]
         for values in (lacking, inverted, *shared.values()):
             before.append(values[Output.OOD_SCORE] < 1 if Output.OOD_SCORE in values else None)
             after.append(model.detector.distances(values[Output.FEATURES]) < 1 if model.detector else before[-1])

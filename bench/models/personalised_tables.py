@@ -171,4 +171,4 @@ class Comparison:
 
 def _without_factors(test: HeldOut) -> HeldOut:
     """The control: a model without a detector gets no odds factors."""
-    return replace(test, release_refuses=None, local_refuses=None)
+    return replace(test, release_abstains=None, local_abstains=None)

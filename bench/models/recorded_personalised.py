@@ -83,7 +83,7 @@ def compare(recording: Recording, data: Path, *, has_detector: bool = True) -> C
             release[is_home],
             recording.first_vectors[name][is_home],
             find_trained_classes(classes, count_training_patients(recording, name)),
-            release_refuses=np.zeros(is_home.sum(), dtype=np.bool_) if has_detector else None,
+            release_abstains=np.zeros(is_home.sum(), dtype=np.bool_) if has_detector else None,
         )
         if reason := tests[name].why_unusable():
             raise SystemExit(f"{name} would get no personalised model: {reason}")

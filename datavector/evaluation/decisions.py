@@ -26,7 +26,7 @@ def describe_averaging(unit: str) -> str:
 
 
 class DecisionCounts(NamedTuple):
-    """How many patients get each decision. `refused` ones are out of distribution; None if nobody counted them."""
+    """How many patients get each decision. `refused`, a stored name, counts abstentions; None if they are unknown."""
 
     positive: int
     indeterminate: int
@@ -65,7 +65,7 @@ class ClassDecisions(NamedTuple):
 
     @property
     def sensitivity(self) -> float:
-        """The share of positive decisions among the patients with the class, including the refused ones."""
+        """The share of positive decisions among the patients with the class, including abstentions."""
         return self.with_class.positive / max(self.with_class.total, 1)
 
     def describe_patients(self, noun: str) -> str:

@@ -95,9 +95,12 @@ class PairedTest:
             if self.is_shared[index]
         }
 
-    def refused_positives(self, is_refused: NDArray[np.bool_]) -> dict[str, tuple[float, int]]:
-        """Return each class's refused positives, and all. A patient counts with the refused share of their samples."""
-        shares = self._entries.mean(is_refused[:, None].astype(float))[:, 0]
+    def abstained_positives(self, is_ood: NDArray[np.bool_]) -> dict[str, tuple[float, int]]:
+        """Count, for each class, the positive patients on whom the model abstains, and all its positive patients.
+
+        A patient counts as the fraction of their samples that are out of distribution.
+        """
+        shares = self._entries.mean(is_ood[:, None].astype(float))[:, 0]
         return {self.classes[index]: (shares[side].sum(), side.sum()) for index, _, side in self._sides()}
 
     def gain(self, logits: ArrayLike, baseline: ArrayLike) -> PairedGain:

@@ -50,7 +50,8 @@ def _read_outcome(model: Model, outputs: Mapping[str, FloatArray], image_count: 
 def study_outcome(images: Sequence[ResultOutcome]) -> ResultOutcome:
     """Combine the outcomes of one patient's images, which are no independent samples.
 
-    The study is refused if half of them are. Otherwise each class gets its most alarming decision.
+    The model abstains on the study if it does on half of the images. Otherwise each class gets its most alarming
+    decision.
     """
     scores = [image.ood_score for image in images if image.ood_score is not None]
     score = median(scores) if scores else None

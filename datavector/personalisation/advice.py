@@ -17,7 +17,7 @@ from datavector.utils.console import format_count
 
 CHANCE = 0.5
 PROMISING_AUROC = 0.6  # nearer to chance, an estimate of the missing patients would be mostly noise
-MIN_REFUSED_PATIENTS = 5  # fewer refusals of a class are no evidence against a model
+MIN_ABSTAINED_PATIENTS = 5  # fewer abstentions in a class are no evidence against a model
 NEGLIGIBLE_DIFFERENCE = 0.02  # if the intervals end within this, two models are level, and more patients would not help
 PREVIEW = "The personalised model here is a preview: the agent builds the real one if personalised_model is on."
 NOT_INDEPENDENT = "These images may have been trained on: check this advice on others."
@@ -93,10 +93,10 @@ def _faults(overview: Overview, model: str) -> Iterator[str]:
     """Yield what rules a model out."""
     if overview.aurocs and overview.aurocs[model].low <= CHANCE:
         yield "is not clearly better than chance"
-    if (is_refused := overview.models[model].refused) is not None:
-        for label, (refused, patients) in overview.test.refused_positives(is_refused).items():
-            if refused > patients / 2 and refused >= MIN_REFUSED_PATIENTS:
-                yield f"refuses {refused:.0f} of {patients} patients with {label}"
+    if (is_ood := overview.models[model].abstained) is not None:
+        for label, (abstained, patients) in overview.test.abstained_positives(is_ood).items():
+            if abstained > patients / 2 and abstained >= MIN_ABSTAINED_PATIENTS:
+                yield f"refuses {abstained:.0f} of {patients} patients with {label}"
 
 
 def _describe_shortage(overview: Overview) -> Iterator[str]:
@@ -124,14 +124,14 @@ def _remarks(overview: Overview, model: str, faults: Mapping[str, str]) -> Itera
 
 
 def _caveats(overview: Overview, model: str) -> Iterator[str]:
-    refused = overview.models[model].refused
+    abstained = overview.models[model].abstained
     thresholds = overview.held_out.release_thresholds
     if not (overview.is_preview and model == PERSONALISED):  # the built model may have a detector of its own
-        if refused is None:
+        if abstained is None:
             yield "it makes no decisions, for lack of an out-of-distribution detector"
         elif thresholds is not None and not any(thresholds.values()):
             yield "it makes no decisions until the hospitals' evaluations give it thresholds"
-        if refused is not None and refused.mean() > 0.5:
+        if abstained is not None and abstained.mean() > 0.5:
             yield f"it refuses most of these {overview.test.classes.unit}s"
 
     gain = overview.gains.get((model, OWN_MODEL))

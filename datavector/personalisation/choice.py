@@ -25,9 +25,9 @@ MASKED_LOGIT = np.float32(-1e9)  # for a class that a model must not predict
 METHOD_VERSION = 3  # raising it makes a fit due at every hospital, and gives each model a new version
 # A release takes all classes for equally common, but one that the hospital has not trained is rare there.
 UNTRAINED_ODDS_FACTOR = 0.3
-# What a local detector may refuse beyond the release's: this share of the patients, or else this many.
-MAX_EXTRA_REFUSALS = 0.1
-TOLERATED_REFUSALS = 1
+# A local detector may abstain on more patients than the release's: on this share of them, or else on this many.
+MAX_EXTRA_ABSTENTIONS = 0.1
+TOLERATED_ABSTENTIONS = 1
 
 
 class ScoreSource(StrEnum):
@@ -49,7 +49,7 @@ class HeldOut:
         own_logits: of the hospital's own model; None if it is not to be used.
         is_trained: per class, whether that model has learnt it; all False without one.
         release_thresholds: by class and name. None while they are not known, as when an agent first evaluates it.
-        release_refuses, local_refuses: per sample, what each detector does; None if there is no such detector.
+        release_abstains, local_abstains: per sample, whether each detector abstains; None if it does not exist.
         suppressed: the classes that the release never predicts.
     """
 
@@ -60,8 +60,8 @@ class HeldOut:
     own_logits: FloatArray | None
     is_trained: Mask
     release_thresholds: Mapping[str, Mapping[str, float]] | None = field(default_factory=dict)
-    release_refuses: Mask | None = None
-    local_refuses: Mask | None = None
+    release_abstains: Mask | None = None
+    local_abstains: Mask | None = None
     suppressed: Collection[str] = ()
 
     @property
@@ -90,23 +90,23 @@ class HeldOut:
             patients=[*compress(self.patients, mask)],
             release_logits=self.release_logits[mask],
             own_logits=None if self.own_logits is None else self.own_logits[mask],
-            release_refuses=None if self.release_refuses is None else self.release_refuses[mask],
-            local_refuses=None if self.local_refuses is None else self.local_refuses[mask],
+            release_abstains=None if self.release_abstains is None else self.release_abstains[mask],
+            local_abstains=None if self.local_abstains is None else self.local_abstains[mask],
         )
 
-    def labels_without(self, refused: Mask | None) -> Labels:
-        return self.labels if refused is None else mask_ood_labels(self.labels, refused)
+    def labels_without(self, abstained: Mask | None) -> Labels:
+        return self.labels if abstained is None else mask_ood_labels(self.labels, abstained)
 
     def why_unusable(self) -> str:
         """Say why no model may be personalised on these patients; "" if one may."""
         if count_patients(self.labels, self.patients) < MIN_PATIENTS:
             return f"the test split has fewer than {MIN_PATIENTS} patients"
-        contradiction = self.describe_contradiction(refused=None)
+        contradiction = self.describe_contradiction(abstained=None)
         return f"on the test split, {contradiction}" if contradiction else ""
 
-    def describe_contradiction(self, refused: Mask | None) -> str:
+    def describe_contradiction(self, abstained: Mask | None) -> str:
         """Say on which classes the release is clearly worse than chance, without these samples; "" if on none."""
-        results = evaluate_logits(self.labels, self.release_logits, self.patients, is_ood=refused)
+        results = evaluate_logits(self.labels, self.release_logits, self.patients, is_ood=abstained)
         contradicted = find_contradicted_classes(results)
         return describe_contradiction(contradicted, self.classes.output_names) if contradicted else ""
 
@@ -145,8 +145,8 @@ class Choice:
             return test.release_logits
         return mean_logits(test) + np.array(log_factors(self.odds_factors, test.classes), dtype=np.float32)
 
-    def refuses(self, test: HeldOut) -> Mask | None:
-        return test.local_refuses if self.has_local_detector else test.release_refuses
+    def abstains(self, test: HeldOut) -> Mask | None:
+        return test.local_abstains if self.has_local_detector else test.release_abstains
 
 
 def find_trained_classes(classes: Classes, class_counts: Sequence[int]) -> Mask:
@@ -187,7 +187,7 @@ def choose_scores(test: HeldOut) -> ScoreSource:
 
 def _choose_odds_factors(test: HeldOut, choice: Choice) -> dict[str, float]:
     """Let the classes that the hospital has not trained count less, but only those that a decision can still find."""
-    makes_decisions = choice.refuses(test) is not None
+    makes_decisions = choice.abstains(test) is not None
     # Findings do not compete for the top class, so a multi-label model would gain nothing.
     if choice.scores is not ScoreSource.MEAN or test.classes.is_multilabel or not makes_decisions:
         return {}
@@ -196,38 +196,38 @@ def _choose_odds_factors(test: HeldOut, choice: Choice) -> dict[str, float]:
 
 
 def prefers_local_detector(test: HeldOut) -> bool:
-    """Whether it refuses few more patients than the release's: of the whole test split, and of each class.
+    """Whether the local detector abstains on few more test patients than the release's, in total and in each class.
 
-    A class that the hospital lacks is the likeliest to be refused, and too rare to show in the total. A patient counts
-    with the refused share of their samples.
+    Abstentions are likeliest in a class that the hospital lacks, which is too rare to show in the total. A patient
+    counts as the fraction of their samples on which the detector abstains.
     """
-    if test.local_refuses is None:
+    if test.local_abstains is None:
         return False
-    extra = test.local_refuses.astype(float) - (0 if test.release_refuses is None else test.release_refuses)
+    extra = test.local_abstains.astype(float) - (0 if test.release_abstains is None else test.release_abstains)
     as_one_class = np.zeros(len(extra), dtype=np.int64)
     for labels in (as_one_class, test.labels):
         entries = PatientIndex.from_labels(labels, test.patients)
-        refused = np.bincount(entries.labels, entries.mean(extra[:, None])[:, 0])
-        if (refused > np.maximum(MAX_EXTRA_REFUSALS * np.bincount(entries.labels), TOLERATED_REFUSALS)).any():
+        abstained = np.bincount(entries.labels, entries.mean(extra[:, None])[:, 0])
+        if (abstained > np.maximum(MAX_EXTRA_ABSTENTIONS * np.bincount(entries.labels), TOLERATED_ABSTENTIONS)).any():
             return False
     return True
 
 
 def find_unchecked_classes(test: HeldOut) -> list[str]:
-    """List the classes with so few test patients that a local detector could refuse all of them, and still pass."""
+    """List the classes with so few test patients that a local detector could abstain on them all, and still pass."""
     patients = np.bincount(PatientIndex.from_labels(test.labels, test.patients).labels, minlength=len(test.classes))
-    return [*compress(test.classes.output_names, patients[test.classes.output_slice] <= TOLERATED_REFUSALS)]
+    return [*compress(test.classes.output_names, patients[test.classes.output_slice] <= TOLERATED_ABSTENTIONS)]
 
 
 def _choose_all_thresholds(test: HeldOut, choice: Choice) -> dict[str, dict[str, Threshold]]:
     size = test.classes.softmax_size
-    refused = choice.refuses(test)
+    abstained = choice.abstains(test)
     probabilities = softmax(choice.logits(test), size)
-    entries = PatientIndex.from_labels(test.labels_without(refused), test.patients)
+    entries = PatientIndex.from_labels(test.labels_without(abstained), test.patients)
     histograms = score_histograms(entries.labels, entries.mean(probabilities), size)
     if test.classes.is_multilabel:  # one entry for each patient, whichever findings are labelled
-        is_refused = np.zeros(len(test.labels), dtype=np.bool_) if refused is None else refused
-        entries = PatientIndex.from_labels(np.where(is_refused, UNKNOWN, 0), test.patients)
+        is_ood = np.zeros(len(test.labels), dtype=np.bool_) if abstained is None else abstained
+        entries = PatientIndex.from_labels(np.where(is_ood, UNKNOWN, 0), test.patients)
     scores = entries.mean(probabilities)
     release_scores = entries.mean(softmax(test.release_logits, size))
     by_label = {}

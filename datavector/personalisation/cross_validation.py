@@ -74,12 +74,12 @@ class CrossValidation:
     that nobody serves, and the report's advice could contradict that of `evaluate`.
 
     Attributes:
-        refused: per sample; None without a detector.
+        abstained: per sample, whether the model abstains; None without a detector.
         changes: for the classes that have thresholds.
     """
 
     logits: FloatArray
-    refused: Mask | None
+    abstained: Mask | None
     changes: Sequence[DecisionChange]
 
     @classmethod
@@ -91,7 +91,7 @@ class CrossValidation:
             for label, transition in find_transitions(test.subset(is_held), choice):
                 transitions[label][transition] += 1
         changes = [DecisionChange(label, transitions[label]) for label in test.classes if label in transitions]
-        return cls(served.logits(test), served.refuses(test), changes)
+        return cls(served.logits(test), served.abstains(test), changes)
 
 
 def split_into_folds(test: HeldOut) -> Iterator[Mask]:
@@ -104,19 +104,19 @@ def split_into_folds(test: HeldOut) -> Iterator[Mask]:
 
 def find_transitions(test: HeldOut, choice: Choice) -> Iterator[tuple[str, Transition]]:
     """Yield each patient's two decisions on each class that has thresholds."""
-    before = _decide(test, test.release_logits, test.release_refuses, test.release_thresholds or {})
-    after = _decide(test, choice.logits(test), choice.refuses(test), choice.threshold_values)
+    before = _decide(test, test.release_logits, test.release_abstains, test.release_thresholds or {})
+    after = _decide(test, choice.logits(test), choice.abstains(test), choice.threshold_values)
     for (label, has_class, old), (_, _, new) in zip(before, after, strict=True):
         yield label, Transition(has_class, old, new)
 
 
 def _decide(
-    test: HeldOut, logits: FloatArray, refused: Mask | None, thresholds: Mapping[str, Mapping[str, float]]
+    test: HeldOut, logits: FloatArray, abstained: Mask | None, thresholds: Mapping[str, Mapping[str, float]]
 ) -> Iterator[tuple[str, bool, str]]:
     """Yield the class, whether the patient has it, and the decision on the mean score of their accepted samples."""
     size = test.classes.softmax_size
     entries = PatientIndex.from_labels(test.labels, test.patients)
-    weights = np.ones((len(logits), 1)) if refused is None else np.where(refused, 0.0, 1.0)[:, None]
+    weights = np.ones((len(logits), 1)) if abstained is None else np.where(abstained, 0.0, 1.0)[:, None]
     sums = entries.mean(weights * softmax(logits, size))
     for truth, scores, (accepted,) in zip(entries.labels.tolist(), sums, entries.mean(weights), strict=True):
         first = truth - truth % size

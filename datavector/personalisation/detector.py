@@ -30,7 +30,7 @@ class DetectorSource(StrEnum):
     LOCAL = "fitted on this hospital's images"
     FEW_IMAGES = f"this hospital lacks {MIN_IMAGES} images of {MIN_PATIENTS} patients to fit one on"
     FAILED = "one fitted on this hospital's images fails the self-test"
-    REFUSES_TOO_MANY = "one fitted here refuses too many test patients, in all or of one class"
+    ABSTAINS_TOO_OFTEN = "one fitted here refuses too many test patients, in all or of one class"
 
 
 def local_options(base: BaseModelFolder) -> OodOptions:
@@ -41,7 +41,7 @@ def local_options(base: BaseModelFolder) -> OodOptions:
 def choose_images(records: Sequence[ImageRecord]) -> list[int]:
     """Choose up to MAX_IMAGES of the records' images, by index; none if there are too few.
 
-    They are of as many patients as possible, and of each class in turn, so that a rare disease is not refused.
+    They are of as many patients as possible, and of each class in turn, so that a rare disease causes no abstention.
     """
     owners = [record for record in records for _ in record.image_refs]
     if len(owners) < MIN_IMAGES or len({record.group or record for record in records}) < MIN_PATIENTS:

@@ -52,7 +52,7 @@ class PersonalisedModel:
     def describe_detector(self) -> str:
         if self.detector:
             return self.detector_source
-        if self.test.release_refuses is None:
+        if self.test.release_abstains is None:
             return f"none, as the release has none, and {self.detector_source}"
         return f"the release's, as {self.detector_source}"
 
@@ -79,7 +79,7 @@ def fit_personalised_model(
     def pool(image_logits: FloatArray) -> FloatArray:
         return pool_logits(image_logits, test.case_sizes, is_multilabel=classes.is_multilabel)
 
-    def refuses(scores: FloatArray | None) -> Mask | None:
+    def abstains(scores: FloatArray | None) -> Mask | None:
         if scores is None:
             return None
         logits = outputs[Output.RELEASE_LOGITS]
@@ -93,13 +93,13 @@ def fit_personalised_model(
         pool(outputs[Output.OWN_LOGITS]) if Output.OWN_LOGITS in outputs else None,
         find_trained_classes(classes, own_model.class_counts if own_model else ()),
         thresholds(description),
-        release_refuses=refuses(outputs.get(Output.OOD_SCORE)),
-        local_refuses=refuses(distances),
+        release_abstains=abstains(outputs.get(Output.OOD_SCORE)),
+        local_abstains=abstains(distances),
         suppressed=description.get("untrained", ()),
     )
     choice = Choice.fit(held_out)
     if detector and not choice.has_local_detector:
-        detector, source = None, DetectorSource.REFUSES_TOO_MANY
+        detector, source = None, DetectorSource.ABSTAINS_TOO_OFTEN
     return PersonalisedModel(ensemble, own_model, held_out, choice, detector, source)
 
 

@@ -28,23 +28,23 @@ PERSONALISED = "the personalised model"
 
 
 class Predictions(NamedTuple):
-    """A model's logits for each sample, and which samples it refuses; None if it has no detector."""
+    """A model's logits for each sample, and on which samples it abstains; None if it has no detector."""
 
     logits: FloatArray
-    refused: Mask | None = None
+    abstained: Mask | None = None
 
 
 def predictions_of(test: HeldOut, personalised: CrossValidation | None) -> dict[str, Predictions]:
     """Return those of the release, and of its personalised model if there is one."""
-    servable = {RELEASE: Predictions(test.release_logits, test.release_refuses)}
+    servable = {RELEASE: Predictions(test.release_logits, test.release_abstains)}
     if personalised:
-        servable[PERSONALISED] = Predictions(personalised.logits, personalised.refused)
+        servable[PERSONALISED] = Predictions(personalised.logits, personalised.abstained)
     return servable
 
 
 @dataclass(frozen=True, eq=False)
 class Overview:
-    """Compares models on the same patients. Refused ones count too, or refusing would make a model look better.
+    """Compares models on the same patients. Abstentions are scored too, or abstaining would improve a model's score.
 
     Attributes:
         models: by name, in the table's order.
@@ -93,22 +93,22 @@ class Overview:
     def contradiction(self) -> str:
         """Where the release is clearly worse than chance, on the samples that it accepts or on all; "" if nowhere."""
         test = self.held_out
-        return test.describe_contradiction(test.release_refuses) or test.describe_contradiction(refused=None)
+        return test.describe_contradiction(test.release_abstains) or test.describe_contradiction(abstained=None)
 
     @property
     def header(self) -> list[str]:
-        refusals = f"refused, of {len(self.test.labels)} {self.test.classes.unit}s"
-        return ["model", f"errors, of {self.test.predictions}", "mean AUROC", refusals]
+        abstentions = f"refused, of {len(self.test.labels)} {self.test.classes.unit}s"
+        return ["model", f"errors, of {self.test.predictions}", "mean AUROC", abstentions]
 
     @property
     def cells(self) -> list[list[str]]:
         lines = []
         for name, errors, auroc in self.rows:
-            refused = self.models[name].refused
-            refusals = "no detector" if refused is None else str(refused.sum())
+            abstained = self.models[name].abstained
+            abstentions = "no detector" if abstained is None else str(abstained.sum())
             if self.is_preview and name == PERSONALISED:
-                refusals = "not known yet"
-            lines.append([name, str(errors), format_percent_interval(auroc, decimals=1), refusals])
+                abstentions = "not known yet"
+            lines.append([name, str(errors), format_percent_interval(auroc, decimals=1), abstentions])
         return lines
 
     @property

@@ -25,10 +25,10 @@ from datavector.apps.simulation.options import (
     load_agent_settings,
     parse_rows,
 )
+from datavector.apps.simulation.report.abstentions import count_abstentions
 from datavector.apps.simulation.report.chart import draw_chart, draw_curves
 from datavector.apps.simulation.report.curves import write_csv
 from datavector.apps.simulation.report.notes import forecast_decisions, notes_on_test_set
-from datavector.apps.simulation.report.refusals import count_refusals
 from datavector.apps.simulation.report.results import SimulationResult
 from datavector.apps.simulation.report.verdict import with_verdict
 from datavector.apps.simulation.schedule import Schedule
@@ -204,7 +204,7 @@ def simulate(
         if predictions:
             _save_predictions(experiment, kinds, folder, is_ood)
         if is_ood is not None:
-            result = replace(result, refusals=count_refusals(_test_hospitals(experiment), is_ood))
+            result = replace(result, refusals=count_abstentions(_test_hospitals(experiment), is_ood))
         return _save(with_verdict(result), notes, folder)
 
 
@@ -271,7 +271,7 @@ def _test_hospitals(experiment: Experiment) -> list[str]:
 
 
 def _detect_ood(release: Path | None, experiment: Experiment) -> NDArray[np.bool_] | None:
-    """Return which test images `predict` refuses; None without a release that has a detector."""
+    """Return on which test images `predict` abstains; None without a release that has a detector."""
     if release is None or not read_description(release).get("hasOodDetector"):
         return None
     evaluator = experiment.federation.evaluator

@@ -100,8 +100,8 @@ def served_decisions(release: ReleaseInfo) -> dict[str, ClassDecisions]:
         if label not in by_label or label in release.get("untrained", ()):
             continue
         with_class, without_class = (
-            DecisionCounts.from_scores(zip(BIN_CENTRES.tolist(), histogram, strict=True), by_label[label], refused)
-            for histogram, refused in ((positives, results.get("refused")), (negatives, results.get("refusedOthers")))
+            DecisionCounts.from_scores(zip(BIN_CENTRES.tolist(), histogram, strict=True), by_label[label], ood)
+            for histogram, ood in ((positives, results.get("refused")), (negatives, results.get("refusedOthers")))
         )
         if with_class.total:
             decisions[label] = ClassDecisions(label, with_class, without_class)

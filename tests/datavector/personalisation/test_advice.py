@@ -30,25 +30,25 @@ def first_of(label, count):
     return (label == LABELS) & (3 * count > SAMPLES)
 
 
-def compare(own_model, release, personalised, *, refused=None, samples=SAMPLES, is_preview=False, **changes):
+def compare(own_model, release, personalised, *, abstained=None, samples=SAMPLES, is_preview=False, **changes):
     """Compare models with these numbers of errors, or these logits. `refused` is by the personalised model alone."""
     own_logits = None if own_model is None else logits(own_model)
     test = HeldOut(Classes("abc"), LABELS, [""] * 90, logits(release), own_logits, np.ones(3, bool), None)
     is_kept = np.isin(SAMPLES, samples)
-    test = replace(test, **{"release_refuses": NOBODY, **changes}).subset(is_kept)
-    models = {RELEASE: Predictions(test.release_logits, test.release_refuses)}
+    test = replace(test, **{"release_abstains": NOBODY, **changes}).subset(is_kept)
+    models = {RELEASE: Predictions(test.release_logits, test.release_abstains)}
     if personalised is not None:
-        refusals = test.release_refuses if refused is None else refused[is_kept]
-        models[PERSONALISED] = Predictions(logits(personalised)[is_kept], refusals)
+        abstentions = test.release_abstains if abstained is None else abstained[is_kept]
+        models[PERSONALISED] = Predictions(logits(personalised)[is_kept], abstentions)
     return Overview.of(test, models, is_preview=is_preview)
 
 
-def compare_findings(refused):
+def compare_findings(abstained):
     """A perfect release for an effusion of every second patient, and a nodule of the first six."""
     labels = np.stack([SAMPLES % 2, SAMPLES < 6], axis=1)
     scores = 8 * np.eye(2)[labels].reshape(90, 4)
     test = HeldOut(multilabel_classes(("effusion", "nodule")), labels, [""] * 90, scores, None, np.zeros(4, bool))
-    return Overview.of(test, {RELEASE: Predictions(scores, refused)})
+    return Overview.of(test, {RELEASE: Predictions(scores, abstained)})
 
 
 TWENTY = SAMPLES[LABELS < 2][:20]  # ten of a, and ten of b
@@ -90,7 +90,7 @@ RULES = {
         f"Missing for a: 3 with it, and 0 without it. {OTHER_IMAGES}",
     ),
     "20 patients, and a refused class": (
-        compare(None, 0, None, samples=SAMPLES[:20], release_refuses=LABELS == 1),
+        compare(None, 0, None, samples=SAMPLES[:20], release_abstains=LABELS == 1),
         FINAL,
         "Do not serve yet, as the test patients are too few, and the release refuses 7 of 7 patients with b. ...",
     ),
@@ -107,21 +107,21 @@ RULES = {
         f"{SERVE} The AUROC leaves out b.",
     ),
     "class that the personalised model refuses": (
-        compare(30, 10, 10, refused=first_of(1, 16)),
+        compare(30, 10, 10, abstained=first_of(1, 16)),
         FINAL,
         f"Serve the release, as the personalised model refuses 16 of 30 patients with b. {TURN_OFF}",
     ),
     "class that the release refuses": (
-        compare(None, 10, None, release_refuses=LABELS == 2),
+        compare(None, 10, None, release_abstains=LABELS == 2),
         FINAL,
         f"{NOT_YET} refuses 30 of 30 patients with c.",
     ),
     "the better model refuses a class": (
-        compare(None, 0, 20, release_refuses=LABELS == 2, refused=NOBODY),
+        compare(None, 0, 20, release_abstains=LABELS == 2, abstained=NOBODY),
         FINAL,
         f"{SERVE} Do not serve the release, which refuses 30 of 30 patients with c.",
     ),
-    "half of a class is refused": (compare(30, 10, 10, refused=first_of(1, 15)), FINAL, SERVE),
+    "half of a class is refused": (compare(30, 10, 10, abstained=first_of(1, 15)), FINAL, SERVE),
     "five with a finding are refused": (
         compare_findings(SAMPLES < 5),
         FINAL,
@@ -138,7 +138,7 @@ RULES = {
         "Serve the release...it refuses most of these images. ...",
     ),
     "two of each patient's three images are refused": (
-        compare(None, 0, None, patients=[f"p{sample % 30}" for sample in SAMPLES], release_refuses=first_of(0, 20)),
+        compare(None, 0, None, patients=[f"p{sample % 30}" for sample in SAMPLES], release_abstains=first_of(0, 20)),
         FINAL,
         f"{NOT_YET} refuses 7 of 10 patients with a.",
     ),
@@ -151,7 +151,7 @@ RULES = {
     "better own model": (compare(0, 20, 20), FINAL, f"{SERVE} But it clearly loses to your own model in accuracy..."),
     "similar own model": (compare(9, 20, 10), FINAL, f"{SERVE} But the test patients are too few to tell whether..."),
     "no detector": (
-        compare(30, 10, 10, release_refuses=None),
+        compare(30, 10, 10, release_abstains=None),
         FINAL,
         f"{SERVE} But it makes no decisions, for lack...",
     ),
@@ -160,14 +160,14 @@ RULES = {
         FINAL,
         f"{SERVE} But it makes no decisions until...",
     ),
-    "only the release lacks a detector": (compare(30, 10, 10, release_refuses=None, refused=NOBODY), FINAL, SERVE),
+    "only the release lacks a detector": (compare(30, 10, 10, release_abstains=None, abstained=NOBODY), FINAL, SERVE),
     "preview of a release without a detector": (
-        compare(30, 10, 10, release_refuses=None, release_thresholds={"a": {}}, is_preview=True),
+        compare(30, 10, 10, release_abstains=None, release_thresholds={"a": {}}, is_preview=True),
         FINAL,
         f"{SERVE} {PREVIEW}",
     ),
     "preview of a release that refuses a class": (
-        compare(30, 10, 10, release_refuses=LABELS == 0, is_preview=True),
+        compare(30, 10, 10, release_abstains=LABELS == 0, is_preview=True),
         FINAL,
         f"{NOT_YET} refuses 30 of 30 patients with a. {PREVIEW}",
     ),
@@ -196,12 +196,12 @@ def test_estimated_number_of_missing_patients_gives_the_evidence():
 
 
 def test_table_of_a_preview_says_nothing_of_its_detector():
-    overview = compare(3, 12, 6, release_refuses=None, is_preview=True)
+    overview = compare(3, 12, 6, release_abstains=None, is_preview=True)
     assert [cells[-1] for cells in overview.cells] == ["no detector", "no detector", "not known yet"]
 
 
 def test_errors_of_refused_patients_count_and_refusals_have_their_own_column():
-    overview = compare(3, 12, 6, release_refuses=SAMPLES < 11)
+    overview = compare(3, 12, 6, release_abstains=SAMPLES < 11)
     assert overview.header[1] == "errors, of 90"
     assert [cells[1::2] for cells in overview.cells] == [["3", "no detector"], ["12", "11"], ["6", "11"]]
 

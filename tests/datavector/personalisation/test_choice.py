@@ -49,7 +49,7 @@ def test_without_a_detector_an_untrained_class_keeps_its_probability_and_thresho
 
 
 def with_detector(test, **changes):
-    return replace(test, **{"release_refuses": np.zeros(len(test.labels), dtype=bool), **changes})
+    return replace(test, **{"release_abstains": np.zeros(len(test.labels), dtype=bool), **changes})
 
 
 @pytest.mark.parametrize("thresholds", [{"d": RELEASE}, {"d": {"confirming": 0.3}}, None])
@@ -73,7 +73,7 @@ def test_untrained_class_loses_no_positive_decision_and_gains_no_negative_one(un
 @pytest.mark.parametrize(
     "changes",
     [
-        {"release_refuses": None},
+        {"release_abstains": None},
         {"release_thresholds": {"d": {"sensitivity95": 0.1}}},
         {"release_thresholds": {}},
         {"suppressed": ["d"]},
@@ -136,7 +136,7 @@ def test_releases_scores_stay_with_local_thresholds(changes, source):
 
 @pytest.mark.parametrize(("refused", "is_used"), [(6, True), (60, False), (300, False)])
 def test_detector_that_refuses_many_test_images_is_not_used(refused, is_used):
-    assert Choice.fit(replace(held_out(), local_refuses=np.arange(300) < refused)).has_local_detector == is_used
+    assert Choice.fit(replace(held_out(), local_abstains=np.arange(300) < refused)).has_local_detector == is_used
 
 
 @pytest.mark.parametrize("is_multilabel", [False, True])
@@ -150,13 +150,13 @@ def test_detector_may_not_refuse_a_rare_class(patients, refused, by_release, is_
         held_out(600),
         labels=np.where(numbers < patients, 3, numbers % 3),
         patients=[*map(str, numbers)],
-        release_refuses=numbers < by_release,
-        local_refuses=numbers < refused,
+        release_abstains=numbers < by_release,
+        local_abstains=numbers < refused,
     )
     if is_multilabel:
         test = replace(test, classes=multilabel_classes("xy"), labels=np.stack([numbers % 2, numbers < patients], 1))
     assert Choice.fit(test).has_local_detector == is_used
-    assert CrossValidation.run(test).refused.sum() == 2 * (refused if is_used else by_release)
+    assert CrossValidation.run(test).abstained.sum() == 2 * (refused if is_used else by_release)
 
 
 def test_class_with_one_test_patient_or_none_is_unchecked():
@@ -192,7 +192,7 @@ def test_report_has_the_scores_of_the_served_model_even_if_folds_would_choose_ot
 
 
 def test_refused_patients_are_counted_as_such():
-    change = CrossValidation.run(replace(held_out(), release_refuses=np.arange(300) < 30)).changes[0]
+    change = CrossValidation.run(replace(held_out(), release_abstains=np.arange(300) < 30)).changes[0]
     assert [(side.refused, side.total) for side in change.after[1:]] == [(10, 100), (20, 200)]
     assert f"to {change.after.with_class.negative + 10};" in str(change), "they are misses"
 

@@ -114,7 +114,7 @@ def folder(hospital):
 @pytest.mark.parametrize("kind", ["multiclass", "multilabel", "cases", "dinov2", "frozen"])
 def test_served_model_gives_the_scores_thresholds_and_refusals_that_were_fitted(tmp_path, monkeypatch, capfd, kind):
     register_tiny_dinov2(monkeypatch)
-    monkeypatch.setattr("datavector.personalisation.choice.TOLERATED_REFUSALS", 4)  # a class has only 12 patients
+    monkeypatch.setattr("datavector.personalisation.choice.TOLERATED_ABSTENTIONS", 4)  # a class has only 12 patients
     if kind in KINDS:
         hospital = Hospital(tmp_path, base_of(tmp_path / "base", tiny(), classes=KINDS[kind]), tiny())
     else:
@@ -135,7 +135,7 @@ def test_served_model_gives_the_scores_thresholds_and_refusals_that_were_fitted(
     for test in (model.test, by_torch):
         expected = softmax(model.choice.logits(test), size)
         np.testing.assert_allclose(softmax(logits["the release"], size), expected, atol=1e-4)
-    assert is_ood.tolist() == model.test.local_refuses.tolist()
+    assert is_ood.tolist() == model.test.local_abstains.tolist()
     first = served.labels[0]
     assert served.thresholds[first].items() >= model.choice.threshold_values[first].items()
     assert (release_of(served.version), served.calibrations) == ("brain-0123456789", {})

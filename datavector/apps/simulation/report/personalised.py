@@ -39,7 +39,7 @@ def personalised_logits(federation: Federation, generation: Generation) -> Float
             evaluator.outputs(federation.local_model(federation.vector_path(name)), images).logits.numpy(),
             find_trained_classes(classes, hospital.class_counts),
             # The scores depend only on whether there is a detector.
-            release_refuses=np.zeros(len(indices), dtype=np.bool_) if description.get("hasOodDetector") else None,
+            release_abstains=np.zeros(len(indices), dtype=np.bool_) if description.get("hasOodDetector") else None,
             suppressed=description.get("untrained", ()),
         )
     for name, test in with_pooled_thresholds(tests).items():
@@ -63,7 +63,7 @@ def pool_thresholds(tests: Mapping[str, HeldOut]) -> dict[str, dict[str, float]]
                 test.release_logits,
                 test.patients,
                 min_patients=MIN_CLASS_PATIENTS,
-                is_ood=test.release_refuses,
+                is_ood=test.release_abstains,
             )
         )
         for name, test in tests.items()

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from datavector.apps.simulation.options import RowKind
+from datavector.apps.simulation.report.abstentions import Abstentions
 from datavector.apps.simulation.report.cross_site import CrossSite, MatrixRow
 from datavector.apps.simulation.report.curves import CurvePoint
-from datavector.apps.simulation.report.refusals import Refusals
 from datavector.apps.simulation.report.tables import Table
 from datavector.apps.simulation.report.within_hospitals import MIN_SCORED_PATIENTS
 from datavector.apps.simulation.schedule import format_time
@@ -198,7 +198,7 @@ class SimulationResult:
         adjusted: like `hospitals`, but with prevalence adjustment and local heads.
         cross_site: None if no class has an AUROC within hospitals.
         verdict: lines that say whether joining helps.
-        refusals: by hospital; empty without a release, or if that has no out-of-distribution detector.
+        refusals: the abstentions, by hospital; empty without a release, or if that has no out-of-distribution detector.
         unranked_pairs: the classes that no hospital's test images have together.
         answer: the verdict in one sentence.
     """
@@ -216,7 +216,7 @@ class SimulationResult:
     adjusted: Sequence[AdjustedComparison] = ()
     cross_site: CrossSite | None = None
     verdict: Sequence[str] = ()
-    refusals: Sequence[Refusals] = ()
+    refusals: Sequence[Abstentions] = ()
     unranked_pairs: Sequence[ClassPair] = ()
     answer: str = ""
 
@@ -291,11 +291,11 @@ class SimulationResult:
         ]
 
     def matrix_cells(self, matrix: CrossSite, row: MatrixRow) -> list[str]:
-        """Format a row of the matrix. The release gets no figure at a hospital where it refuses most images."""
+        """Format a row of the matrix. The release gets no figure at a hospital where it mostly abstains."""
         is_released = self.merged is not None and row.model == self.merged.model
-        refused = {entry.hospital for entry in self.refusals if entry.is_majority and is_released}
+        mostly_abstained = {entry.hospital for entry in self.refusals if entry.is_majority and is_released}
         cells = zip(matrix.sites, matrix.format_cells(row), strict=True)
-        return ["refused" if site.title in refused else cell for site, cell in cells]
+        return ["refused" if site.title in mostly_abstained else cell for site, cell in cells]
 
     def _matrix_table(self, matrix: CrossSite) -> Table:
         sites = matrix.sites
@@ -303,8 +303,8 @@ class SimulationResult:
         lines = [[row.model, *self.matrix_cells(matrix, row), format_estimate(row.within)] for row in matrix.shown_rows]
         lines.append([f"Test {samples}", *(f"{site.patients:,}" for site in sites), ""])
         lines.append(["Scored classes", *(str(site.classes) for site in sites), str(matrix.classes)])
-        if refusals := {entry.hospital: str(entry) for entry in self.refusals}:
-            lines.append([f"Refused {self.unit}s", *(refusals[site.title] for site in sites), ""])
+        if abstentions := {entry.hospital: str(entry) for entry in self.refusals}:
+            lines.append([f"Refused {self.unit}s", *(abstentions[site.title] for site in sites), ""])
         header = ["Model", *(site.title for site in sites), "Within hospitals"]
         if self.unranked_pairs:
             pooled = {row.model: f"{100 * row.auroc.value:.1f}" for row in self.rows}

@@ -94,7 +94,7 @@ def _write_verdict(result: SimulationResult) -> list[str]:
         reason = NOTHING_TO_RANK if merged.auroc_within else "the test images name no hospital."
         answers.insert(0, f"At home, and at other hospitals: cannot be answered, as {reason}")
     heading = f"Verdict on {merged.model!r}, in points of {metric}, with paired 95% intervals:"
-    lines = [*_guessing(result, merged), *answers, *_remarks(result, merged), *_refusals(result)]
+    lines = [*_guessing(result, merged), *answers, *_remarks(result, merged), *_abstentions(result)]
     return [heading, *(f"- {line}" for line in lines)]
 
 
@@ -111,16 +111,16 @@ def _guessing(result: SimulationResult, merged: Row) -> Iterator[str]:
             yield f"At {format_list(names, MAX_LISTED)} it is no better than guessing: its AUROC there is 50 or less."
 
 
-def _refusals(result: SimulationResult) -> Iterator[str]:
+def _abstentions(result: SimulationResult) -> Iterator[str]:
     if not result.refusals:
         if result.release:
             yield "Its release has no out-of-distribution detector, and so makes no decisions: see --reference-images."
         return
-    refused = sum(entry.refused for entry in result.refusals)
-    text = f"Its release refuses {refused:,} of {result.test_images:,} test {result.unit}s as out of distribution"
+    abstained = sum(entry.refused for entry in result.refusals)
+    text = f"Its release refuses {abstained:,} of {result.test_images:,} test {result.unit}s as out of distribution"
     if places := [f"{entry} at {entry.hospital}" for entry in result.refusals if entry.refused and entry.hospital]:
         text += f": {format_list(places, MAX_LISTED)}"
-    yield f"{text}. They get no prediction, but count in the figures above." if refused else f"{text}."
+    yield f"{text}. They get no prediction, but count in the figures above." if abstained else f"{text}."
     if any(entry.is_majority for entry in result.refusals):
         yield "Where it refuses most images, it is of little use. Add such images to the reference set."
 

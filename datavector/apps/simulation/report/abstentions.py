@@ -1,4 +1,4 @@
-"""The test images that a simulation's release refuses as out of distribution."""
+"""The test images on which a simulation's release abstains, because they are out of distribution."""
 
 from __future__ import annotations
 
@@ -11,8 +11,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 
-class Refusals(NamedTuple):
-    """How many of a hospital's test images or cases are refused. The hospital "" has those that name none."""
+class Abstentions(NamedTuple):
+    """On how many of a hospital's test images or cases the release abstains. The fields are keys of `results.json`.
+
+    The hospital "" has the images that name none.
+    """
 
     hospital: str
     refused: int
@@ -26,8 +29,8 @@ class Refusals(NamedTuple):
         return f"{self.refused:,} of {self.images:,}"
 
 
-def count_refusals(hospitals: Sequence[str], is_ood: NDArray[np.bool_]) -> list[Refusals]:
+def count_abstentions(hospitals: Sequence[str], is_ood: NDArray[np.bool_]) -> list[Abstentions]:
     """Count by hospital, the largest share first. Both arguments have an entry for each test image."""
-    refused = Counter(compress(hospitals, is_ood))
-    counts = [Refusals(name, refused[name], images) for name, images in Counter(hospitals).items()]
+    abstained = Counter(compress(hospitals, is_ood))
+    counts = [Abstentions(name, abstained[name], images) for name, images in Counter(hospitals).items()]
     return sorted(counts, key=lambda entry: (-entry.refused / entry.images, entry.hospital))
