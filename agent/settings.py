@@ -335,10 +335,10 @@ class AgentSettings(Section):
     @property
     def accepts_retraining(self) -> bool:
         """Whether this hospital retrains when the aggregator asks for it."""
-        return not self.retraining_refusal
+        return not self.setting_against_retraining
 
     @property
-    def retraining_refusal(self) -> str:
+    def setting_against_retraining(self) -> str:
         """The name of a setting that forbids all retraining; empty if none does."""
         allowances = {
             "training.enabled": self.training.enabled,
@@ -358,7 +358,7 @@ class AgentSettings(Section):
 
     @field_validator("privacy")
     @classmethod
-    def _refuse_personalising_guest(cls, privacy: PrivacySettings, info: ValidationInfo) -> PrivacySettings:
+    def _reject_personalising_guest(cls, privacy: PrivacySettings, info: ValidationInfo) -> PrivacySettings:
         if privacy.as_guest and info.data.get("personalised_model"):
             raise ValueError("a guest has no test split, so turn personalised_model off, or remove dp_max_auroc")
         return privacy

@@ -61,7 +61,7 @@ BACKUP_FILES = (
     "uses-manifest",
     "answers.json",
     "patients.json",
-    f".datavector-{AGENT}",  # without it, older agents refuse a restored folder for the files that they do not know
+    f".datavector-{AGENT}",  # without it, older agents reject a restored folder for the files that they do not know
 )
 UNCLAIMED_FILES = (*BACKUP_FILES, PERSONALISED_FOLDER)  # may precede the first start; a server may have begun earlier
 

@@ -41,7 +41,7 @@ def list_uploads(state: StateFolder, hospital: str = "") -> list[Upload]:
     erasures = {erasure.name: erasure for erasure in read_erasures(state.ledger)}
     for entry in state.ledger.entries():
         kind, sha256 = _identify(entry)
-        # Results may be sent again after a rejoin. The aggregator refuses anything else that was withdrawn.
+        # Results may be sent again after a rejoin. The aggregator rejects anything else that was withdrawn.
         if kind and (sha256 not in uploads or (kind == "evaluation" and uploads[sha256].withdrawn)):
             has_name = hospital and (entry.base, sha256) not in identity.former_vectors
             name = vector_name(hospital, entry.base, sha256) if has_name else sha256[:16]

@@ -149,10 +149,10 @@ class ReleaseEvaluator:
         """
         try:
             report = self._build_report(poll, folder / "weights.safetensors")
-        except EvaluationDeclined as refusal:
-            logger.warning("declined to evaluate %s: %s", poll.version, refusal)
-            reply = send_report(self.client, EvaluationReport(version=poll.version, refusal=refusal.cause), self.base)
-            return f"not evaluated: {refusal}; told the aggregator so ({reply})"
+        except EvaluationDeclined as declined:
+            logger.warning("declined to evaluate %s: %s", poll.version, declined)
+            reply = send_report(self.client, EvaluationReport(version=poll.version, refusal=declined.cause), self.base)
+            return f"not evaluated: {declined}; told the aggregator so ({reply})"
         reply = send_report(self.client, report, self.base)
         if report.HasField("validation"):  # the held-out results, whether from the test or the validation split
             return reply

@@ -112,8 +112,8 @@ class GuestEvaluator:
             report = EvaluationReport(version=poll.version)
             try:
                 statistics = self._compute_statistics(poll, folder / "weights.safetensors")
-            except EvaluationDeclined as refusal:
-                return f"nothing leaves: {refusal}"
+            except EvaluationDeclined as declined:
+                return f"nothing leaves: {declined}"
             report.guest.CopyFrom(to_guest_message(statistics))
         else:
             logger.debug("resending the earlier report on %s", poll.version)

@@ -8,18 +8,18 @@ from agent.settings import AgentSettings
 from datavector.wire.v1.exchange_pb2 import AgentLimits, VectorInfo
 
 
-def describe_limits(settings: AgentSettings, base_digest: str, vector: VectorInfo, refusal: str = "") -> AgentLimits:
+def describe_limits(settings: AgentSettings, base_digest: str, vector: VectorInfo, obstacle: str = "") -> AgentLimits:
     """Build the part of a poll that names the settings which make the agent decline retrainings or evaluations.
 
     Args:
-        refusal: why the agent declines to retrain although its settings allow retraining; "" if it does not decline.
+        obstacle: why the agent declines to retrain although its settings allow retraining; "" if it does not decline.
     """
     evaluation = settings.evaluation
-    evaluation_refusal = "" if evaluation.max_per_day else "evaluation.max_per_day"
+    daily_limit = "" if evaluation.max_per_day else "evaluation.max_per_day"
     limits = settings.model_dump_json(include={"evaluation", "privacy"})
     return AgentLimits(
-        retraining_refusal=settings.retraining_refusal or refusal,
+        retraining_refusal=settings.setting_against_retraining or obstacle,
         max_generation=min(settings.training.max_generation, 1000),
-        evaluation_refusal=evaluation_refusal if evaluation.enabled else "evaluation.enabled",
+        evaluation_refusal=daily_limit if evaluation.enabled else "evaluation.enabled",
         digest=hashlib.sha256(f"{limits} {base_digest} {vector.sha256}".encode()).hexdigest()[:16],
     )

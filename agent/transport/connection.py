@@ -58,7 +58,7 @@ NAME_MISMATCH_CODES = (62, 64)  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X50
 VALIDITY_PERIOD_CODES = (9, 10)  # X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED
 NO_CHECK_TIME = 0x200000  # X509_V_FLAG_NO_CHECK_TIME, for which `ssl` has no name
 TLS_TIMEOUT_REASON = "it connects, but gets no answer to TLS: a firewall, or packets too large for a VPN (MTU)"
-MAX_HANG_UPS = 3  # this many in a row after the handshake mean a refusal; fewer may come from a server shutdown
+MAX_HANG_UPS = 3  # this many in a row after the handshake mean a rejection; fewer may come from a server shutdown
 
 Result = TypeVar("Result")
 ImageCheck = Callable[[Message | None], None]
@@ -266,7 +266,7 @@ class Connection:
             AlreadyWithdrawn: the hospital has withdrawn since `sending` began.
             Unreachable, TryAgain: `patience_seconds` have passed.
             Interrupted: `interrupt` was called.
-            DataVectorError: the aggregator refuses the call, or a certificate is rejected. Neither is retried.
+            DataVectorError: the aggregator rejects the call, or a certificate is rejected. Neither is retried.
         """
         started = time.monotonic()
         outage_start = datetime.now(UTC)
@@ -287,7 +287,7 @@ class Connection:
                         started = time.monotonic()
                 else:
                     try:
-                        self._handshake()  # finds what gRPC hides: a refused certificate, a proxy's login
+                        self._handshake()  # finds what gRPC hides: a rejected certificate, a proxy's login
                     except Unreachable as diagnosis:
                         error = diagnosis
                 if self._patience_seconds is not None and time.monotonic() - started + delay > self._patience_seconds:
@@ -365,13 +365,13 @@ class Connection:
             self._channel = None
 
     def _handshake(self) -> list[str]:
-        """Probe the server with plain TLS, since gRPC cannot distinguish a refused certificate from an outage.
+        """Probe the server with plain TLS, since gRPC cannot distinguish a rejected certificate from an outage.
 
         Returns:
             The URI SANs of the aggregator's certificate.
 
         Raises:
-            CertificateError: either side refuses the other's certificate.
+            CertificateError: either side rejects the other's certificate.
             Unreachable: the server does not respond.
         """
         for hang_ups in range(MAX_HANG_UPS):
@@ -380,7 +380,7 @@ class Connection:
             names = self._probe_tls()
             if names is not None:
                 return names
-        raise self._refused_certificate_error("closes the connection on seeing it")
+        raise self._rejected_certificate_error("closes the connection on seeing it")
 
     def _probe_tls(self) -> list[str] | None:
         """Make one TLS handshake. Return the server's URI SANs, or None if it hangs up right afterwards."""
@@ -394,7 +394,7 @@ class Connection:
                 if secure.version() is None:  # the server was gone before the handshake, which Python skips
                     raise ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET))
                 # In TLS 1.3 the client is done before the server has judged the client's certificate. A server that
-                # accepts it sends HTTP/2 settings. One that refuses it and is built on BoringSSL closes without an
+                # accepts it sends HTTP/2 settings. One that rejects it and is built on BoringSSL closes without an
                 # alert.
                 return _uris(secure.getpeercert() or {}) if secure.recv(1) else None
         except ssl.SSLCertVerificationError as error:
@@ -403,8 +403,8 @@ class Connection:
             raise _untrusted_server_error(self.address, error.verify_message) from error
         except OSError as error:
             tls_reason = error.reason if isinstance(error, ssl.SSLError) else None
-            if tls_reason and (refusal := self._error_for_tls_alert(tls_reason)):
-                raise refusal from error
+            if tls_reason and (rejection := self._error_for_tls_alert(tls_reason)):
+                raise rejection from error
             if plain and isinstance(error, TimeoutError):
                 raise self._unreachable_error(
                     TLS_TIMEOUT_REASON, remedy="ask whoever runs the network, or set a smaller MTU"
@@ -417,7 +417,7 @@ class Connection:
         OpenSSL reports only the first fault. So a second handshake verifies the chain, and ignores name and dates.
         """
         if self.expiry() <= time.time():  # no renewal at the aggregator would help
-            return self._refused_certificate_error("it has expired")
+            return self._rejected_certificate_error("it has expired")
         context = self._tls_context()
         context.check_hostname = False
         context.verify_flags |= NO_CHECK_TIME
@@ -441,11 +441,11 @@ class Connection:
 
     def _error_for_tls_alert(self, details: str) -> CertificateError | None:
         """Translate a TLS alert that rejects the hospital's certificate; return None for any other text."""
-        match = _CLIENT_REFUSED.search(details)
-        return self._refused_certificate_error(match[1].lower().replace("_", " ")) if match else None
+        match = _CLIENT_REJECTED.search(details)
+        return self._rejected_certificate_error(match[1].lower().replace("_", " ")) if match else None
 
-    def _refused_certificate_error(self, reason: str) -> CertificateError:
-        """Build the error for a refused certificate. If the certificate has expired meanwhile, raise that instead."""
+    def _rejected_certificate_error(self, reason: str) -> CertificateError:
+        """Build the error for a rejected certificate. If the certificate has expired meanwhile, raise that instead."""
         report = read_credentials(self.files.certificate, self.files.key, self.files.ca).report
         return CertificateError(
             f"the aggregator refuses this hospital's certificate ({reason}), which is valid from "
@@ -483,7 +483,7 @@ def require_hospital(report: CertificateReport, expected: str | None) -> None:
         raise WrongHospital(certificate=report.hospital, claimed=expected)
 
 
-_CLIENT_REFUSED = re.compile(r"ALERT_(UNKNOWN_CA|CERTIFICATE_\w+|BAD_CERTIFICATE|DECRYPT_ERROR|ACCESS_DENIED)", re.I)
+_CLIENT_REJECTED = re.compile(r"ALERT_(UNKNOWN_CA|CERTIFICATE_\w+|BAD_CERTIFICATE|DECRYPT_ERROR|ACCESS_DENIED)", re.I)
 
 
 def _as_outage(error: CertificateError) -> CertificateError:

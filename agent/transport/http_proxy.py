@@ -57,7 +57,7 @@ def dial(address: str, proxy: str | None, *, timeout: float) -> socket.socket:
 
     Raises:
         OSError: the direct connection fails.
-        Unreachable: the proxy is unreachable, refuses the tunnel, or requires a login.
+        Unreachable: the proxy is unreachable, rejects the tunnel, or requires a login.
     """
     if proxy is None:
         return socket.create_connection(split_address(address), timeout)
@@ -70,7 +70,7 @@ def dial(address: str, proxy: str | None, *, timeout: float) -> socket.socket:
         connection.sendall(
             f"CONNECT {address} HTTP/1.1\r\nHost: {address}\r\n{_authorization_header(parts)}\r\n".encode()
         )
-        # HTTPConnection would hide the headers of a refusal.
+        # HTTPConnection would hide the headers of a rejection.
         with HTTPResponse(connection, method="CONNECT") as response:
             response.begin()
             if response.status == PROXY_AUTHENTICATION_REQUIRED and "Proxy-Authenticate" in response.headers:

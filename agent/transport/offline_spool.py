@@ -183,7 +183,7 @@ class OfflineSpool:
             subject: the key that identifies the request, from `request_digest`.
             consume: delete the stored reply.
         Raises:
-            DataVectorError: the aggregator refused the request. Except for a query, the stored refusal is then deleted.
+            DataVectorError: the aggregator rejected the request. Except for a query, the stored reply is then deleted.
         """
         path = self._root / "replies" / f"{method}-{subject}"
         if not path.is_file():
@@ -331,20 +331,20 @@ class OfflineSpool:
         if not part.method:  # an error about the bundle as a whole
             logger.warning("%s", error_from_refusal(part.refusal))
             return
-        refusal = error_from_refusal(part.refusal) if part.HasField("refusal") else None
-        is_transient = isinstance(refusal, TRANSIENT_ERRORS)
+        rejection = error_from_refusal(part.refusal) if part.HasField("refusal") else None
+        is_transient = isinstance(rejection, TRANSIENT_ERRORS)
         if not _SHA256.fullmatch(part.call) or part.method not in (*QUERIES, *CALLS):
             return
         if part.method not in ("BeginUpload", "PreviewWithdrawal", *QUERIES) or is_transient:
-            level = logging.WARNING if refusal else logging.INFO
+            level = logging.WARNING if rejection else logging.INFO
             call_name = CALLS.get(part.method, "a question")
-            logger.log(level, "the aggregator's reply to %s: %s", call_name, refusal or _describe_reply(part))
+            logger.log(level, "the aggregator's reply to %s: %s", call_name, rejection or _describe_reply(part))
         if is_transient:
             return
         if part.method in QUERIES:
             _write(self._root / "replies" / f"{part.method}-{part.call}", part)
             return
-        self._ledger.record_reply(part.call, accepted=refusal is None)
+        self._ledger.record_reply(part.call, accepted=rejection is None)
         call = self._root / "calls" / f"{part.method}-{part.call}"
         if call.is_dir():
             if request_type := REQUESTS.get(part.method):
@@ -457,7 +457,7 @@ class OfflineSpool:
         return {file.sha256 for reply in replies for _, file in referenced_files(reply)} - self._base_model_files()
 
     def _stored_replies(self, method: str) -> list[Any]:
-        """Parse the stored replies to a read-only method. A refusal gives an empty reply."""
+        """Parse the stored replies to a read-only method. A rejection gives an empty reply."""
         parts = (Part.FromString(path.read_bytes()) for path in (self._root / "replies").glob(f"{method}-*"))
         return [QUERIES[method].FromString(part.message) for part in parts]
 

@@ -20,7 +20,7 @@ DAY = 86_400.0
 class WithdrawalReplay:
     """Schedules the replay of withdrawals: daily, and a minute after a failed attempt.
 
-    If the aggregator refuses the replay, as an old version does, the next attempt is an hour later.
+    If the aggregator rejects the replay, as an old version does, the next attempt is an hour later.
 
     Args:
         due: time (`time.monotonic`) of the first replay.

@@ -74,7 +74,7 @@ def unmerged_layers(base: BaseModelFolder, vectors: Sequence[Path]) -> dict[str,
 def _fill_unknown_classes(rows: FloatArray, is_known: NDArray[np.bool_]) -> FloatArray:
     """Give the classes that the reference set lacks a faint copy of a known class's row of a head's weight or bias.
 
-    Their rows would be zero, and every version of DataVector refuses a release with a logit that is constant. The known
+    Their rows would be zero, and every version of DataVector rejects a release with a logit that is constant. The known
     logits sum to zero, so the copy is never the highest.
     """
     filled = rows.copy()

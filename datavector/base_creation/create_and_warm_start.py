@@ -79,7 +79,7 @@ def create_and_warm_start(
 
 
 def _require_overwritable(output: Path) -> None:
-    """Refuse a folder whose `base.json` has an older or unknown format.
+    """Reject a folder whose `base.json` has an older or unknown format.
 
     A finished base model of a current format passes this check. Callers detect one by its `graph.onnx`.
     """

@@ -116,11 +116,11 @@ def _translate_errors(repository: str, revision: str) -> Iterator[None]:
     except DataVectorError:
         raise
     except Exception as error:  # the HTTP client raises its own types for proxy and connection errors
-        cause = error.__cause__ or error  # the Hub's client calls every refusal a bad connection
-        is_refused = isinstance(cause, HfHubHTTPError) and cause.response.status_code in (401, 403)
+        cause = error.__cause__ or error  # the Hub's client calls every rejection a bad connection
+        is_denied = isinstance(cause, HfHubHTTPError) and cause.response.status_code in (401, 403)
         detail = " ".join(str(getattr(cause, "server_message", None) or cause).split())[:300]
         advice = (
-            "check that the token in HF_TOKEN may read gated repositories, and any proxy" if is_refused else "try again"
+            "check that the token in HF_TOKEN may read gated repositories, and any proxy" if is_denied else "try again"
         )
         raise BaseModelError(
             f"{repository}@{revision} cannot be downloaded from huggingface.co ({detail})",

@@ -189,7 +189,7 @@ def _load_backbone(network: TimmClassifier, weights: PretrainedWeights, architec
 
 
 def _require_whole_patches(network: TimmClassifier, architecture: str) -> None:
-    """Refuse an input size at which a vision transformer would ignore the image's right and bottom edges."""
+    """Reject an input size at which a vision transformer would ignore the image's right and bottom edges."""
     patch_embed = getattr(network.backbone, "patch_embed", None)
     if not isinstance(patch_embed, import_timm().layers.PatchEmbed):
         return

@@ -113,7 +113,7 @@ def _read_zip(path: Path, file: IO[bytes]) -> PyTorchFile | None:
 def _read_member(archive: zipfile.ZipFile, file: IO[bytes], member: zipfile.ZipInfo) -> bytes:
     if member.CRC or member.compress_type != zipfile.ZIP_STORED:
         return archive.read(member)
-    _seek_member(file, member)  # saved after `set_crc32_options(False)`, so zipfile would refuse it
+    _seek_member(file, member)  # saved after `set_crc32_options(False)`, so zipfile would reject it
     return file.read(member.file_size)
 
 

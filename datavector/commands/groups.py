@@ -136,7 +136,7 @@ def resolve_signature_ca(ca: Path | None, unsigned: bool) -> Path | None:
 
 
 def resolve_trust(source: Path, ca: Path | None, signer: Path | None, unsigned: bool) -> Trust | None:
-    """Resolve --signer too. Unlike a release, a personalised model in `source` is refused if no option is given."""
+    """Resolve --signer too. Unlike a release, a personalised model in `source` is rejected if no option is given."""
     from datavector.release.personalised import SIGNER_FILE
     from datavector.release.signature import Signers, is_signed_by_agent
 

@@ -146,7 +146,7 @@ class Model:
             on_fallback: see `Runtime`.
         """
         signed_digests = None if ca is None else read_signature(release, ca)
-        release_metadata = _read_metadata(release, signed_digests)  # refuses a newer format
+        release_metadata = _read_metadata(release, signed_digests)  # rejects a newer format
         model = _read_file(release, MODEL_FILE, signed_digests)
         if release_metadata and release_metadata.has_ood_score:
             # Protobuf merges concatenated messages, so this adds the OOD score to the graph's outputs.

@@ -122,7 +122,7 @@ class Prevalence:
         """
         path = explicit_path or cls.find_beside(release)
         if not explicit_path and not os.path.lexists(path):
-            _refuse_misspelt(path, release)
+            _reject_misspelt(path, release)
             return None
         prevalence = cls.read(path)._matched_to(classes, path)
         # Older versions of `release fetch` wrote exact counts, so suppress the small ones now.
@@ -217,7 +217,7 @@ class Prevalence:
 
 
 def _read_json(path: Path) -> Any:
-    """Read JSON in any encoding that editors use, and refuse a repeated key.
+    """Read JSON in any encoding that editors use, and reject a repeated key.
 
     Decimal numbers stay strings, so that `_parse_patient_count` can tell 1.000 from 1.0.
     """
@@ -247,7 +247,7 @@ def _parse_patient_count(label: str, value: object) -> int:
     raise ValueError(f"{label!r}: {text[:20]} is no number of patients; write a whole one without separators")
 
 
-def _refuse_misspelt(expected: Path, release: Path) -> None:
+def _reject_misspelt(expected: Path, release: Path) -> None:
     """Raise UsageError if a file beside a release has nearly the expected name, such as `*.frequencies.json.txt`."""
     prefix = f"{release.absolute().name.lower()}."
     names = {path.name.lower(): path for path in expected.parent.glob("*")}

@@ -234,6 +234,6 @@ def are_gpus_idle(settings: TrainSettings) -> bool:
     indices = find_matching_gpus(device)[: count_processes(settings, device)]
     try:
         memory = [torch.accelerator.get_memory_info(index) for index in indices]
-    except RuntimeError:  # A full or exclusive GPU refuses even this.
+    except RuntimeError:  # A full or exclusive GPU rejects even this.
         return False
     return all(free > IDLE_MEMORY_SHARE * total for free, total in memory)

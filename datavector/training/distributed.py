@@ -137,7 +137,7 @@ def _shared_data_file(run: TrainingRun) -> Iterator[Path]:
 
 
 def _read_shared_data(path: Path) -> dict[str, Any]:
-    """Map the images. A private mapping of `torch.load` must fit into memory, and FUSE may refuse a shared one."""
+    """Map the images. A private mapping of `torch.load` must fit into memory, and FUSE may reject a shared one."""
     data: dict[str, Any] = torch.load(path, weights_only=True)
     for name in MAPPED_TENSORS:
         file_name, shape, dtype = data[name]

@@ -488,7 +488,7 @@ def _setup_model(run: TrainingRun, context: DistributedContext) -> nn.Module:
 
 def _load_partial_state(model: nn.Module, tensors: Mapping[str, torch.Tensor]) -> None:
     """Overwrite some of the model's tensors."""
-    state_dict = model.state_dict()  # Carries the version metadata, without which MNASNet refuses to load.
+    state_dict = model.state_dict()  # Carries the version metadata, without which MNASNet cannot load it.
     state_dict.update(tensors)
     model.load_state_dict(state_dict)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import resource
 from contextlib import suppress
 
-MACOS_OPEN_MAX = 10_240  # macOS may refuse more, although its hard limit is infinite
+MACOS_OPEN_MAX = 10_240  # macOS may reject more, although its hard limit is infinite
 
 
 def raise_open_file_limit() -> int:

@@ -64,7 +64,7 @@ def refusal_from_trailers(metadata: Iterable[tuple[str, str | bytes]]) -> Refusa
 
 
 def error_from_refusal(refusal: Refusal) -> DataVectorError:
-    """Rebuild the exception that a `Refusal` message describes."""
+    """Rebuild the exception from a `Refusal`, the protocol's message for a rejected call."""
     metadata = [(KIND_TRAILER, refusal.kind), (MESSAGE_TRAILER, refusal.message), (REMEDY_TRAILER, refusal.remedy)]
     return error_from_status(grpc.StatusCode.UNKNOWN, "", metadata)
 

@@ -370,7 +370,7 @@ class Experiment:
         return generation.weights, [*generation.notes]
 
     def _uploads(self, last_generation: int) -> Uploads:
-        """Count the vectors up to a generation. A hospital that refuses a merged model uploads none after it."""
+        """Count the vectors up to a generation. A hospital that declines a merged model uploads none after it."""
         uploads = []
         for name in self.federation.hospitals:
             paths = (self.federation.vector_path(name, generation) for generation in range(last_generation + 1))

@@ -95,7 +95,7 @@ class Generation:
         finalise_release(self.final, self.store, self.state.policy.spec.about.stated())
         shutil.rmtree(folder, ignore_errors=True)
         release = self.store.release(self.final.name)
-        for source in filter(Path.is_file, release.rglob("*")):  # `copytree` fails where a share refuses chmod
+        for source in filter(Path.is_file, release.rglob("*")):  # `copytree` fails where a share rejects chmod
             with atomic_write(folder / source.relative_to(release)) as copy, source.open("rb") as original:
                 shutil.copyfileobj(original, copy)
 
@@ -291,8 +291,8 @@ class Federation:
         weights = aggregator.store.weights(version.name)
         try:
             require_near_base(self.base, self.vector_path(name), weights, self.settings.privacy.max_update_norm_ratio)
-        except EvaluationDeclined as refusal:
-            aggregator.notes.append(f"{name} refuses the merged model: {refusal.message}")
+        except EvaluationDeclined as declined:
+            aggregator.notes.append(f"{name} refuses the merged model: {declined.message}")
             return False
         return True
 

@@ -294,7 +294,7 @@ def _aggregator_images(given: Sequence[ImageRecord], unassigned: Sequence[ImageR
 
 
 def _require_disjoint(training: Sequence[ImageRecord], test: Sequence[ImageRecord]) -> None:
-    """Refuse test images that also train."""
+    """Reject test images that also train."""
     files = {(path.resolve(), frame) for record in training for path, frame in record.image_refs}
     shared = sum(any((path.resolve(), frame) in files for path, frame in record.image_refs) for record in test)
     if shared:

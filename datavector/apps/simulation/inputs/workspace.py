@@ -41,7 +41,7 @@ RESULT_FILES = ("*/vectors/*", "*/logits/*", "*/fedavg/*/round-*", "*/pooled/*/w
 def prepare_folder(folder: Path, partition: Partition, options: Mapping[str, Any]) -> None:
     """Record a simulation's inputs, so that a later run resumes only with the same ones.
 
-    If the recorded inputs differ, a simulation that has results is refused, and one that has none yet is emptied. The
+    If the recorded inputs differ, a simulation that has results is rejected, and one that has none yet is emptied. The
     record lies beside the working folder, so that it still protects the results after that folder is deleted.
 
     Args:
@@ -70,7 +70,7 @@ def prepare_folder(folder: Path, partition: Partition, options: Mapping[str, Any
 
 
 def require_same_splits(federation: Federation) -> None:
-    """Refuse a folder whose models were trained on other images. Releases differ in how they split duplicate images."""
+    """Reject a folder whose models were trained on other images. Releases differ in how they split duplicate images."""
     store = Store(federation.folder / "stores" / "default", read_only=True)
     for version in store.versions():
         for vector in ModelVersion.parse(store.read_version(version), unknown="ignore").spec.inputs:
