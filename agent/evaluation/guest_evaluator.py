@@ -47,7 +47,7 @@ from datavector.wire.poll_reply import PollReply
 
 logger = logging.getLogger(__name__)
 
-PROGRESS_INTERVAL = 32  # images or cases between progress updates, which also check for a stop signal
+PROGRESS_INTERVAL = 32  # images or cases between progress reports, which also check for a stop signal
 
 
 @dataclass(frozen=True)

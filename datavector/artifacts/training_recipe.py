@@ -90,7 +90,7 @@ class Rules:
 
     Attributes:
         is_full_fine_tuning: all blocks of DINOv2 or of a timm backbone are trained.
-        has_ridge_head: training starts from a scaled ridge head, which is no part of the merged update.
+        has_ridge_head: training starts from a scaled ridge head, which is no part of the merged vector.
         has_low_rank_head: that head is fitted in `INITIAL_HEAD_DIMENSIONS`, so that a vector reveals less about images.
         fine_tunes_at_warm_start: `base create` fine-tunes on the reference set unasked, instead of only fitting a head.
         warm_start_head_passes: fits of that head. Only case-level heads change after the first.

@@ -87,7 +87,7 @@ class LinearHead:
 
     @classmethod
     def read(cls, file: TensorFile, base: BaseModelFolder) -> LinearHead:
-        """Read the head from a weights file, or the head's change from a vector file (a hospital's weight update)."""
+        """Read the head from a weights file, or the head's change from a vector file (a hospital's weight delta)."""
         return cls.from_network(file.read(f"{base.head}.weight"), file.read(f"{base.head}.bias"), base.classes)
 
     def to_network(self) -> tuple[FloatArray, FloatArray]:

@@ -29,7 +29,7 @@ def dare(
     seed: Annotated[float, Range(0, 2**31, integers_only=True)] = 0,
     scale: Scale = 1.0,
 ) -> DoubleArray:
-    """Compute scale * sum(mask_j * tau_j) / density, with Bernoulli masks. tau_j is the j-th weight update (vector).
+    """Compute scale * sum(mask_j * tau_j) / density, with Bernoulli masks. tau_j is the j-th weight delta (vector).
 
     A mask element depends only on the seed, the vector's ID, the tensor's name and the position in the tensor.
 

@@ -14,7 +14,7 @@ from datavector.merge.vector_set import Block, VectorSet
 def select_vector(vectors: VectorSet, *, byzantine: Annotated[float, Range(0, 1000, integers_only=True)] = 1) -> int:
     """Return the index of the vector with the smallest sum of squared distances to its n - f - 2 nearest neighbours.
 
-    n is the number of vectors (the hospitals' weight updates). At least one neighbour is used.
+    n is the number of vectors (the hospitals' weight deltas). At least one neighbour is used.
 
     Args:
         byzantine: The paper's f: the number of hospitals that may send arbitrary vectors.

@@ -22,7 +22,7 @@ FACTOR_DECIMALS = 3  # Rounding hides the last bits of the Gram matrix, which di
 def rescaling_factor(vectors: VectorSet, *, max_factor: Annotated[float, Range(1, 100)] = 3.0) -> float:
     """Compute rms(|tau_j|) / |mean(tau_j)|, capped at `max_factor` and at sqrt(N), the factor of orthogonal vectors.
 
-    tau_j is the j-th of the N weight updates (vectors). Without the second cap, the residue of vectors that cancel each
+    tau_j is the j-th of the N weight deltas (vectors). Without the second cap, the residue of vectors that cancel each
     other would be amplified.
     """
     cap = min(max_factor, math.sqrt(len(vectors.gram)))

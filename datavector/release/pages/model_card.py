@@ -39,7 +39,7 @@ def triton_config(classes: Classes, input: Input) -> str:
 
 
 def model_card(release: ReleaseInfo) -> str:
-    """Render `MODEL_CARD.md`: the items of the guideline TRIPOD+AI, usage, limitations and the hospitals' updates."""
+    """Render `MODEL_CARD.md`: the items of the guideline TRIPOD+AI, usage, limitations and the hospitals' vectors."""
     input = Input.parse(release["input"])
     calibrated = calibrations(release)
     _, title, text = headline(release)

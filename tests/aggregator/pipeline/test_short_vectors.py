@@ -13,12 +13,12 @@ from datavector.merge.short_vectors import measure_vectors
 from datavector.pki.authority import issue_hospital
 from tests.peers.serving import announce
 
-DEFAULT_UPDATE_SIZE = 4.0  # of a training run with the default recipe
+DEFAULT_SIZE = 4.0  # of a training run with the default recipe
 
 
 @pytest.fixture
 def write(small_base, tmp_path):
-    """Return a function that writes a vector of a given update size, plus weight decay."""
+    """Return a function that writes a vector of a given relative size, plus weight decay."""
 
     def write(name, size, decay=1e-4):
         rng = np.random.default_rng(list(name.encode()))
@@ -37,7 +37,7 @@ def write(small_base, tmp_path):
 
 @pytest.fixture
 def send(receiver, connect, small_base, write, authority):
-    """Return a function that uploads vectors by update size, and returns the merged and the quarantined hospitals."""
+    """Return a function that uploads vectors by relative size, and returns the merged and the quarantined hospitals."""
 
     def send(decay=1e-4, **sizes):
         for name, size in sizes.items():
@@ -53,7 +53,7 @@ def send(receiver, connect, small_base, write, authority):
     return send
 
 
-@pytest.mark.parametrize("size", [0, 0.5, DEFAULT_UPDATE_SIZE])
+@pytest.mark.parametrize("size", [0, 0.5, DEFAULT_SIZE])
 def test_update_size_ignores_weight_decay(small_base, write, size):
     _, (measured,) = measure_vectors(small_base, [MergeInput(write("north", size, decay=0.01))])
     assert measured == pytest.approx(size, rel=0.1, abs=0.002)
@@ -61,17 +61,17 @@ def test_update_size_ignores_weight_decay(small_base, write, size):
 
 @pytest.mark.parametrize(("size", "decay"), [(0, 1e-4), (0, 0.05), (0.001, 0), (0.5, 0)])
 def test_short_vector_is_quarantined_and_does_not_complete_cohort(send, size, decay):
-    assert send(north=DEFAULT_UPDATE_SIZE, south=size, decay=decay) == (set(), {"south"})
-    assert send(west=DEFAULT_UPDATE_SIZE) == ({"north", "west"}, {"south"})
+    assert send(north=DEFAULT_SIZE, south=size, decay=decay) == (set(), {"south"})
+    assert send(west=DEFAULT_SIZE) == ({"north", "west"}, {"south"})
 
 
 def test_untrained_vector_does_not_complete_cohort_of_late_joiner(send):
-    send(north=DEFAULT_UPDATE_SIZE, south=DEFAULT_UPDATE_SIZE)
-    assert send(west=DEFAULT_UPDATE_SIZE, idle1=0) == ({"north", "south"}, {"idle1"})
+    send(north=DEFAULT_SIZE, south=DEFAULT_SIZE)
+    assert send(west=DEFAULT_SIZE, idle1=0) == ({"north", "south"}, {"idle1"})
 
 
 def test_majority_of_untrained_vectors_is_quarantined(send):
-    merged, quarantined = send(north=DEFAULT_UPDATE_SIZE, south=DEFAULT_UPDATE_SIZE, idle1=0, idle2=0.001, idle3=0.002)
+    merged, quarantined = send(north=DEFAULT_SIZE, south=DEFAULT_SIZE, idle1=0, idle2=0.001, idle3=0.002)
     assert (merged, quarantined) == ({"north", "south"}, {"idle1", "idle2", "idle3"})
 
 
