@@ -101,7 +101,7 @@ def test_too_many_unreadable_files_stop_the_agent_after_an_exclusion(north, trai
     assert (trainings[2:], north.first_vectors) == ([trainings[0][1:]], 1)
 
 
-def test_unreadable_heir_of_an_objectors_name_and_pseudonym_does_not_stand_in(north, trainings):
+def test_removed_image_is_excluded_when_an_unreadable_file_reuses_its_name_and_patient_id(north, trainings):
     objector, heir, *others = trainings[0]
     north.patients[heir.read_bytes()] = north.patients[objector.read_bytes()]
     heir.replace(objector)

@@ -16,7 +16,7 @@ from datavector.errors import DataError
 from datavector.labels import Classes
 from datavector.utils import names
 from tests.datavector.data.index.manifests import create_manifest
-from tests.datavector.data.index.test_row_filter import CASES, HEADER, also_for_guests, warnings
+from tests.datavector.data.index.test_refusals import CASES, HEADER, also_for_guests, warnings
 from tests.files.dicom import write_dicom
 
 BYSTANDERS = [f"other{number}" for number in range(10)]
