@@ -52,8 +52,13 @@ nav:
       - hospital.md
       - personalised-model.md
       - serve-in-the-hospital.md
+      - consent.md
       - erasure.md
+      - erasure-details.md
+      - withdrawal.md
       - guests.md
+      - agent-without-kubernetes.md
+      - air-gapped-agent.md
   - Aggregator teams:
       - install-the-aggregator.md
       - consortium.md

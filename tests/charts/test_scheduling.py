@@ -15,7 +15,7 @@ from tests.integration.processes import ROOT, until
 
 READY = {"conditions": [{"type": "Ready", "status": "True"}]}
 GPU = "nvidia.com/gpu"
-WITHDRAWAL_PAGE = (ROOT / "docs/erasure.md").read_text()
+WITHDRAWAL_PAGE = (ROOT / "docs/withdrawal.md").read_text()
 ZONE = "topology.kubernetes.io/zone"
 HOSPITAL_WITH_SERVER = (
     "aggregator=localhost:1,data.existingClaim=south-state,personalisedModel=true,serving.enabled=true"

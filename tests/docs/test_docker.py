@@ -11,8 +11,8 @@ from devcluster.pages import blocks, page, section
 from tests.docs.documented_commands import parse_command
 
 IMAGE = " registry.example.org/datavector-agent:"  # and a version
-SECTIONS = section(page("docs/install-the-agent.md"), "With Docker")
-SECTIONS += section(page("docs/erasure.md"), "Without a running container")
+GUIDE = page("docs/agent-without-kubernetes.md")
+SECTIONS = section(GUIDE, "With Docker") + section(GUIDE, "Commands of other pages")
 
 
 def test_documented_docker_run_mounts_paths_from_settings():
@@ -33,7 +33,7 @@ def test_documented_container_commands_are_valid_cli_commands():
         line.partition(IMAGE)[2].partition(" ")[2] or line.partition(" datavector ")[2] for line in docker_commands()
     ]
     container_commands = [line for line in arguments if line]
-    assert [line.split()[0] for line in container_commands] == ["agent", "agent", "certs", "withdraw"]
+    assert [line.split()[0] for line in container_commands] == ["agent", "certs", "agent", "withdraw"]
     for line in container_commands:
         parse_command(line)
 

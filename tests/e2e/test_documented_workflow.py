@@ -80,18 +80,21 @@ def test_installed_agent_trains_and_uploads_vector(
         "docs/install-the-agent.md",
         {**TEST_REGISTRY, "--set gpu.count=1 --set data.hostPath=/srv/export --set data.path=images": values},
     )
-    request, create_secret, install = commands(section(doc, "Certificate") + section(doc, "With Helm"))
+    request, compare, create_secret, install = commands(
+        section(doc, "2. Get a certificate") + section(doc, "3. Install the chart")
+    )
     sign_request(platform, hospital, fingerprint=hospital.type(request).split()[-1])
+    hospital.type(compare)
     hospital.type(create_secret)
     if not north.cluster.is_local:
         north.fill_claim("images", images_folder, AGGREGATOR.tag)
-    hospital.type(install)
+    assert "STATUS: deployed" in hospital.type(install)
     assert "ok    data" in north.kubectl("logs", "deployment/north"), "ready means that the checks have passed"
     assert "ready" in hospital.type(inline_command(doc, "helm test north"))
     aggregator.wait("mergepolicies/brain-mri", "jsonpath={.status.latestVersion}")
     north.until(lambda: "evaluation of" in north.kubectl("logs", "deployment/north"))
-    for heading in ("Status and logs", "Ledger"):
-        part = section(page("docs/hospital.md", {" --follow\n": "\n"}), heading)
+    verify = section(doc, "4. Verify the upload").replace(" --follow\n", "\n")
+    for part in (verify, section(page("docs/hospital.md"), "Ledger")):
         assert not_printed(part, "\n".join(hospital.follow(part).values())) == []
 
 
@@ -276,7 +279,7 @@ def test_emptied_volume_serves_again_from_a_backup_taken_during_a_merge(platform
 def test_restore_after_a_mistyped_target_holds_back_the_model_of_a_denied_hospital(
     platform: Terminal, aggregator: Space
 ):
-    doc = page("docs/kubernetes.md", {"south": "north"}) + page("docs/erasure.md", {"=east": "=north"})
+    doc = page("docs/kubernetes.md", {"south": "north"}) + page("docs/withdrawal.md", {"=east": "=north"})
     served = aggregator.get(POLICY)["status"]["servedVersion"]
     back_up(aggregator, "before-withdrawal")
     platform.type(blocks(section(doc, "Deny list"))[0][1])
@@ -313,16 +316,17 @@ def test_hospital_withdraws_rejoins_upgrades_and_uninstalls(
 ):
     names = [vector["metadata"]["name"] for vector in aggregator.items("datavectors")]
     version = json.loads(output_of(platform.follow(serving_section), "/predict"))["model"]["version"]
-    printed = hospital.follow(section(page("docs/erasure.md"), "In Docker or Kubernetes"))
+    withdrawal = page("docs/withdrawal.md")
+    printed = hospital.follow(section(withdrawal, "Withdraw") + section(withdrawal, "Rejoin"))
     predict_command = next(line for _, line in steps(serving_section) if "/predict" in line)
     aggregator.until(lambda: f'"version":"{version}"' not in platform.type(predict_command))
-    assert f"withdrawn: {', '.join(names)}" in output_of(printed, "datavector withdraw")
+    assert f"withdrawn: {', '.join(names)}" in output_of(printed, "datavector withdraw --yes")
     assert "takes part again" in output_of(printed, "datavector rejoin")
     for name in names:
         aggregator.wait(f"datavectors/{name}", "jsonpath={.spec.consent}=Withdrawn")
     hospital.follow(section(page("docs/upgrading.md"), "Agent in Kubernetes"))
     hospital.type("kubectl -n north rollout status deployment/north")
-    hospital.follow(section(page("docs/install-the-agent.md"), "Uninstall"))
+    hospital.follow(section(page("docs/hospital.md"), "Uninstall"))
     assert '"what": "withdrawal"' in (hospital.folder / "north-ledger.jsonl").read_text()
     assert "north-state" in north.kubectl("get", "pvc", "--output=name")
 

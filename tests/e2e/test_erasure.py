@@ -9,7 +9,7 @@ import pytest
 
 from datavector.release.personalised import is_personalised
 from devcluster.images import AGGREGATOR
-from devcluster.pages import blocks, page, section
+from devcluster.pages import page, section
 from tests.e2e.conftest import terminal
 from tests.e2e.space import Space
 from tests.e2e.test_documented_workflow import in_receiver
@@ -101,17 +101,22 @@ def test_patient_is_erased_while_all_requests_succeed(space, shell):
         command = ("datavector", "patient", "show", "--json", PATIENT)
         return json.loads(space.kubectl("exec", "deployment/north", "--", *command).splitlines()[-1])
 
+    def follow(heading):
+        guide = page("docs/erasure.md", {"-n north": f"-n {NAMESPACE}"})
+        return "".join(shell.follow(section(guide, heading)).values())
+
     client = ["python", "-c", CLIENT, "aggregator-serving", "east-serving"]
     space.run_pod("client", AGGREGATOR.tag, client, labels={"app": "client"})
     space.until(lambda: has_ended() and serves_a_personalised_model_of_the_served_one())
     listed = set(in_receiver(space, "ls /store/blobs/north").split())
     before = len(answers()) - 2
+    assert f"Patient {PATIENT}: " in follow("1. Look the patient up")
 
     export = shutil.copytree(shell.folder / "north", shell.folder / "export")
     write_manifest(export, without=PATIENT)
     space.fill_claim("north-images", export, AGGREGATOR.tag)
-    guide = section(page("docs/erasure.md", {"-n north": f"-n {NAMESPACE}"}), "In Docker or Kubernetes")
-    shell.type(next(text for _, text in blocks(guide) if "patient erase" in text))
+    assert "Images now: none" in follow("2. Exclude the patient")
+    assert "is recorded" in follow("3. Erase the patient")
     space.until(lambda: "has withdrawn its uploads" in space.kubectl("logs", "deployment/north"))
     space.until(lambda: listed.isdisjoint(in_receiver(space, "ls /store/blobs/north").split()))
     after_withdrawal = len(answers())
@@ -121,6 +126,7 @@ def test_patient_is_erased_while_all_requests_succeed(space, shell):
     counts = Counter(answers()[before:])
     assert listed
     assert erasure["is_complete"]
+    assert f"Erasure {erasure['name']}: complete" in follow("4. Wait, and file the record")
     versions = {server: [name for other, name in counts if other == server] for server, _ in counts}
     assert all(map(is_personalised, versions["east-serving"])), counts
     old, new = versions["aggregator-serving"]

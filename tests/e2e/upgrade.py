@@ -104,7 +104,9 @@ def test_model_survives_upgrade_rollback_and_restore(cluster, helm, old_checkout
     values = f"--set data.hostPath={images} {QUICK_TRAINING} --set training.retrain=false"
     local_data = {"--set gpu.count=1 --set data.hostPath=/srv/export --set data.path=images": values}
     doc = page("docs/install-the-agent.md", TEST_REGISTRY | local_data | old_charts)
-    request, create_secret, install = commands(section(doc, "Certificate") + section(doc, "With Helm"))
+    request, _, create_secret, install = commands(
+        section(doc, "2. Get a certificate") + section(doc, "3. Install the chart")
+    )
     sign_request(platform, hospital, fingerprint=hospital.type(request).split()[-1])
     hospital.type(create_secret)
     hospital.type(install)

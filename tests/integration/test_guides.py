@@ -18,7 +18,7 @@ from devcluster.ports import free_port
 from tests.conftest import build_shared
 from tests.datavector.training.dinov2 import ARCHITECTURE
 from tests.files.lesions import synthesise
-from tests.integration.conftest import POLICY
+from tests.integration.conftest import POLICY, draw_images
 from tests.integration.guide_reader import GuideReader
 from tests.integration.processes import Process
 
@@ -91,7 +91,7 @@ def copy_manifest(source, folder) -> None:
 def start_agent(reader: GuideReader, hospital: str, address: str) -> None:
     """Follow "As a process", with a short training."""
     replacements = {"north": hospital, "merge.example.org:8443": address, "\n[tls]": "training = {epochs = 3}\n[tls]"}
-    steps, _ = section(page(AGENT_PAGE, replacements), "As a process").split("\n### ")
+    steps = section(page("docs/agent-without-kubernetes.md", replacements), "As a process")
     assert [*reader.follow(steps)] == []
 
 
@@ -161,14 +161,18 @@ def test_data_check_prints_its_samples(clone, reader):
 
 def test_hospital_requests_a_certificate_and_delivers_its_vector(new_consortium, reader):
     aggregator = new_consortium.aggregator(POLICY)
-    images = sorted((new_consortium.data / "north").glob("*/*.png"))
+    draw_images(reader.folder / "images", seed=0, images=50)
+    images = sorted(reader.folder.glob("images/*/*.png"))
     rows = [f"{path},{path.parent.name},p{number}" for number, path in enumerate(images)]
     (reader.folder / "images.csv").write_text("\n".join(["file,label,patient", *rows]))
     shutil.copytree(new_consortium.certificates, reader.folder / "team")
 
-    assert [*reader.follow(section(page(AGENT_PAGE, {"north": "central"}), "Certificate"))] == []
+    guide = page(AGENT_PAGE, {"north": "central", "/srv/export/images": "images.csv"})
+    request, compare = section(guide, "2. Get a certificate").split("\nSend the request")
+    assert_samples_are_printed(section(guide, "1. Check the images") + request, reader)
     reader.type("datavector certs sign certs/central.csr --hospital central --ca-dir team")
-    reader.type("cp team/central.crt team/ca.crt certs")
+    reader.type("cp team/central.crt team/central.yaml team/ca.crt certs")
+    assert [*reader.follow(compare)] == []
     start_agent(reader, "central", aggregator.address)
 
     assert "delivered: central-" in (reader.folder / "agent.log").read_text()
@@ -220,7 +224,7 @@ def test_hospital_evaluates_a_release_and_serves_its_personalised_model_until_a_
         "127.0.0.1:8000": server,
         "> serve.log": f"--listen {server} --metrics-port {metrics_port} > serve.log",
     }
-    assert_samples_are_printed(section(page(AGENT_PAGE, replacements), "Serve a personalised model"), reader)
+    assert_samples_are_printed(section(page("docs/serve-in-the-hospital.md", replacements), "As a process"), reader)
 
     predict = f"curl --silent --data-binary @image.jpg http://{server}/api/v1/predict"
     reader.type(f"for _ in $(seq 20); do {predict}; done")  # the counts move in steps of 20

@@ -30,6 +30,13 @@ def type_all(text: str, folder) -> str:
     return "".join(map(GuideReader(folder).type, commands(text)))
 
 
+def for_a_process(name: str) -> str:
+    """Return a page with the agent's `kubectl` and `helm` commands replaced by those of a process."""
+    text = re.sub(r"kubectl -n north exec .+? -- (datavector .+)", r"\1 --config agent.toml", page(name))
+    restart = "kubectl -n north rollout restart .+|helm upgrade north .+"
+    return re.sub(restart, "datavector agent --config agent.toml --once", text)
+
+
 def test_erasure_guide_records_a_request(new_consortium):
     """The tiny consortium has one vector of north, one version, and no evaluation results."""
     consortium = new_consortium
@@ -43,10 +50,16 @@ def test_erasure_guide_records_a_request(new_consortium):
     changes = {"data": {"path": "manifest.csv"}, "visits": NO_EVALUATION}
     consortium.agent("north", aggregator.address, "--once", **changes).succeed()
     aggregator.wait_for("Ready", "north", "south")
-    (north / "manifest.csv").write_text("".join(["file,patient,label\n", *rows[:17], *rows[18:]]))
-    guide, _ = section(page("docs/erasure.md"), "Erase a patient").split("\n3. ")
+    guide = for_a_process("docs/erasure.md").replace("/data/keratosis/17.png", str(images[17]))
     guide = re.sub(r", (trial|north)-[0-9a-f]{10}(?!, before)|, the evaluation results of 5 versions", "", guide)
-    assert_samples_are_printed(guide, GuideReader(north))
+    guide = guide.replace("feature statistics, ", "")
+    reader = GuideReader(north)
+
+    assert_samples_are_printed(section(guide, "1. Look the patient up"), reader)
+    (north / "manifest.csv").write_text("".join(["file,patient,label\n", *rows[:17], *rows[18:]]))
+    assert_samples_are_printed(section(guide, "2. Exclude the patient"), reader)
+    assert_samples_are_printed(section(guide, "3. Erase the patient"), reader)
+    assert "Still to come: " in type_all(section(guide, "4. Wait, and file the record"), north)
 
 
 def test_withdrawal_guide_revokes_the_model_and_replaces_the_own_one(consortium):
@@ -61,14 +74,15 @@ def test_withdrawal_guide_revokes_the_model_and_replaces_the_own_one(consortium)
     del rows[7]  # the patient who demands erasure
     (north / "manifest.csv").write_text("".join(["file,patient,label\n", *rows]))
     changes = {"data": {"path": "manifest.csv"}, "visits": NO_EVALUATION}
-    guide = re.sub(r", (demo|north)-[0-9a-f]{10}", "", page("docs/erasure.md"))
+    guide = for_a_process("docs/consent.md") + for_a_process("docs/withdrawal.md")
+    guide = re.sub(r", (demo|north)-[0-9a-f]{10}", "", guide)
     guide = re.sub(r"demo-(?=[0-9a-f]{10})", "trial-", guide)
     reader = GuideReader(north)
 
     consortium.config("north", aggregator.address, **changes)
-    assert_samples_are_printed(section(guide, "Exclude a patient") + section(guide, "Withdraw"), reader)
+    assert_samples_are_printed(section(guide, "Erase the agent's copies at once") + section(guide, "Withdraw"), reader)
     consortium.config("north", aggregator.address, **changes, training=TRAINING | {"seed": 1})
-    assert_samples_are_printed(section(guide, "Rejoin"), reader)
+    assert "delivered: north-" in type_all(section(guide, "Rejoin"), north)
 
     assert earlier_digests.isdisjoint(map(sha256_file, own_model))
     assert f"revoked={revoked}" in aggregator.process.output

@@ -1,6 +1,6 @@
 """What it costs a consortium if one hospital withdraws and rejoins: the real planner, on a virtual clock.
 
-`python -m tests.aggregator.control.erasure_cost 3 5 8` prints the table of docs/erasure.md.
+`python -m tests.aggregator.control.erasure_cost 3 5 8` prints the table of bench/README.md.
 """
 
 from __future__ import annotations
