@@ -24,7 +24,7 @@ from datavector.wire.v1.exchange_pb2 import WithdrawReply
 WITHDRAW_RETRY_SECONDS = 300  # long enough for an aggregator restart, short enough for a waiting person
 COST_TO_OTHERS = (
     "the other hospitals may have to train again, and until then all clients get an earlier or weaker model, or none; "
-    "see docs/erasure.md#what-an-erasure-costs"
+    "see docs/withdrawal.md#what-a-withdrawal-costs"
 )
 
 

@@ -27,7 +27,7 @@ from datavector.wire.poll_reply import PollReply
 
 OTHER_PERSON = "--another-person"
 UNKNOWN_ID = "--accept-unknown-id"
-USE_WITHDRAW = "use `datavector withdraw`, which withdraws everything; see docs/erasure.md#withdraw"
+USE_WITHDRAW = "use `datavector withdraw`, which withdraws everything; see docs/withdrawal.md#withdraw"
 REFIT = "The agent fits the personalised model again, or else deletes it at the deadline, but not within a day."
 SEE_RECORD = "`datavector patient show` prints the record, and says when the erasure is complete"
 
@@ -189,7 +189,7 @@ def _describe_consequences(
     own_base = state.read_announcement().base_digest
     for version, base in served:
         if version in revoked and is_immediate:
-            yield f"All hospitals lose the served model {version} now; see docs/erasure.md#what-an-erasure-costs"
+            yield f"All hospitals lose the served model {version} now; see docs/withdrawal.md#what-a-withdrawal-costs"
         elif version in revoked and base == own_base:
             yield f"The agent trains again, so that a new model replaces the served one, {version}, before that."
         elif version in revoked:

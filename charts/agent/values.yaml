@@ -46,7 +46,7 @@ data:
   # ignored.
   labels: {}
   # The manifest's columns for consent, with the values that mean yes, such as {consent: 'yes'}. Any other answer
-  # excludes all of that patient's images: see docs/erasure.md#consent-in-the-manifest. Helm's --set-json replaces the
+  # excludes all of that patient's images: see docs/consent.md#consent-in-the-manifest. Helm's --set-json replaces the
   # table, so use --set-string. Before a rollback to 0.20.0 or older, move the entries to data.filter.
   consent: {}
   # Chooses the manifest's rows with these values, such as {Frontal/Lateral: Frontal}. With study-level labels,
