@@ -1,4 +1,7 @@
-"""The hospital's commands. Heavy modules are imported inside each command, so that `--help` is fast."""
+"""The hospital's commands. Heavy modules are imported inside each command, so that `--help` is fast.
+
+Tests: tests/integration/test_commands.py, tests/integration/test_lifecycle.py.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 The loop calls `withdraw_due_erasures` first in each round, and a training after each epoch. The replacement needs no
 code here: a listed vector is of no use to `image_choice`, so the agent trains another.
+
+Tests: tests/agent/participant/test_erasure.py, tests/agent/histories/test_erasure_histories.py.
 """
 
 from __future__ import annotations

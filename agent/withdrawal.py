@@ -1,4 +1,7 @@
-"""The commands `lineage`, `withdraw` and `rejoin`: a hospital's control over its contributions."""
+"""The commands `lineage`, `withdraw` and `rejoin`: a hospital's control over its contributions.
+
+Tests: tests/agent/test_runtime.py, tests/integration/test_lifecycle.py.
+"""
 
 from __future__ import annotations
 

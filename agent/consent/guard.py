@@ -11,6 +11,9 @@ the list of images that the agent works with. It is compared with the hospital's
 
 A check first erases what was computed from excluded images, and only then removes them from the roster. If the agent is
 killed in between, its next check finds the same exclusion, and finishes erasing.
+
+Tests: tests/agent/participant/test_objections.py, tests/agent/participant/test_exports.py,
+tests/agent/histories/test_agent_histories.py.
 """
 
 from __future__ import annotations

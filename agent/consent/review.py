@@ -1,6 +1,8 @@
 """Compares the roster with the hospital's current data, to find the images that were excluded, edited or added.
 
 The result is a `Review`. This module erases nothing: `guard` calls it, and acts on the result.
+
+Tests: tests/agent/participant/test_objections.py, tests/agent/participant/test_exports.py.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """The roster: the list of images that the agent works with, from training one first vector until training the next.
 
 Excluded images are removed from the roster, but none is ever added. New images wait for the next roster.
+
+Tests: tests/agent/participant/test_objections.py, tests/released/test_state_folders.py.
 """
 
 from __future__ import annotations

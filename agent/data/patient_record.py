@@ -3,6 +3,8 @@
 `datavector patient show` reads the record. `ConsentGuard` writes it, always before the upload enters the ledger or the
 fit begins. So if the ledger has an upload that the record lacks, as it does for uploads of older agents, that upload's
 patients are unknown.
+
+Tests: tests/agent/participant/test_patient_show.py, tests/agent/participant/test_erasure.py.
 """
 
 from __future__ import annotations

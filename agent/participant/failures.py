@@ -1,6 +1,8 @@
 """Defines how the agent reacts when a task raises an error.
 
 The table `RULES` chooses the reaction, and `Retry` computes the pause before the next attempt. `loop` applies them.
+
+Tests: tests/agent/participant/test_recovery.py, tests/agent/histories/test_agent_histories.py.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ A task never blocks to wait for the training hours, a free GPU or a retry. It re
 polling. So the agent learns of a revoked release within one polling interval, unless it is computing or transferring.
 
 `agent.main` starts the loop. Next, `tasks` defines the tasks, and `failures` the reaction to each error.
+
+Tests: tests/agent/test_main.py, tests/agent/participant/test_recovery.py,
+tests/agent/histories/test_agent_histories.py.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Runs the preflight checks in order: first this machine, then the aggregator, the base model and the images.
 
 `Participant` in `tasks` calls `prepare`. Next, `agent.training.finetune` trains on the resulting `TrainingInputs`.
+
+Tests: tests/agent/training/test_preflight.py, tests/agent/participant/test_objections.py.
 """
 
 from __future__ import annotations

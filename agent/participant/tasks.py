@@ -2,6 +2,9 @@
 
 `loop` runs the tasks. The main task is `Participant._contribute`, which lists the steps from images to upload. Those
 steps are implemented in `preparation`, and then in `agent.training.finetune`.
+
+Tests: tests/agent/test_main.py, tests/agent/participant/test_recovery.py,
+tests/agent/histories/test_agent_histories.py.
 """
 
 from __future__ import annotations

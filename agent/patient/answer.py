@@ -1,4 +1,7 @@
-"""What the data and the state folder say of a patient. Nothing here writes a file, or contacts the aggregator."""
+"""What the data and the state folder say of a patient. Nothing here writes a file, or contacts the aggregator.
+
+Tests: tests/agent/participant/test_patient_show.py.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""`datavector patient erase`: checks a request, and records it in the ledger. `agent.erasures` then carries it out."""
+"""`datavector patient erase`: checks a request, and records it in the ledger. `agent.erasures` then carries it out.
+
+Tests: tests/agent/participant/test_erasure.py, tests/agent/histories/test_erasure_histories.py.
+"""
 
 from __future__ import annotations
 

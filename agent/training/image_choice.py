@@ -2,6 +2,9 @@
 
 The agent either keeps its roster (the images that it has worked with so far), or starts a new roster from the
 hospital's current images.
+
+Tests: tests/agent/training/test_preflight.py, tests/agent/participant/test_objections.py,
+tests/integration/test_growing_hospitals.py.
 """
 
 from __future__ import annotations

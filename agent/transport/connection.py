@@ -1,4 +1,7 @@
-"""The gRPC channel to the aggregator: mutual TLS, certificate reloading, retries, and diagnosis of TLS errors."""
+"""The gRPC channel to the aggregator: mutual TLS, certificate reloading, retries, and diagnosis of TLS errors.
+
+Tests: tests/agent/transport/test_client.py, tests/agent/transport/test_http_proxy.py.
+"""
 
 from __future__ import annotations
 

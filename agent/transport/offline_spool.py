@@ -11,6 +11,8 @@ therefore only costs time.
     post.json               the aggregator's public key, and the sequence numbers of the last bundles
 
 SUBJECT is the digest of a request.
+
+Tests: tests/agent/transport/test_offline_client.py, tests/integration/test_offline_bundles.py.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Build the torch network of a base model, and move weights into and out of it.
 
 The architectures are DINOv2, timm's models, torchvision's classifiers and EfficientNet-Lite0.
+
+Tests: tests/datavector/base_creation/test_create_base.py, tests/datavector/training/test_inference.py.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """A classifier on a timm backbone: build it from an untrusted description, and verify it against probes.
 
 timm is an optional dependency, so it is imported only when a network is built.
+
+Tests: tests/datavector/backbones/test_timm.py.
 """
 
 from __future__ import annotations

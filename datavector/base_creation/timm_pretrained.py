@@ -1,4 +1,7 @@
-"""Resolve `--architecture timm/NAME` and `--weights` to a pretrained classifier and its preprocessing."""
+"""Resolve `--architecture timm/NAME` and `--weights` to a pretrained classifier and its preprocessing.
+
+Tests: tests/datavector/backbones/test_timm.py, tests/datavector/base_creation/test_foundation_models.py.
+"""
 
 from __future__ import annotations
 

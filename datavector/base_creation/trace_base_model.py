@@ -1,4 +1,7 @@
-"""Export a torch network, with its preprocessing, as one ONNX graph."""
+"""Export a torch network, with its preprocessing, as one ONNX graph.
+
+Tests: tests/datavector/base_creation/test_create_base.py, tests/datavector/release/test_write.py.
+"""
 
 from __future__ import annotations
 

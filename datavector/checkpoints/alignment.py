@@ -2,6 +2,8 @@
 
 The *base* is the pretrained checkpoint, and the *models* were fine-tuned from it. Their tensor names may differ by a
 *prefix*, such as `model.backbone.`, and by *wrappers* that training code inserts, such as `module.` of DataParallel.
+
+Tests: tests/datavector/merge/test_checkpoints.py.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The `datavector certs` commands."""
+"""The `datavector certs` commands.
+
+Tests: tests/integration/test_commands.py, tests/datavector/pki/test_signing_request.py.
+"""
 
 from __future__ import annotations
 

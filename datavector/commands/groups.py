@@ -1,4 +1,7 @@
-"""The Typer command groups, on which the other modules register commands, and options that commands share."""
+"""The Typer command groups, on which the other modules register commands, and options that commands share.
+
+Tests: tests/integration/test_commands.py, tests/agent/test_settings.py.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The commands `base create`, `base graph` and `merge`."""
+"""The commands `base create`, `base graph` and `merge`.
+
+Tests: tests/datavector/base_creation/test_task_option.py, tests/datavector/merge/test_checkpoints.py.
+"""
 
 from __future__ import annotations
 

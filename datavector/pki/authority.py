@@ -2,6 +2,8 @@
 
 A certificate identifies its holder by a SPIFFE ID, such as `spiffe://datavector.local/hospital/north`, whose host is
 the trust domain. The roles are hospital, reader, aggregator, and releases (the key that signs them).
+
+Tests: tests/datavector/pki/test_certificate.py, tests/datavector/pki/test_server_names.py.
 """
 
 from __future__ import annotations

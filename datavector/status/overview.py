@@ -5,6 +5,8 @@ The web UI must not see the hospitals' vectors in the store, so it reads only th
 
 The field names of the dataclasses are keys of the stored file. Do not rename them. Add keys only to `Overview`, because
 older servers reject unknown keys in the other records.
+
+Tests: tests/aggregator/control/status/test_overview.py, tests/datavector/apps/serving/test_web_ui.py.
 """
 
 from __future__ import annotations

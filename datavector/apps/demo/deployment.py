@@ -1,4 +1,7 @@
-"""Run an aggregator and hospitals' agents as local processes, each with its own configuration file."""
+"""Run an aggregator and hospitals' agents as local processes, each with its own configuration file.
+
+Tests: tests/integration/test_demo.py.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """The demo from images to a released model. `run_demo` has the steps in order.
 
 The aggregator and the hospitals' agents are separate processes that talk over mutual TLS, as in a real deployment.
+
+Tests: tests/integration/test_demo.py.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The steps that fill the table of a simulation, run in order with progress and time left."""
+"""The steps that fill the table of a simulation, run in order with progress and time left.
+
+Tests: tests/datavector/apps/simulation/test_api.py, tests/datavector/apps/simulation/test_baselines.py.
+"""
 
 from __future__ import annotations
 

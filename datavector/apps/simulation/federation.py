@@ -4,6 +4,8 @@
 same base model, settings and policy, real agents that do so release the same weights. `timeline` has other schedules.
 
 Every result is kept in the federation's folder, so that an interrupted run resumes.
+
+Tests: tests/datavector/apps/simulation/test_api.py, tests/integration/test_simulate.py.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 A lesion is a shape with a colour, and layers of structures painted over it. "Depth" is where a pixel lies in the shape:
 1 in the centre, 0 on the border, negative outside.
+
+Tests: tests/datavector/apps/demo/test_synthetic.py.
 """
 
 from __future__ import annotations

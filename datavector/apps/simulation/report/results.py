@@ -1,4 +1,7 @@
-"""The table of a simulation: as Python objects, as text, and as JSON."""
+"""The table of a simulation: as Python objects, as text, and as JSON.
+
+Tests: tests/datavector/apps/simulation/test_api.py, tests/datavector/apps/simulation/report/test_cross_site.py.
+"""
 
 from __future__ import annotations
 
