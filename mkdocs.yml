@@ -10,7 +10,6 @@ exclude_docs: |
   __pycache__/
 not_in_nav: |
   /old-names.md
-  /triton.md
 extra_css: [site/style.css]
 watch: [README.md, CHANGELOG.md]
 
@@ -61,12 +60,15 @@ nav:
       - air-gapped-agent.md
   - Aggregator teams:
       - install-the-aggregator.md
+      - platforms.md
+      - standalone.md
       - consortium.md
       - aggregator.md
       - kubernetes.md
   - Model users:
       - inference.md
       - onnx.md
+      - triton.md
       - pacs.md
       - python.md
   - Operations:
@@ -82,6 +84,7 @@ nav:
   - Reference:
       - Commands and settings: reference.md
       - Custom resources: resources.md
+      - onnx-reference.md
       - Agent chart values: charts/agent.md
       - Aggregator chart values: charts/aggregator.md
       - CRD chart: charts/crds.md

@@ -439,7 +439,7 @@ groups:
             A hospital has withdrawn its data from a model, and for a minute the Triton server in namespace
             {{ $labels.namespace }} has not confirmed unloading it. The log of datavector release fetch, which keeps
             retrying, says why (MAY STILL SERVE). If this does not resolve soon, stop that Triton server.
-          runbook: docs/onnx.md#triton-and-kserve
+          runbook: docs/triton.md#triton
 
   - name: datavector-serving
     rules:

@@ -84,7 +84,7 @@ def test_steps_yields_files_and_commands_of_install_section():
     assert lines[0] == f"datavector certs init --server-name {SERVICE_NAME}"
     assert "--atomic" in lines[5]
 
-    production = section(page(INSTALL), "With Helm")
+    production = page(INSTALL)
     assert f"datavector certs init --server-name merge.example.org --server-name {SERVICE_NAME}\n" in production
     assert [name for name, _ in steps(production) if name] == ["aggregator.yaml"]
     assert not any(line.startswith("docker") for _, line in steps(production)), "images are built beforehand"

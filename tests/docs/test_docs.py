@@ -42,13 +42,19 @@ FORMATS = ROOT / "tests/released/README.md"
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted(DOCS.glob("*.md")), *sorted(ROOT.glob("*/README.md"))]
 PAGES += [*sorted((ROOT / "charts").glob("*/README.md")), FORMATS]
 CURRENT_PAGES = [page for page in PAGES if page.name != "CHANGELOG.md"]  # the changelog also names removed things
+WORD_LIMITS = {
+    "README.md": 900,
+    "docs/quickstart.md": 700,
+    "docs/install-the-aggregator.md": 700,
+    "docs/onnx.md": 700,
+}
 
 SETTINGS: tuple[type[Schema], ...] = AgentSettings, AggregatorSettings, ArchiveSettings, PolicySpec
 # Dotted names that are not settings.
 FILE_NAME = re.compile(
     r".*\.(crt|csr|csv|html|jpe?g|jsonl?|key|np[yz]|onnx|pbtxt|png|py|safetensors|sig|sqlite|toml|txt|yaml)"
 )
-NON_SETTING_PREFIX = re.compile(r"datavector\.|merge\.example\.org|resources\.|spec\.|torch\.")
+NON_SETTING_PREFIX = re.compile(r"datavector\.|\w+\.example\.org|resources\.|spec\.|torch\.")
 PAGE_MENTION = re.compile(r"(?<!\w/)(docs/[\w-]+\.md|bench/README\.md)(?:#([\w-]+))?")  # not in a URL
 SOURCE_FOLDERS = "agent", "aggregator", "bench", "charts", "datavector", "devcluster", "images", "proto"
 SOURCE_SUFFIXES = ".html", ".js", ".json", ".md", ".proto", ".py", ".sh", ".tpl", ".txt", ".yaml"
@@ -110,6 +116,20 @@ def test_readme_commands_need_no_activated_environment():
     """`make demo` neither activates `.venv` nor installs pip into it."""
     programs = re.findall(r"^\$ (\S+)", (ROOT / "README.md").read_text(), re.MULTILINE)
     assert set(programs) == {"git", "make", "kubectl", ".venv/bin/datavector"}
+
+
+@pytest.mark.parametrize(("name", "limit"), WORD_LIMITS.items())
+def test_page_is_short_enough_to_skim(name: str, limit: int):
+    """Headings, tables and link texts count. Code blocks, anchors and punctuation do not."""
+    prose = re.sub(r'<a id="[\w-]+"></a>', "", CODE_BLOCK.sub("", (ROOT / name).read_text()))
+    assert len([word for word in prose.split() if re.search(r"\w", word)]) <= limit
+
+
+def test_readme_results_are_rows_of_the_benchmarks():
+    results = section((ROOT / "README.md").read_text(), "Results")
+    rows = re.findall(r"(?m)^\|.+", re.sub(r"\[(.+?)\]\(.+?\)", r"\1", results))
+    assert rows
+    assert set(rows) - set((DOCS / "benchmarks.md").read_text().splitlines()) == set()
 
 
 @pytest.mark.parametrize("page", PAGES, ids=page_id)

@@ -58,13 +58,14 @@ def test_documented_aggregator_install_passes_helm_test(platform: Terminal, aggr
         {
             **TEST_HOSTS,
             "minHospitals: 2, quietPeriodSeconds: 10": "minHospitals: 1, quietPeriodSeconds: 0",
+            "expectedMembers: [north, south]": "",
             "type: LoadBalancer": "type: ClusterIP",  # `--wait` would wait for an address
-            "--images reference": "--images reference --size 42 --epochs 1 --blocks 2",
+            "--pixel-type gray --output": "--size 42 --epochs 1 --blocks 2 --output",
         },
     )
     draw_images(platform.folder / "reference", seed=9)
-    platform.follow(section(doc, "With Helm"))
-    assert "Phase:          Succeeded" in platform.type(inline_command(doc, "helm test aggregator"))
+    installation, _ = doc.split("\n## 6. Admit a hospital\n")  # the next test admits one
+    assert "Phase:          Succeeded" in output_of(platform.follow(installation), "helm test aggregator")
     aggregator.until(lambda: "0 of 1 hospitals" in aggregator.kubectl("get", "mergepolicies"))
 
 
@@ -363,7 +364,9 @@ def test_complete_removal_leaves_nothing_and_crds_reinstall(platform: Terminal, 
     kinds = "crd,clusterrole,clusterrolebinding,validatingadmissionpolicy,validatingadmissionpolicybinding"
     assert "datavector" not in aggregator.cluster.kubectl("get", kinds, "--output=name")
     assert "datavector" not in platform.type("kubectl get secrets --all-namespaces --selector=owner=helm")
-    assert "STATUS: deployed" in platform.type(inline_command(page(INSTALL), "helm install datavector-crds"))
+    assert "STATUS: deployed" in platform.type(
+        inline_command(page("docs/platforms.md"), "helm install datavector-crds")
+    )
 
 
 # --- Helpers

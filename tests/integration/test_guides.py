@@ -8,12 +8,13 @@ import re
 import shutil
 
 import pytest
+from PIL import Image
 
 from datavector.apps.demo.images.lesions import LABELS
 from datavector.backbones.factory import DEFAULT
 from datavector.base_creation.pretrained import find_weights
 from datavector.errors import BaseModelError
-from devcluster.pages import blocks, page, section, without_numbers
+from devcluster.pages import blocks, page, section, steps, without_numbers
 from devcluster.ports import free_port
 from tests.conftest import build_shared
 from tests.datavector.training.dinov2 import ARCHITECTURE
@@ -26,6 +27,7 @@ pytestmark = pytest.mark.timeout(2400)  # a test may first wait for the demo
 
 TINY = f"--architecture {ARCHITECTURE} --size"
 AGENT_PAGE = "docs/install-the-agent.md"
+VERIFY_STEP = "\n## 3. Verify the release\n"
 CLASS = "|".join([*LABELS, r"kl\d"])
 OUTCOMES = (
     r"(?:Whether j|J)oining (?:helps|has|does|gives).*",
@@ -101,15 +103,15 @@ def test_sample_may_differ_in_figures_but_not_in_wording():
 
 
 def test_demo_prints_the_samples_of_the_quickstart(clone):
-    before_predict, _ = page("docs/quickstart.md").split("\n## Predict\n")
-    samples = "".join(text for language, text in blocks(before_predict) if language == "text")
+    before_release, _ = page("docs/quickstart.md").split(VERIFY_STEP)
+    samples = "".join(text for language, text in blocks(before_release) if language == "text")
     assert samples
     assert outdated_lines(samples, (clone / "demo.log").read_text()) == []
 
 
 def test_quickstart_predicts_with_the_demos_release(clone):
     replacements = {"  Not ruled out: keratosis.\n": ""}  # another processor's model may rule it out
-    _, guide = page("docs/quickstart.md", replacements).split("\n## Predict\n")
+    _, guide = page("docs/quickstart.md", replacements).split(VERIFY_STEP)
     assert_samples_are_printed(guide, GuideReader(clone))
 
 
@@ -180,6 +182,32 @@ def test_hospital_requests_a_certificate_and_delivers_its_vector(new_consortium,
     assert "withdrawn: central-" in reader.type("datavector withdraw --config agent.toml --yes")
 
 
+def test_aggregator_guide_admits_a_hospital(reader):
+    """The steps between these need a cluster: see tests/e2e/test_documented_workflow.py."""
+    guide = page("docs/install-the-aggregator.md")
+    reader.type(next(line for _, line in steps(guide) if "certs init" in line))
+    fingerprint = reader.type("datavector certs request --hospital north").split()[-1]
+    reader.type("mv certs/north.csr .")
+    assert_samples_are_printed(section(guide, "6. Admit a hospital").replace("FINGERPRINT", fingerprint), reader)
+
+
+def test_onnx_guide_leads_from_the_aggregator_to_a_decision_and_a_refusal(clone, reader):
+    demo = clone / "demo-out"
+    address = f"127.0.0.1:{free_port()}"
+    for line in (
+        f"mkdir sites && cp -a {demo}/base {demo}/certs . && cp -a {demo}/sites/aggregator sites",
+        f"cp {demo}/images/test/melanoma/east-00033.jpg image.jpg",
+        f"datavector aggregator --config sites/aggregator/aggregator.toml --set listen={address} > server.log 2>&1 &",
+        'cat server.log  # repeat until it says "listening on"',
+    ):
+        reader.type(line)
+    decision, refusal = page("docs/onnx.md", {"merge.example.org:8443": address}).split("\n## 4. ")
+    assert_samples_are_printed(decision, reader)
+
+    Image.open(demo / "report.png").convert("RGB").save(reader.folder / "image.jpg")
+    assert blocks(refusal) == [("text", reader.type("! python decide.py 2>&1"))]
+
+
 def test_standalone_aggregator_and_two_agents_reach_the_final_model(clone, reader):
     demo = clone / "demo-out"
     for image in demo.glob("images/train/*/hospital-5-*"):
@@ -188,8 +216,7 @@ def test_standalone_aggregator_and_two_agents_reach_the_final_model(clone, reade
         shutil.copy(image, folder)
     port = free_port()
     replacements = {"--name lesions": f"--name lesions {TINY} 56", ":8443": f":{port}"}
-    guide = section(page("docs/install-the-aggregator.md", replacements), "Standalone")
-    setup, waiting = guide.split("\n### Wait for the final model\n")
+    setup, waiting = page("docs/standalone.md", replacements).split("\n## Wait for the final model\n")
 
     assert [*reader.follow(setup)] == []
     for hospital in ("north", "south"):
