@@ -126,8 +126,7 @@ def test_page_is_short_enough_to_skim(name: str, limit: int):
 
 
 def test_readme_results_are_rows_of_the_benchmarks():
-    results = section((ROOT / "README.md").read_text(), "Results")
-    rows = re.findall(r"(?m)^\|.+", re.sub(r"\[(.+?)\]\(.+?\)", r"\1", results))
+    rows = re.findall(r"(?m)^\|.+", section((ROOT / "README.md").read_text(), "Results"))
     assert rows
     assert set(rows) - set((DOCS / "benchmarks.md").read_text().splitlines()) == set()
 
