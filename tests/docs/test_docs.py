@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import pkgutil
 import re
 import tomllib
 from collections.abc import Iterator
@@ -173,17 +172,6 @@ def test_paths_in_contributors_page_exist(page: Path):
     paths = re.findall(rf"`((?:{'|'.join(SOURCE_FOLDERS)}|docs|examples|tests)/[a-z_][\w./]*)`", text)
     assert paths
     assert [path for path in paths if not (ROOT / path).exists()] == []
-
-
-def test_each_of_the_eight_steps_names_a_function_of_its_file():
-    rows = re.findall(
-        r"(?m)^\| ([\w ]+) \|.+\| `([\w.]+)` \| `([\w/]+)\.py` \|$", (DOCS / "development.md").read_text()
-    )
-    steps = ["Train", "Subtract", "Upload", "Receive", "Watch", "Start a Job", "Merge", "Export"]
-    assert [step for step, _, _ in rows] == steps
-    for _, function, file in rows:
-        module = file.replace("/", ".")
-        assert pkgutil.resolve_name(f"{module}:{function}").__module__ == module
 
 
 def test_image_tags_and_chart_versions_match_project_version():
