@@ -79,7 +79,7 @@ class Data(Section):
     consent: TextMap = Field(
         default_factory=dict,
         description="The manifest's columns for consent, with the values that mean yes, such as {consent: 'yes'}. Any "
-        "other answer excludes all of that patient's images: see docs/erasure.md#consent-in-the-manifest. "
+        "other answer excludes all of that patient's images: see docs/consent.md#consent-in-the-manifest. "
         "Helm's --set-json replaces the table, so use --set-string. Before a rollback to 0.20.0 or older, move the "
         "entries to data.filter.",
     )
