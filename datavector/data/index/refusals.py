@@ -3,7 +3,7 @@
 A refusal needs no valid file or label, and has no say in how accepted rows resolve. If it is ambiguous, it covers
 every image that it may mean.
 
-Tests: tests/datavector/data/index/test_consent.py, tests/datavector/data/index/test_row_filter.py.
+Tests: tests/datavector/data/index/test_consent.py, tests/datavector/data/index/test_refusals.py.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@
 
 The last two are *refusals*, and the last is an *objection*. Next, `refusals` and `refusing_patients` find their images.
 
-Tests: tests/datavector/data/index/test_consent.py, tests/datavector/data/index/test_row_filter.py.
+Tests: tests/datavector/data/index/test_consent.py, tests/datavector/data/index/test_refusals.py.
 """
 
 from __future__ import annotations
