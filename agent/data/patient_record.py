@@ -92,7 +92,7 @@ class PatientRecord(BaseModel):
     """Which patients each upload and each personalised fit has used, as stored in `patients.json`.
 
     The record keeps a patient who has been excluded. Its digests are computed with a random key of its own, so they
-    cannot be matched with the digests in any other file.
+    differ from the digests in every other file.
 
     Attributes:
         ledger_entries: the number of ledger entries when the record was written. A shorter ledger has lost uploads.
