@@ -45,6 +45,8 @@ WORD_LIMITS = {
     "README.md": 900,
     "docs/quickstart.md": 700,
     "docs/install-the-aggregator.md": 700,
+    "docs/install-the-agent.md": 700,
+    "docs/erasure.md": 700,
     "docs/onnx.md": 700,
 }
 
