@@ -32,7 +32,7 @@ def type_all(text: str, folder) -> str:
 
 def for_a_process(name: str) -> str:
     """Return a page with the agent's `kubectl` and `helm` commands replaced by those of a process."""
-    text = re.sub(r"kubectl -n north exec .+? -- (datavector .+)", r"\1 --config agent.toml", page(name))
+    text = re.sub(r"kubectl -n north exec .+? --[\s\\]+(datavector .+)", r"\1 --config agent.toml", page(name))
     restart = "kubectl -n north rollout restart .+|helm upgrade north .+"
     return re.sub(restart, "datavector agent --config agent.toml --once", text)
 
