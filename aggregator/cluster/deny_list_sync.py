@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection
 
 from aggregator.cluster.api_client import CONFIG_MAPS, KubernetesClient, Object
 from aggregator.control.status.policy_status import GUARDED, build_deny_list_condition
-from aggregator.resources.common import ConditionUpdates
+from aggregator.resources.common import ConditionChanges
 from aggregator.store.deny_list import DENY_LIST_FILE, describe_invalid_lines, parse_deny_list, sync_deny_list
 from aggregator.store.disk_reserve import with_reserve
 from aggregator.store.files import Store
@@ -41,7 +41,7 @@ class DenyListSync:
     """
 
     def __init__(self, api: KubernetesClient, store: Store, name: str, on_change: Callable[[], None]) -> None:
-        self.conditions: ConditionUpdates = {}
+        self.conditions: ConditionChanges = {}
         self._api = api
         self._store = store
         self._name = name
@@ -57,7 +57,7 @@ class DenyListSync:
                 resource_version = self._load()
                 last_error = ""
                 self._watch(resource_version)
-            except Exception as error:  # if this thread died, the list would never be updated again
+            except Exception as error:  # if this thread died, the list would never be refreshed again
                 if str(error) != last_error:
                     logger.warning("%s", error, exc_info=None if isinstance(error, DataVectorError) else error)
                 last_error = str(error)
@@ -86,21 +86,21 @@ class DenyListSync:
         if text is None:
             (self._store.root / DENY_LIST_FILE).unlink(missing_ok=True)
             problem = "does not exist" if content is None else f"has no key {CONFIG_MAP_KEY!r}"
-            self._update_condition(f"{where} {problem}: EVERYBODY is denied")
+            self._set_condition(f"{where} {problem}: EVERYBODY is denied")
             return
         deny_list = parse_deny_list(text)
         try:
             delisted = with_reserve(self._store.root, lambda: sync_deny_list(self._store.root, deny_list))
         except UsageError as error:  # the list is invalid, and there is no earlier one to fall back on
-            self._update_condition(f"{where}: {error}; until then EVERYBODY is denied")
+            self._set_condition(f"{where}: {error}; until then EVERYBODY is denied")
         except (DiskFull, OSError) as error:
-            self._update_condition(f"{where} cannot be applied, and the previous list stays in force: {error}")
+            self._set_condition(f"{where} cannot be applied, and the previous list stays in force: {error}")
         else:
             problem = f"{where}: {describe_invalid_lines(deny_list.invalid_lines)}" if deny_list.invalid_lines else ""
-            self._update_condition(problem, deny_list.entries | delisted, delisted)
+            self._set_condition(problem, deny_list.entries | delisted, delisted)
 
-    def _update_condition(self, problem: str, denied: Collection[str] = (), delisted: Collection[str] = ()) -> None:
-        """Update the `Guarded` condition, and log it if it has changed.
+    def _set_condition(self, problem: str, denied: Collection[str] = (), delisted: Collection[str] = ()) -> None:
+        """Set the `Guarded` condition, and log it if it has changed.
 
         Args:
             problem: what is wrong with the list; empty if nothing is.

@@ -1,4 +1,4 @@
-"""CPU, memory and disk of the Kubernetes Job that merges hospitals' weight updates into a model.
+"""CPU, memory and disk of the Kubernetes Job that merges hospitals' weight deltas into a model.
 
 The MergePolicy may set requests and limits. The default memory grows with the size of the base model.
 """

@@ -69,7 +69,7 @@ class ClusterJobs:
         self._caches[EVENTS].retain(lambda event: _involved_uid(event) in uids)
 
     def observe(self, kind: ResourceKind, content: Object, *, gone: bool = False) -> bool:
-        """Update the cache with a Job, a Pod or a warning Event.
+        """Refresh the cache with a Job, a Pod or a warning Event.
 
         Returns:
             False if this state or a newer one is already cached.

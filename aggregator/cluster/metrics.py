@@ -36,13 +36,13 @@ class OperatorMetrics(ReconcileMetrics):
         self.backup_timestamp.set(math.nan)
         self._counted_requests = 0
 
-    def update_object_counts(
+    def set_object_counts(
         self, vectors: Iterable[VectorIndex], versions: Iterable[ModelVersion], policies: Iterable[MergePolicy]
     ) -> None:
         """Set the gauges that count resources by kind and state.
 
         Args:
-            vectors: The DataVector resources (hospitals' weight updates), in one group per base model.
+            vectors: The DataVector resources (hospitals' weight deltas), in one group per base model.
         """
         states: collections.Counter[tuple[str, str]] = collections.Counter()
         for base_vectors in vectors:
@@ -56,7 +56,7 @@ class OperatorMetrics(ReconcileMetrics):
         for (kind, state), number in states.items():
             self._objects.labels(kind, state).set(number)
 
-    def update_request_count(self, total: int) -> None:
+    def set_request_count(self, total: int) -> None:
         """Advance the request counter to the API client's running total."""
         self.requests.inc(total - self._counted_requests)
         self._counted_requests = total

@@ -50,7 +50,7 @@ def publish_releases(versions: Collection[ModelVersion], store: Store) -> None:
     """Point the symlink `releases/<policy>` at each policy's served version, and remove it if there is none.
 
     Releases that were built before a signing key was configured are signed first, and so are those that a backup or a
-    snapshot caught in the middle of an update. During the hold after a restore, all symlinks are removed.
+    snapshot caught while being rewritten. During the hold after a restore, all symlinks are removed.
     """
     complete = store.releases()
     for version in versions:
@@ -58,7 +58,7 @@ def publish_releases(versions: Collection[ModelVersion], store: Store) -> None:
         if is_released and not _is_finalised(store.release(version.name), signed=store.signing is not None):
             try:
                 finalise_release(version, store)
-            except (DataVectorError, OSError) as error:  # the symlinks must be updated regardless
+            except (DataVectorError, OSError) as error:  # the symlinks must be set regardless
                 logger.error("%s is not signed: %s", version.name, error)
     served = {} if RestoreState.read(store).on_hold else served_by_policy(versions)
     store.link_releases({policy: version.name for policy, version in served.items()})

@@ -43,7 +43,7 @@ from aggregator.control.status.policy_status import (
     with_policy_status,
 )
 from aggregator.control.status.update_progress import step_events
-from aggregator.resources.common import UNIX_EPOCH, ConditionUpdates, utc_now
+from aggregator.resources.common import UNIX_EPOCH, ConditionChanges, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import Phase, served_by_policy
@@ -69,7 +69,7 @@ RETRY_DELAY = timedelta(seconds=10)  # after an error such as a full disk
 ORPHAN_GRACE_PERIOD = timedelta(days=1)
 CLEANUP_INTERVAL = timedelta(minutes=10)
 INBOX_SCOPE = "the inbox"
-REFUSALS = (ApiRejected, ApiForbidden)
+REJECTIONS = (ApiRejected, ApiForbidden)
 
 ErrorsByScope = dict[str, Exception]
 """The errors of one round. `planner` defines scopes."""
@@ -98,7 +98,7 @@ class Reconciler:
     poll_interval: timedelta | None = None
     orphan_grace_period: timedelta = ORPHAN_GRACE_PERIOD
     deletion_quiet_period: timedelta = timedelta()
-    deny_list_condition: Callable[[], ConditionUpdates] = dict
+    deny_list_condition: Callable[[], ConditionChanges] = dict
 
     def __post_init__(self) -> None:
         self._changed = asyncio.Event()
@@ -308,7 +308,7 @@ class Reconciler:
                     logger.info(LogFields({**call, "outcome": "done", "by": "the object's consent"}))
 
     def _publish_before_erasure(self, snapshot: Snapshot, plan: Mapping[str, list[Action]]) -> None:
-        """Update the view's versions if the plan erases one that the view still shows as Ready.
+        """Rewrite the view's versions if the plan erases one that the view still shows as Ready.
 
         A receiver in another process would otherwise find no files for its newest version until the round ends, and
         tell hospitals that there is no new release. The rest of the view waits for the policies' new status.
@@ -335,7 +335,7 @@ class Reconciler:
             errors[scope] = error
 
     def _finish_round(self, snapshot: Snapshot, plan: Mapping[str, list[Action]], errors: ErrorsByScope) -> datetime:
-        """Clean up if due, update the policies' status, log errors, and publish. Return when the next round is due."""
+        """Clean up if due, write the policies' status, log errors, and publish. Return when the next round is due."""
         now = utc_now()
         has_removed_resources = False
         if not errors and now >= self._next_cleanup_at and self.registry.is_complete():
@@ -343,7 +343,7 @@ class Reconciler:
                 has_removed_resources = self._clean_up(snapshot, now)
             except (DataVectorError, OSError) as error:
                 errors["the cleanup"] = error
-                if isinstance(error, REFUSALS):  # repeat it in every round, so that the alert fires
+                if isinstance(error, REJECTIONS):  # repeat it in every round, so that the alert fires
                     self._next_cleanup_at = now
         policies = [self._with_current_status(policy, snapshot, errors, now) for policy in snapshot.policies]
         changes = [(old, new) for old, new in zip(snapshot.policies, policies, strict=True) if new is not old]
@@ -357,12 +357,12 @@ class Reconciler:
                 self.wake()
             except DataVectorError as error:
                 errors[f"the status of {new.name}"] = error
-                if isinstance(error, REFUSALS):
-                    self._report_refused_status(new.name, error, now)
+                if isinstance(error, REJECTIONS):
+                    self._report_rejected_status(new.name, error, now)
         for scope_error in errors.values():
             self._log_error(scope_error)
         self._warn_of_exposure(snapshot)
-        self.metrics.update_policy_gauges(snapshot.policy_states.values(), policies, now)
+        self.metrics.set_policy_gauges(snapshot.policy_states.values(), policies, now)
         self.on_settled(snapshot, {policy.name: policy.status.waiting_for for policy in policies})
         if STORE_SCOPE in errors:
             return now + RETRY_DELAY
@@ -370,7 +370,7 @@ class Reconciler:
         self.publish(None if is_snapshot_stale else snapshot)
         return self._next_round_time(snapshot, plan, errors)
 
-    def _report_refused_status(self, name: str, error: Exception, now: datetime) -> None:
+    def _report_rejected_status(self, name: str, error: Exception, now: datetime) -> None:
         """Try to add only the error to a policy's stored status. Otherwise only the log and the metrics have it."""
         if policy := self.registry.by_name(MergePolicy).get(name):
             with suppress(DataVectorError):
@@ -391,7 +391,7 @@ class Reconciler:
         """Return the policy with a status that says what it is waiting for, or which error blocks it."""
         # The store comes first: if it vanishes during a round, that causes the other errors.
         scopes = (STORE_SCOPE, policy.name, update_scope(policy.name), STATUS_SCOPE, INBOX_SCOPE)
-        for scope in (*scopes, *_refused(errors, snapshot)):
+        for scope in (*scopes, *_scopes_with_rejected_write(errors, snapshot)):
             if scope in errors:
                 stopped = with_policy_error(policy, errors[scope], now)
                 if isinstance(errors.get(STORE_SCOPE), ObjectsLost):  # the versions of the last view are still served
@@ -451,16 +451,16 @@ class Reconciler:
         )
 
 
-def _refused(errors: ErrorsByScope, snapshot: Snapshot) -> list[str]:
-    """Return the scopes with a refused write that belong to no single policy. Every policy reports these."""
+def _scopes_with_rejected_write(errors: ErrorsByScope, snapshot: Snapshot) -> list[str]:
+    """Return the scopes with a rejected write that belong to no single policy. Every policy reports these."""
     policy_names = {policy.name for policy in snapshot.policies}
-    return [scope for scope, error in errors.items() if isinstance(error, REFUSALS) and scope not in policy_names]
+    return [scope for scope, error in errors.items() if isinstance(error, REJECTIONS) and scope not in policy_names]
 
 
 def _needs_polling(snapshot: Snapshot) -> bool:
     """Whether progress depends on a change that may not call `wake`: a file, free disk space, or an approval."""
     return (
-        any(vector.has_consent and not vector.status.stored_at for vector in snapshot.vectors_to_update)
+        any(vector.has_consent and not vector.status.stored_at for vector in snapshot.vectors_to_refresh)
         or any(vectors.quarantined for vectors in snapshot.by_base.values())
         or any(
             state.base is None or state.is_store_full or state.held_at_gate for state in snapshot.policy_states.values()

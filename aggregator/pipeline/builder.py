@@ -136,7 +136,7 @@ class VersionBuilder:
             replace(self.vectors[entry.data_vector], samples=int(count))
             for entry, count in zip(entries, sample_counts, strict=True)
         ]
-        # A hospital with only inherited vectors still counts, and so shortens the merged update.
+        # A hospital with only inherited vectors still counts, and so shortens the merged delta.
         contributors = {entry.hospital for entry in entries}
         inherited = {entry.hospital for entry in self.version.spec.inputs if entry.is_inherited}
         participation = len(contributors) / len(contributors | inherited)

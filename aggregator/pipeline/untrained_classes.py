@@ -1,6 +1,6 @@
 """Classes and findings of which a head has seen no example, and how they are kept from being predicted.
 
-Their logits cannot simply be constant, because every version of DataVector refuses such a release in its parity test.
+Their logits cannot simply be constant, because every version of DataVector rejects such a release in its parity test.
 """
 
 from __future__ import annotations

@@ -183,7 +183,7 @@ class CallGate:
                 except Exception as error:
                     self._access_log.log_error(log_entry, error)
                     public_error = _sanitize_error(error)
-                    self._metrics.refused_calls.labels(type(public_error).__name__).inc()
+                    self._metrics.failed_calls.labels(type(public_error).__name__).inc()
                     await context.abort(
                         status_code(public_error), str(public_error)[:MAX_TRAILER_CHARS], error_trailers(public_error)
                     )

@@ -43,7 +43,7 @@ class Metrics:
         self.uploads = self._counter("uploads", "Upload streams, by outcome.", "outcome")
         # The label `left` says what the hospital uploaded.
         self.evaluations = self._counter("visits", "Evaluations of releases, by what the hospital submitted.", "left")
-        self.refused_calls = self._counter("refused_calls", "Failed calls, by error class.", "reason")
+        self.failed_calls = self._counter("refused_calls", "Failed calls, by error class.", "reason")
         self.running_calls = Gauge(
             "datavector_receiver_running_calls", "Calls in progress.", ("method",), registry=self.registry
         )

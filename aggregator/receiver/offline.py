@@ -72,7 +72,7 @@ DEFAULT_QUERIES: Mapping[str, Sequence[Message]] = {
     "Describe": [DescribeRequest()],
     POLL: [PollRequest(), PollRequest(guest=True)],
 }
-LOST_KEY_REFUSAL = Refusal(
+LOST_KEY_REJECTION = Refusal(
     kind=TryAgain.__name__,
     message="the aggregator could not decrypt the last bundle, because it has lost the key",
     remedy="deliver the next bundle, which repeats its content",
@@ -191,7 +191,7 @@ class BundleProcessor:
         ) as append_part:
             writer = _ReplyWriter(bundle.certificate, written_at, append_part, dispatch, self._is_signature_current)
             if bundle.recipient_key_digest and not is_readable:
-                append_part(Part(refusal=LOST_KEY_REFUSAL).SerializeToString())
+                append_part(Part(refusal=LOST_KEY_REJECTION).SerializeToString())
             call_keys = await self._replay_calls(parts, writer, hospital, state)
             if is_readable:
                 state.answered = {name: reply for name, reply in state.answered.items() if name in call_keys}
@@ -311,7 +311,7 @@ class _ReplyWriter:
         """Run a call and append its result. Return the reply (None if rejected) and the appended part."""
         context = _ReplayContext(self.certificate, self.written_at, method, messages)
         reply = await self.dispatch(context)
-        part = Part(method=method, call=call_id, refusal=context.refusal)
+        part = Part(method=method, call=call_id, refusal=context.rejection)
         if reply is not None:
             part.message = reply.SerializeToString()
         self.append_part(part.SerializeToString())
@@ -363,7 +363,7 @@ class _ReplayContext:
     Attributes:
         requests: The call's serialized request messages.
         on_chunk: Called with the data of each `Chunk` that the handler streams back.
-        refusal: The error with which the call ended, if any.
+        rejection: The error with which the call ended, if any.
     """
 
     certificate: bytes
@@ -371,7 +371,7 @@ class _ReplayContext:
     method: str
     requests: Iterator[bytes]
     on_chunk: Callable[[bytes], None] = lambda _: None
-    refusal: Refusal | None = None
+    rejection: Refusal | None = None
 
     def auth_context(self) -> dict[str, list[bytes]]:
         return {
@@ -393,10 +393,10 @@ class _ReplayContext:
         self.on_chunk(message.data)
 
     def reject(self, error: DataVectorError) -> None:
-        self.refusal = refusal_from_trailers(error_trailers(error))
+        self.rejection = refusal_from_trailers(error_trailers(error))
 
     async def abort(self, _: grpc.StatusCode, __: str, metadata: Iterable[tuple[str, str | bytes]]) -> None:
-        self.refusal = refusal_from_trailers(metadata)
+        self.rejection = refusal_from_trailers(metadata)
         raise grpc.aio.AbortError
 
 

@@ -48,8 +48,8 @@ def version_to_offer(state: PolicyState, is_due: Callable[[ModelVersion], bool])
     return next((version for version in candidates if version and is_due(version)), None)
 
 
-def status_after_evaluation(status: AgentStatus, version: str, refusal: str = "") -> AgentStatus:
-    changes = {"last_evaluated": version, "version_refusal": read_cause(refusal), "evaluation_refusal": ""}
+def status_after_evaluation(status: AgentStatus, version: str, decline_cause: str = "") -> AgentStatus:
+    changes = {"last_evaluated": version, "version_refusal": read_cause(decline_cause), "evaluation_refusal": ""}
     return status.model_copy(update=changes)
 
 
@@ -99,7 +99,7 @@ def _must_retrain_first(hospital: str, state: PolicyState, now: datetime) -> boo
     """Whether a hospital is asked to retrain on images that are only in generation 0. Newer ones would prevent that."""
     plan = state.training_plan
     request = plan.requests(now).get(hospital) if hospital in plan.unretrained else None
-    return request is not None and request.generation > 0 and not plan.refusal(hospital, request.generation)
+    return request is not None and request.generation > 0 and not plan.decline_cause(hospital, request.generation)
 
 
 def _status_after_poll(status: AgentStatus, poll: PollRequest, state: PolicyState) -> AgentStatus:

@@ -33,7 +33,7 @@ class ResourceView(ResourceReader):
     """The reconciler's `view.json`, overlaid with the uploads and withdrawals that came after it.
 
     Uploads and withdrawals thus take effect immediately, even while the reconciler is down. A version with a withdrawn
-    vector is Revoked here before its resource is updated.
+    vector is Revoked here before its resource says so.
     """
 
     def __init__(self, store: Path) -> None:

@@ -46,7 +46,7 @@ from aggregator.receiver.tls_credentials import ReloadingCredentials
 from aggregator.receiver.training_requests import RetrainingCoordinator, to_message
 from aggregator.receiver.upload_stream import SHA256_PATTERN
 from aggregator.receiver.uploads import Uploads, parse_announcement
-from aggregator.resources.common import ConditionUpdates, utc_now
+from aggregator.resources.common import ConditionChanges, utc_now
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector, last_sequence
 from aggregator.resources.version import ModelVersion, Phase, newest_ready, newest_served
@@ -152,7 +152,7 @@ class Receiver:
         self._retraining = RetrainingCoordinator()
         self._policy_states: dict[str, PolicyState] = {}
         self._restore_hold = RestoreHold(store, wake)
-        self._reported_condition: ConditionUpdates = {}  # `deny_list_condition` at the last call of `wake`
+        self._reported_condition: ConditionChanges = {}  # `deny_list_condition` at the last call of `wake`
         self._server: grpc.aio.Server | None = None
         self._background_tasks: list[asyncio.Task[None]] = []
 
@@ -200,7 +200,7 @@ class Receiver:
         await self._uploads.finish_commits()
 
     @property
-    def deny_list_condition(self) -> ConditionUpdates:
+    def deny_list_condition(self) -> ConditionChanges:
         """The policies' condition `Guarded`, which reports the state of the deny list. Empty without a list."""
         deny_list = self._gate.deny_list
         if deny_list is None:
@@ -208,7 +208,7 @@ class Receiver:
         return build_deny_list_condition(deny_list.problem, deny_list.entries, hospitals=self.store.hospitals())
 
     def refresh(self) -> None:
-        """Update the gauges and reload the deny list. Wake the reconciler if `deny_list_condition` has changed."""
+        """Set the gauges and reload the deny list. Wake the reconciler if `deny_list_condition` has changed."""
         self.metrics.count_objects(self.resources.vectors(), self.resources.versions())
         departed = self.resources.departed_hospitals()
         if deny_list := self._gate.deny_list:

@@ -66,22 +66,22 @@ class Resource(FrozenModel):
         return next(matches, ABSENT_CONDITION)
 
     def with_status(
-        self, updates: ConditionUpdates = MappingProxyType({}), now: datetime = UNIX_EPOCH, **changes: Any
+        self, condition_changes: ConditionChanges = MappingProxyType({}), now: datetime = UNIX_EPOCH, **changes: Any
     ) -> Self:
-        """Return a copy with an updated status, or this very object if nothing changes.
+        """Return a copy with a changed status, or this very object if nothing changes.
 
         Args:
-            updates: Conditions to add, replace or remove.
-            now: The new `last_transition_time` of conditions whose status changes. Always pass it with `updates`; the
-                default serves only calls that change no condition.
+            condition_changes: Conditions to add, replace or remove.
+            now: The new `last_transition_time` of conditions whose status changes. Always pass it with
+                `condition_changes`; the default serves only calls that change no condition.
             changes: New values of other status fields.
         """
         conditions = {condition.type: condition for condition in self.status.conditions}
-        for condition_type, update in updates.items():
-            if update is None:
+        for condition_type, change in condition_changes.items():
+            if change is None:
                 conditions.pop(condition_type, None)
                 continue
-            condition_status, reason, message = update
+            condition_status, reason, message = change
             previous = self.condition(condition_type)
             has_same_status = condition_type in conditions and previous.status == condition_status
             conditions[condition_type] = Condition(
@@ -141,16 +141,16 @@ class Condition(FrozenModel):
 
 ABSENT_CONDITION = Condition(type="", status="Unknown", reason="", last_transition_time=UNIX_EPOCH)
 
-ConditionUpdates = Mapping[str, tuple[ConditionStatus, str, str] | None]
+ConditionChanges = Mapping[str, tuple[ConditionStatus, str, str] | None]
 """(status, reason, message) by condition type. None removes the condition."""
 
 
-def ready_conditions(reason: str, message: str = "") -> ConditionUpdates:
+def ready_conditions(reason: str, message: str = "") -> ConditionChanges:
     """Return the conditions of a resource that matches its spec."""
     return {"Ready": ("True", reason, message), "Stalled": None}
 
 
-def not_ready_conditions(reason: str, message: str = "", *, stalled: bool = False) -> ConditionUpdates:
+def not_ready_conditions(reason: str, message: str = "", *, stalled: bool = False) -> ConditionChanges:
     """Return the conditions of a resource that does not match its spec.
 
     Args:

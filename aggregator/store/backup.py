@@ -252,7 +252,7 @@ class BackupRepository:
 
         Args:
             previous_files: Entries of an earlier backup. A file with unchanged size and mtime is not hashed again.
-            blob_sizes: The size of each blob at the target, by digest. Updated in place.
+            blob_sizes: The size of each blob at the target, by digest. Changed in place.
         """
         locks: dict[str, Lock] = {}  # by digest, so that identical files are uploaded once
 

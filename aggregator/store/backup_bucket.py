@@ -154,7 +154,7 @@ def _summarize_error(error: Exception) -> str:
 
 
 def _clean_aws_variables() -> None:
-    """Strip the white space that files and Secrets add to AWS_* variables, and refuse values on which obstore panics.
+    """Strip the white space that files and Secrets add to AWS_* variables, and reject values on which obstore panics.
 
     This modifies `os.environ`, because obstore reads it directly. No error message shows a credential.
     """

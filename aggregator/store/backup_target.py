@@ -25,7 +25,7 @@ class MissingAtTarget(Exception):
 
 
 class TargetError(TryAgain):
-    """The backup target cannot be reached, is full, or refuses a request."""
+    """The backup target cannot be reached, is full, or rejects a request."""
 
 
 class BackupTarget(Protocol):

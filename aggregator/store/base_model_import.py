@@ -90,7 +90,7 @@ def import_archive(stream: IO[bytes], store: Path) -> str:
 
 
 class _StrictTarInfo(tarfile.TarInfo):
-    """A tar header that refuses what tarfile tolerates: a missing end marker, and extended headers of any size."""
+    """A tar header that rejects what tarfile tolerates: a missing end marker, and extended headers of any size."""
 
     @classmethod
     def frombuf(cls, buf: bytes | bytearray, encoding: str, errors: str) -> Self:

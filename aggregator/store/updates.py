@@ -100,7 +100,10 @@ class Update(FrozenModel):
 
 
 class AgentStatus(FrozenModel):
-    """What a hospital's agent has done and declined. A refusal is the name of its cause, usually a setting.
+    """What a hospital's agent has done and declined.
+
+    The fields that end in `_refusal` keep their stored names, and have nothing to do with a patient's consent. Each
+    holds the cause for which the agent declines a task, usually the name of a setting.
 
     Attributes:
         connected: The last update during which it polled.
@@ -124,11 +127,11 @@ class AgentStatus(FrozenModel):
     releases: tuple[str, ...] = ()
     is_guest: bool = False
 
-    def refusal_to_train(self, generation: int) -> str:
+    def training_decline_cause(self, generation: int) -> str:
         is_too_high = self.max_generation is not None and generation > self.max_generation
         return self.retraining_refusal or ("training.max_generation" if is_too_high else "")
 
-    def refusal_to_evaluate(self, version: str) -> str:
+    def evaluation_decline_cause(self, version: str) -> str:
         return self.evaluation_refusal or (self.version_refusal if version == self.last_evaluated else "")
 
 

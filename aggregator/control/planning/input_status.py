@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Any
 
 from aggregator.resources.base_model import BaseModelResource
-from aggregator.resources.common import ConditionUpdates, Resource, not_ready_conditions, ready_conditions
+from aggregator.resources.common import ConditionChanges, Resource, not_ready_conditions, ready_conditions
 from aggregator.resources.vector import QUARANTINED, DataVector
 from datavector.artifacts.base_model import BaseModelFolder
 
@@ -18,7 +18,7 @@ START_REVOKED = "StartRevoked"  # the version that it was retrained from is revo
 REPLACED = "Replaced"
 AWAITING_COHORT = "WaitsForCompany"
 
-ERASED: ConditionUpdates = {"Erased": ("True", "Erased", "")}
+ERASED: ConditionChanges = {"Erased": ("True", "Erased", "")}
 QUARANTINE_REMEDY = "accept it with spec.accepted: true, or withdraw it"
 
 
@@ -71,7 +71,7 @@ def with_vector_status(
 
 def _file_problem_conditions(
     vector: DataVector, base: BaseModelFolder | None, file_size: int | None
-) -> ConditionUpdates:
+) -> ConditionChanges:
     """Return the conditions for a missing base model, a missing file or a wrong file size; otherwise none."""
     spec = vector.spec
     if base is None:
@@ -94,7 +94,7 @@ def mark_quarantined(vector: DataVector, reason: str, now: datetime) -> DataVect
     return vector.with_status({QUARANTINED: ("True", "OutOfLine", reason), **_quarantine_conditions(reason)}, now)
 
 
-def _quarantine_conditions(reason: str) -> ConditionUpdates:
+def _quarantine_conditions(reason: str) -> ConditionChanges:
     return not_ready_conditions(QUARANTINED, f"{reason}; {QUARANTINE_REMEDY}", stalled=True)
 
 
@@ -124,7 +124,7 @@ def mark_restored(vector: DataVector, now: datetime) -> DataVector:
     return restored.with_status(ready_conditions("Stored", f"{vector.spec.artifact.size} bytes"), now)
 
 
-def _terminal_conditions(vector: DataVector) -> ConditionUpdates:
+def _terminal_conditions(vector: DataVector) -> ConditionChanges:
     """Return the conditions of a vector that is withdrawn or erased."""
     if not vector.has_consent:
         withdrawn = not_ready_conditions("Withdrawn", "its consent was withdrawn", stalled=True)

@@ -54,9 +54,9 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
 
     # 2. Update the status of resources, from which the later steps know what is usable.
     if STATUS_SCOPE not in failed_scopes:
-        status_updates = list(_plan_status_updates(snapshot, now))
-        if status_updates:
-            return {STATUS_SCOPE: status_updates}
+        status_changes = list(_plan_status_changes(snapshot, now))
+        if status_changes:
+            return {STATUS_SCOPE: status_changes}
 
     # 3. Erase withdrawn evaluation results, also during the hold after a restore, so that they are never served again.
     erasures: dict[str, list[Action]] = {}
@@ -102,7 +102,7 @@ def _plan_safely(
     return [action for action in actions if state.base or not isinstance(action, RunJob)]
 
 
-def _plan_status_updates(snapshot: Snapshot, now: datetime) -> Iterator[Action]:
+def _plan_status_changes(snapshot: Snapshot, now: datetime) -> Iterator[Action]:
     """Record releases that are missing from the release history, and update the status of vectors and base models.
 
     Versions are handled by `plan_versions`, except that a built version without a complete release is marked Superseded
@@ -111,11 +111,11 @@ def _plan_status_updates(snapshot: Snapshot, now: datetime) -> Iterator[Action]:
     if snapshot.unrecorded_releases:
         yield RecordReleases(snapshot.unrecorded_releases)
     unrecorded = {vector.name for vector in snapshot.unrecorded_withdrawals}
-    for vector in snapshot.vectors_to_update:
+    for vector in snapshot.vectors_to_refresh:
         # Write a withdrawal to the store before the vector's status shows it: the resource may then be deleted.
         if vector.name in unrecorded:
             continue
-        updated_vector = with_vector_status(
+        refreshed_vector = with_vector_status(
             vector,
             snapshot.bases.get(vector.spec.base_model_ref),
             snapshot.file_sizes.get(vector.name, vector.spec.artifact.size),
@@ -123,18 +123,18 @@ def _plan_status_updates(snapshot: Snapshot, now: datetime) -> Iterator[Action]:
             now,
             is_awaiting_cohort=vector.name in snapshot.awaiting_cohort,
         )
-        if updated_vector is not vector:
+        if refreshed_vector is not vector:
             # `is_silent` suppresses the event, which would repeat the previous one.
-            yield SaveStatus(updated_vector, is_silent=same_readiness(vector, updated_vector))
+            yield SaveStatus(refreshed_vector, is_silent=same_readiness(vector, refreshed_vector))
     reports = {name: report for state in snapshot.policy_states.values() for name, report in state.reports.items()}
     for version in snapshot.versions:
         has_succeeded = "weights_sha256" in reports.get(version.name, {})
         if (version.status.phase is Phase.READY or has_succeeded) and version.name not in snapshot.releases:
             yield supersede(version, "its files are gone from the store", now)
     for base in snapshot.base_models:
-        updated_base = with_base_model_status(base, available=base.spec.artifact_digest in snapshot.bases, now=now)
-        if updated_base is not base:
-            yield SaveStatus(updated_base)
+        refreshed_base = with_base_model_status(base, available=base.spec.artifact_digest in snapshot.bases, now=now)
+        if refreshed_base is not base:
+            yield SaveStatus(refreshed_base)
 
 
 def _plan_result_erasures(snapshot: Snapshot, now: datetime) -> Iterator[tuple[str, Action]]:

@@ -308,7 +308,7 @@ class PolicyState:
         """Whether an erasure has emptied the slots of a generation, and a cohort of hospitals is willing to retrain."""
         if not self.table.listed_versions or generation > self.table.last_generation:
             return False
-        willing = [name for name in self._rows[0].merged if not self.training_plan.refusal(name, generation)]
+        willing = [name for name in self._rows[0].merged if not self.training_plan.decline_cause(name, generation)]
         return len(willing) >= self.min_cohort_size
 
     @cached_property

@@ -109,7 +109,7 @@ class Snapshot:
         return frozenset(waiting - self.merged_in.keys())
 
     @cached_property
-    def vectors_to_update(self) -> list[DataVector]:
+    def vectors_to_refresh(self) -> list[DataVector]:
         """The vectors that lack a file or a base model, or whose status is outdated. Usually there are none."""
         return [
             vector

@@ -117,12 +117,12 @@ class TrainingPlan:
         cohort = self.open_cohort(now)
         if cohort and cohort.request.generation == generation:
             asked |= cohort.candidates
-        return {name for name in asked if not self.refusal(name, generation)}
+        return {name for name in asked if not self.decline_cause(name, generation)}
 
-    def refusal(self, hospital: str, generation: int) -> str:
+    def decline_cause(self, hospital: str, generation: int) -> str:
         """Return why a hospital's agent declines a training, or an empty string."""
         agent = self.admission.agents.get(hospital)
-        return agent.refusal_to_train(generation) if agent else ""
+        return agent.training_decline_cause(generation) if agent else ""
 
     @cached_property
     def unretrained(self) -> set[str]:
@@ -274,7 +274,7 @@ class TrainingPlan:
         trained = self.table.generations[row.number - 1].merged
         expected = self._members.intersection(self.policy.spec.expected_members or ())
         owing = (name for name in expected if name in trained and self._purpose(name, row))
-        return {name for name in owing if not self.refusal(name, row.number)}
+        return {name for name in owing if not self.decline_cause(name, row.number)}
 
     @cached_property
     def missing_members(self) -> set[str]:

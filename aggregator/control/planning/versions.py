@@ -115,19 +115,19 @@ def _fill_balanced_accuracy(score: Mapping[str, Any] | None) -> Mapping[str, Any
 
 def _record_job_problems(state: PolicyState, now: datetime) -> list[Action]:
     """Write into each Pending version's status why its job failed or is stuck, and clear that once it runs again."""
-    updated = []
+    changed = []
     for version in state.pending:
         retry_at = version.status.retry_at
         failure = state.failures.get(version.name)
         trouble = state.troubles.get(version.name)
         if failure and (retry_at is None or retry_at <= failure.at):  # a later retry means that it is recorded
-            updated.append(apply_job_failure(version, failure))
+            changed.append(apply_job_failure(version, failure))
         elif trouble:
             if (stuck := version.with_message(*trouble, now=now)) is not version:
-                updated.append(stuck)
+                changed.append(stuck)
         elif version.has_trouble and version.name in state.running and retry_at is None:
-            updated.append(version.with_message(Phase.PENDING.value, "", now=now))  # the job makes progress again
-    return [SaveStatus(version) for version in updated]
+            changed.append(version.with_message(Phase.PENDING.value, "", now=now))  # the job makes progress again
+    return [SaveStatus(version) for version in changed]
 
 
 def _supersede_without_weights(state: PolicyState, now: datetime) -> list[Action]:

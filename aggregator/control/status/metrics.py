@@ -81,9 +81,7 @@ class ReconcileMetrics:
         finally:
             self._rounds.labels(outcome).inc()
 
-    def update_policy_gauges(
-        self, states: Iterable[PolicyState], policies: Iterable[MergePolicy], now: datetime
-    ) -> None:
+    def set_policy_gauges(self, states: Iterable[PolicyState], policies: Iterable[MergePolicy], now: datetime) -> None:
         """Set all per-policy gauges. A suspended policy has no queue age, but still reports whether it is served.
 
         Args:
@@ -94,15 +92,15 @@ class ReconcileMetrics:
         self._merge_trouble.clear()
         self._at_gate.clear()
         for state in states:
-            self._update_merge_gauges(state, now)
+            self._set_merge_gauges(state, now)
         self._waiting_since.clear()
         self._policy_trouble.clear()
         self._served.clear()
         self._step_since.clear()
         for policy in policies:
-            self._update_status_gauges(policy)
+            self._set_status_gauges(policy)
 
-    def _update_merge_gauges(self, state: PolicyState, now: datetime) -> None:
+    def _set_merge_gauges(self, state: PolicyState, now: datetime) -> None:
         policy = state.policy
         gate = policy.spec.gate
         # A release gate without criteria (`demands`) waits for manual approval; "figures" are evaluation results.
@@ -117,7 +115,7 @@ class ReconcileMetrics:
         oldest_arrival = min((vector.arrived_at for vector in state.queue if vector.name not in merged), default=now)
         self._queue_age.labels(policy.name).set(max((now - oldest_arrival).total_seconds(), 0))
 
-    def _update_status_gauges(self, policy: MergePolicy) -> None:
+    def _set_status_gauges(self, policy: MergePolicy) -> None:
         self._served.labels(policy.name).set(0 if policy.status.served_version is None else 1)
         # Some hospitals have not connected since a restore. This matters for a suspended policy too, whose model is
         # still served.

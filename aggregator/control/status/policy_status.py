@@ -1,6 +1,6 @@
 """Computes the status of policies: machine-readable conditions and human-readable messages.
 
-Functions named `with_...` return an updated copy of a policy, and save nothing.
+Functions named `with_...` return a changed copy of a policy, and save nothing.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from aggregator.control.status.update_status import (
     describe_trainings,
     describe_update,
 )
-from aggregator.resources.common import ConditionStatus, ConditionUpdates, not_ready_conditions, ready_conditions
+from aggregator.resources.common import ConditionChanges, ConditionStatus, not_ready_conditions, ready_conditions
 from aggregator.resources.policy import NO_PURPOSE_MESSAGE, MergePolicy
 from aggregator.resources.version import (
     APPROVED,
@@ -273,12 +273,12 @@ def format_score(score: Score) -> str:
     return f"{format_with_margin(score.balanced_accuracy, score.balanced_margin)}{label}"
 
 
-# --- Status of policies. Each function that updates a resource returns the same object if nothing changes. --------
+# --- Status of policies. Each function that changes a resource returns the same object if nothing changes. --------
 
 
 def build_deny_list_condition(
     error: str, denied: Collection[str], unlisted: Collection[str] = (), *, hospitals: Collection[str]
-) -> ConditionUpdates:
+) -> ConditionChanges:
     """Return a policy's condition about the deny list.
 
     Args:
@@ -304,7 +304,7 @@ def build_deny_list_condition(
 def with_policy_status(
     state: PolicyState,
     now: datetime,
-    deny_list: ConditionUpdates = MappingProxyType({}),
+    deny_list: ConditionChanges = MappingProxyType({}),
     restore: RestoreState | None = None,
 ) -> MergePolicy:
     """Return the policy with its current status.
@@ -336,7 +336,7 @@ def with_policy_status(
         availability = ("False", "BaseModelMissing", waiting_for)
     else:  # A Ready version that is not served is held at the gate.
         availability = ("False", AT_GATE if latest else NO_READY_VERSION, waiting_for)
-    conditions: ConditionUpdates = {
+    conditions: ConditionChanges = {
         **_policy_readiness(state),
         "ModelAvailable": availability,
         "StoreHasRoom": ("False", "DiskFull", STORE_FULL_MESSAGE) if state.is_store_full else ("True", "HasRoom", ""),
@@ -365,14 +365,14 @@ def hold_message(restore: RestoreState) -> str:
     return EXTENDED_HOLD_MESSAGE if restore.denied else RESTORE_HOLD_MESSAGE
 
 
-def _policy_readiness(state: PolicyState) -> ConditionUpdates:
+def _policy_readiness(state: PolicyState) -> ConditionChanges:
     if state.spec_error:
         return not_ready_conditions("InvalidMethod", state.spec_error, stalled=True)
     warning = f"warning: {exposure_warning(state)}" if state.method_exposure else ""
     return ready_conditions("Reconciled", _join(warning, state.policy.ignored_fields_notice))
 
 
-def _consent_condition(state: PolicyState, restore: RestoreState) -> ConditionUpdates:
+def _consent_condition(state: PolicyState, restore: RestoreState) -> ConditionChanges:
     """Return a policy's condition about withdrawals that a restored backup may lack."""
     if restore.denied:
         message = (
@@ -405,7 +405,7 @@ def exposure_warning(state: PolicyState) -> str:
     )
 
 
-def _cohort_condition(state: PolicyState) -> ConditionUpdates:
+def _cohort_condition(state: PolicyState) -> ConditionChanges:
     """Return a policy's condition about whether its versions reveal single hospitals' vectors."""
     if state.spec_error:
         return {COHORT_CONDITION: None}
@@ -451,7 +451,7 @@ def with_policy_error(policy: MergePolicy, error: Exception, now: datetime) -> M
 def with_availability(policy: MergePolicy, served: ModelVersion | None, now: datetime) -> MergePolicy:
     """Return a policy that an error has stopped with the version that clients get now, which may be another or none."""
     if served:
-        conditions: ConditionUpdates = {"ModelAvailable": ("True", "VersionReady", served.name)}
+        conditions: ConditionChanges = {"ModelAvailable": ("True", "VersionReady", served.name)}
         return policy.with_status(conditions, now, served_version=served.name)
     error = policy.condition("Ready")
     if policy.status.served_version is None and error.reason != StoreMissing.__name__:

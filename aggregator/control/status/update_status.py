@@ -89,9 +89,9 @@ def describe_trainings(state: PolicyState, now: datetime) -> list[str]:
     asked = defaultdict[tuple[int, Purpose], list[str]](list)
     declined = defaultdict[str, list[str]](list)
     for hospital, request in requests:
-        if refusal := plan.refusal(hospital, request.generation):
+        if cause := plan.decline_cause(hospital, request.generation):
             training = "a top-up of generation" if request.purpose is Purpose.TOP_UP else "generation"
-            declined[f"{training} {request.generation}"].append(f"{hospital} ({refusal})")
+            declined[f"{training} {request.generation}"].append(f"{hospital} ({cause})")
         else:
             asked[request.generation, request.purpose].append(hospital)
     revealed = "a withdrawn vector" if state.table.vectors.withdrawn_digests else "a single hospital's vector"
@@ -113,9 +113,9 @@ def describe_declined_evaluations(state: PolicyState) -> Iterator[str]:
     if version := state.version_to_evaluate:
         hospitals = {*version.hospitals, *state.admission.present} & state.agents.keys()
         hospitals -= state.evaluators.get(version.name, frozenset())
-        refusals = {name: state.agents[name].refusal_to_evaluate(version.name) for name in hospitals}
+        causes = {name: state.agents[name].evaluation_decline_cause(version.name) for name in hospitals}
         # Every hospital can read the status, and need not learn who has withdrawn.
-        if names := [f"{name} ({cause})" for name, cause in refusals.items() if cause not in ("", Cause.WITHDRAWAL)]:
+        if names := [f"{name} ({cause})" for name, cause in causes.items() if cause not in ("", Cause.WITHDRAWAL)]:
             yield f"declined to evaluate {version.name}: {format_names(names)}"
 
 

@@ -266,7 +266,7 @@ def test_object_gauge_counts_only_current_quarantined_vectors():
     quarantined = quarantined_vector()
 
     def count(state: str, *vectors: DataVector) -> float | None:
-        metrics.update_object_counts([VectorIndex(vectors)], (), ())
+        metrics.set_object_counts([VectorIndex(vectors)], (), ())
         return metrics.registry.get_sample_value("datavector_operator_objects", {"kind": "DataVector", "state": state})
 
     assert count("Quarantined", NORTH, SOUTH, quarantined) == 1

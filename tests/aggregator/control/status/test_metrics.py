@@ -18,7 +18,7 @@ from tests.aggregator.samples import BASE, at, policy, version
 def test_disabled_cohorts_set_no_policy_trouble_metric():
     registry = CollectorRegistry()
     state = PolicyState(policy(together=1), BASE, (NORTH, SOUTH))
-    ReconcileMetrics(registry).update_policy_gauges([state], [with_policy_status(state, at(9))], at(9))
+    ReconcileMetrics(registry).set_policy_gauges([state], [with_policy_status(state, at(9))], at(9))
     assert not [sample for family in registry.collect() if "policy_trouble" in family.name for sample in family.samples]
 
 
@@ -28,7 +28,7 @@ def test_waiting_since_gauge_is_stable_until_a_version_is_ready():
 
     def waiting_since(state: PolicyState, seconds: float) -> tuple[PolicyState, float | None]:
         updated = with_policy_status(state, at(seconds))
-        metrics.update_policy_gauges([state], [updated], at(seconds))
+        metrics.set_policy_gauges([state], [updated], at(seconds))
         name = "datavector_policy_waiting_since_timestamp_seconds"
         return replace(state, policy=updated), registry.get_sample_value(name, {"policy": "brain"})
 
@@ -43,7 +43,7 @@ def test_queue_age_includes_vector_waiting_for_cohort():
     registry = CollectorRegistry()
     first = version(policy(), NORTH, SOUTH, phase=Phase.READY)
     state = PolicyState(policy(), BASE, (NORTH, SOUTH, EAST), (first,), released={"first": first.added_vectors})
-    ReconcileMetrics(registry).update_policy_gauges([state], [with_policy_status(state, at(900))], at(900))
+    ReconcileMetrics(registry).set_policy_gauges([state], [with_policy_status(state, at(900))], at(900))
     assert registry.get_sample_value("datavector_queue_age_seconds", {"policy": "brain"}) == 400  # EAST came at 500
 
 
@@ -54,7 +54,7 @@ def test_served_gauge_is_updated_for_suspended_policy():
 
     def served(*versions: ModelVersion) -> float | None:
         state = PolicyState(policy(suspend=True), BASE, (NORTH, SOUTH), versions)
-        metrics.update_policy_gauges([state], [with_policy_status(state, at(9))], at(9))
+        metrics.set_policy_gauges([state], [with_policy_status(state, at(9))], at(9))
         return registry.get_sample_value("datavector_policy_served", {"policy": "brain"})
 
     assert served(ready) == 1
@@ -70,7 +70,7 @@ def test_versions_at_gate_gauge_distinguishes_approval_from_evaluation():
             "no hospital has evaluated it yet", now=at(8)
         )
         state = PolicyState(gated(**gate), BASE, (NORTH, SOUTH), (ready,))
-        metrics.update_policy_gauges([state], [with_policy_status(state, at(9))], at(9))
+        metrics.set_policy_gauges([state], [with_policy_status(state, at(9))], at(9))
         families = (family for family in registry.collect() if family.name == "datavector_versions_at_gate")
         return {sample.labels["waits_for"]: sample.value for family in families for sample in family.samples}
 
