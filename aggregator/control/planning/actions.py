@@ -1,4 +1,7 @@
-"""The actions that a plan consists of. All are idempotent, so a plan can be repeated after a crash."""
+"""The actions that the planner returns, and that `control.executor` applies.
+
+Applying an action twice has the same effect as applying it once, so a plan can be repeated after a crash.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ class Action:
 
 @dataclass(frozen=True)
 class VersionAction(Action):
-    """An action on the version with this name."""
+    """An action that concerns one model version, which `version` names."""
 
     version: str
 
@@ -30,7 +33,7 @@ class CreateVersion(Action):
 
 @dataclass(frozen=True)
 class SaveStatus(Action):
-    """Replace a resource's status. Emits an event for every version, and for other resources that are not Ready.
+    """Save a resource's status, and emit an event if the resource is a version or is not Ready.
 
     Attributes:
         is_silent: Suppress the event, because it would repeat an earlier one.
@@ -42,11 +45,12 @@ class SaveStatus(Action):
 
 @dataclass(frozen=True)
 class SaveUpdate(Action):
-    """Record how far the update of a policy has come.
+    """Save the record of a policy's update, after the update has begun, ended or reached another stage.
 
     Attributes:
-        previous: The record that it replaces.
-        changes: Each state that the record has passed through since. The last is saved, and all may cause events.
+        previous: The record as it was saved before this action; None if the policy had none.
+        changes: The states that the record has passed through since `previous`. Only the last state is saved. The
+            earlier states are needed for the events that announce an update's start and end.
     """
 
     policy: MergePolicy
@@ -56,13 +60,16 @@ class SaveUpdate(Action):
 
 @dataclass(frozen=True)
 class RecordReleases(Action):
-    """Record versions that an older DataVector released in the release history, which outlives their resources."""
+    """Add versions to the store's release history, because the older DataVector that released them did not.
+
+    The cohort rule needs to know every past release, even after the version's resource has been deleted.
+    """
 
     versions: tuple[ModelVersion, ...]
 
 
 class RecordEvaluations(VersionAction):
-    """Erase withdrawn evaluation results, and write the others into a version's status and release."""
+    """Write hospitals' evaluation results into a version's status and release, and erase any withdrawn results."""
 
 
 class RunJob(VersionAction):
@@ -74,7 +81,7 @@ class StopJob(VersionAction):
 
 
 class EraseVersion(VersionAction):
-    """Delete a version's files. Its resource stays."""
+    """Delete a version's files from the store. The ModelVersion resource is kept."""
 
 
 @dataclass(frozen=True)
@@ -93,13 +100,16 @@ class EraseBlob(Action):
 
 @dataclass(frozen=True)
 class Fail(Action):
-    """Raise the error that aborted the planning of a policy, so that it is reported like any other action's error."""
+    """Raise an error that occurred while a policy was being planned.
+
+    The planner returns the error as an action, so that the reconciler reports it like any action that has failed.
+    """
 
     error: Exception
 
 
 @dataclass(frozen=True)
 class WakeAt(Action):
-    """Reconcile again at this time."""
+    """Ask the reconciler to plan again at this time, for example because a wait ends then."""
 
     time: datetime

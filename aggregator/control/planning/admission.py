@@ -1,6 +1,10 @@
-"""Which inputs belong to a policy's current update, and which are *deferred* to the next.
+"""Decides which uploads the current update may use, and which must wait for the next update.
 
-The planner sees only admitted inputs, so new data cannot overtake a model that is not finished.
+An upload that the current update may use is *admitted*, and an upload that must wait is *deferred*. The planner merges
+only admitted uploads. Otherwise a steady stream of new data would restart the training again and again, and no model
+would ever be finished.
+
+Tests: tests/aggregator/control/planning/test_updates.py, tests/aggregator/control/planning/test_update_start.py.
 """
 
 from __future__ import annotations
@@ -20,13 +24,16 @@ from aggregator.store.updates import AgentStatus, Stage, Update
 
 @dataclass(frozen=True)
 class Admission:
-    """The inputs of one policy, divided by its latest update.
+    """Splits a policy's vectors into those that the current update may merge, and those that wait for the next.
 
     Attributes:
-        update: None before the first one with the policy's base model. Nothing is deferred then.
-        vectors: All vectors of that base model.
-        versions: The policy's versions of that base model, by name.
-        marks: The erasure marks, by vector name.
+        update: The policy's latest update. None before the first update with the current base model, in which case
+            nothing is deferred.
+        agents: What each hospital's agent has done and declined, by hospital.
+        vectors: All vectors of the policy's base model.
+        versions: The policy's versions of that base model that are not Revoked, by name.
+        marks: By vector name, the sequence number up to which that vector replaces its hospital's earlier vectors in
+            order to erase a patient. See `erasures`.
     """
 
     policy: MergePolicy
@@ -38,14 +45,22 @@ class Admission:
 
     @property
     def stage(self) -> Stage:
-        """The update's stage. Collecting ends with the last answer, even before that is recorded."""
+        """The stage that the update is really in, which can be ahead of its saved record.
+
+        Collecting is over as soon as the last awaited hospital has answered, even if the planner has not saved that
+        yet. A policy without an update counts as MERGING, the stage that admits every upload.
+        """
         if self.update is None or (self.update.stage is Stage.COLLECTING and not self.awaited(self.unanswered)):
             return Stage.MERGING
         return self.update.stage
 
     @cached_property
     def current_model(self) -> ModelVersion | None:
-        """The served version; or while a gate has let none pass, the newest held one, preferably a final one."""
+        """The version that counts as the policy's present model, which is normally the served version.
+
+        If the release gate has not let any version pass yet, it is the newest version that the gate holds back. A
+        version with a final head is then preferred.
+        """
         versions = self.versions.values()
         served = newest_served(versions)
         if served or self.policy.spec.gate is None:
@@ -61,7 +76,10 @@ class Admission:
 
     @cached_property
     def deferred(self) -> tuple[DataVector, ...]:
-        """The vectors that wait for the next update. A withdrawal never waits."""
+        """The vectors that arrived too late for the current update, and wait for the next.
+
+        A withdrawn vector is never deferred, because a withdrawal must take effect at once.
+        """
         if self.stage is Stage.MERGING:
             return ()
         return tuple(filter(self._is_deferred, self.vectors.oldest_first))
@@ -69,7 +87,8 @@ class Admission:
     def _is_deferred(self, vector: DataVector) -> bool:
         if not vector.status.stored_at or vector.name in self._taken:
             return False
-        if vector.spec.start is None:  # a new first vector would make all hospitals retrain again
+        # Admitting a late first vector would change the merged model, and all hospitals would have to retrain again.
+        if vector.spec.start is None:
             return True
         is_of_this_policy = vector.spec.start in self.versions
         return self.is_closed and is_of_this_policy
@@ -84,12 +103,20 @@ class Admission:
 
     @cached_property
     def is_closed(self) -> bool:
-        """Whether retrained vectors and statistics are deferred too. An unfinished model takes them at any time."""
+        """Whether retrained vectors and feature statistics are deferred too, and not only first vectors.
+
+        That is so from the end of one update until the next has collected its first vectors. A policy that has no final
+        model yet is never closed, because late work may complete its model.
+        """
         return self.has_final_model and self.stage in (Stage.ENDED, Stage.COLLECTING)
 
     @cached_property
     def _taken(self) -> set[str]:
-        """The update's inputs, and whatever an older DataVector has released since, during a rollback."""
+        """The names of the vectors, and the digests of the feature statistics, that are already admitted.
+
+        These are the inputs in the update's record, and the inputs of all Ready versions. The Ready versions matter
+        after a rollback, during which an older DataVector may have merged uploads without recording them.
+        """
         taken = set(self.update.inputs if self.update else ())
         for version in self.versions.values():
             if version.status.phase is Phase.READY:
@@ -100,20 +127,24 @@ class Admission:
 
     @cached_property
     def admitted_erasures(self) -> Mapping[str, set[str]]:
-        """The listed vectors, by hospital, of the open erasures whose marked vectors this update or an earlier took."""
+        """The erasures whose replacement vector is admitted, as {hospital: names of the old vectors to be withdrawn}.
+
+        An erasure drops out of this mapping once the hospital has withdrawn those old vectors.
+        """
         return listed_by(self.admitted, self.vectors, self.marks)
 
     @cached_property
     def deferred_erasures(self) -> set[str]:
-        """The hospitals whose marked vector calls for an update.
+        """The hospitals that have sent an erasure's replacement vector, for which an update has yet to begin.
 
-        A hospital's next mark counts only after it has withdrawn what it listed, or marks could replace every update.
+        A hospital is left out while its previous erasure is still open. Otherwise one hospital could restart the update
+        for ever, by sending one replacement after another.
         """
         return listed_by(self.deferred, self.vectors, self.marks).keys() - self.admitted_erasures.keys()
 
     @cached_property
     def unreplaced_erasures(self) -> set[str]:
-        """The hospitals of the `admitted_erasures` whose listed vectors are still in the current model."""
+        """The hospitals with an admitted erasure whose old vectors are still part of the current model."""
         in_model = self.current_model.vector_names if self.current_model else frozenset()
         return {hospital for hospital, listed in self.admitted_erasures.items() if listed & in_model}
 
@@ -121,30 +152,39 @@ class Admission:
 
     @cached_property
     def members(self) -> set[str]:
-        """The hospitals with an admitted first vector, even a quarantined one."""
+        """The hospitals that take part in the update, because a first vector of theirs is admitted.
+
+        A quarantined vector counts too, so that its hospital's next upload is not mistaken for a new hospital joining.
+        """
         vectors = (*self.admitted.usable, *self.admitted.quarantined)
-        recorded = self.update.members if self.update else ()  # a deferred vector erases an unmerged predecessor
+        # The record is needed too: a member's only admitted vector is erased if it was never merged and the member
+        # uploads a newer vector, which is deferred.
+        recorded = self.update.members if self.update else ()
         return {vector.spec.hospital for vector in vectors if not vector.spec.start}.union(recorded)
 
     @property
     def joiners(self) -> set[str]:
+        """The hospitals that are not members yet, and whose first vector waits to be admitted."""
         return self.with_new_data - self.members
 
     @cached_property
     def with_new_data(self) -> set[str]:
-        """The hospitals with a deferred first vector, other than a top-up that came too late."""
+        """The hospitals with a deferred first vector that was trained on new data.
+
+        A top-up that arrived too late is deferred as well, but does not count: it repeats a training on the same data.
+        """
         known = {_data_edition(vector) for vector in self.admitted if not vector.spec.start}
         first_vectors = (vector for vector in self.deferred if vector.is_usable and not vector.spec.start)
         return {vector.spec.hospital for vector in first_vectors if _data_edition(vector) not in known}
 
     @cached_property
     def with_late_vector(self) -> set[str]:
-        """The hospitals with a deferred retrained vector."""
+        """The hospitals whose retrained vector arrived after the update had ended, and waits for the next update."""
         return {vector.spec.hospital for vector in self.deferred if vector.spec.start}
 
     @cached_property
     def uploaders(self) -> set[str]:
-        """The hospitals whose first vector has begun the update, or arrived since."""
+        """The hospitals that have uploaded a first vector for this update, including the upload that began it."""
         if self.update is None:
             return set()
         since = self.update.started_at - MAX_CLOCK_SKEW
@@ -158,13 +198,19 @@ class Admission:
 
     @cached_property
     def unanswered(self) -> set[str]:
-        """The hospitals that have neither sent a first vector for this update, nor polled without one to send."""
+        """The contributing hospitals that have not yet told this update whether they have new images.
+
+        A hospital answers by uploading a first vector, or by polling when it has no such vector to send.
+        """
         number = self.update.number if self.update else 0
         silent = {name for name, agent in self.agents.items() if agent.answered != number}
         return silent.intersection(vector.spec.hospital for vector in self.vectors.usable) - self.uploaders
 
     def awaited(self, hospitals: set[str]) -> set[str]:
-        """Return those of the hospitals for which a step waits although it could do without them."""
+        """Filter `hospitals` down to those that are worth waiting for when a step could finish without them.
+
+        If the policy lists `expectedMembers`, only the listed hospitals are kept. Otherwise all are kept.
+        """
         expected = self.policy.spec.expected_members or hospitals
         return hospitals.intersection(expected)
 
@@ -176,7 +222,11 @@ class Admission:
 
     @cached_property
     def present(self) -> set[str]:
-        """The hospitals that have connected since the update began, or the one that it repairs, and not withdrawn."""
+        """The hospitals that have connected during this update, apart from those that have withdrawn all their vectors.
+
+        An update that repairs an earlier update's model begins without notice. For such an update, connections during
+        the earlier update count too.
+        """
         number = self.update.number if self.update else 0
         first = (self.update.follows or number) if self.update and self.update.is_repair else number
         connected = {name for name, agent in self.agents.items() if first <= agent.connected <= number}
@@ -184,4 +234,5 @@ class Admission:
 
 
 def _data_edition(vector: DataVector) -> tuple[str, int]:
+    """Identify the data on which a vector was trained. A top-up has the same value as the vector that it repeats."""
     return vector.spec.hospital, vector.data_sequence

@@ -4,7 +4,7 @@ Anyone who has two releases can subtract one from the other. If only one hospita
 difference *reveals* that hospital's vector. Therefore vectors enter and leave releases in *cohorts* (anonymity sets of
 hospitals, not groups of patients), so that no linear combination of releases isolates a smaller group.
 
-Each generation of a release counts as a release of its own, because hospitals download its parent model too.
+Every generation counts as a separate release here, because hospitals download the parent models in order to retrain.
 
 The API calls this "company": see the policy's condition `Company` and its field `trigger.together`.
 """
@@ -21,18 +21,22 @@ Cohort = Mapping[str, str]
 """Vectors that are added to a model together, as {vector name: hospital}."""
 
 TOLERANCE = 1e-9  # relative rounding error of the SVD
-MAX_COSINE = 0.9  # one sum of two vectors has 0.71 to each
+# An estimate with a higher cosine similarity to a hospital's vector counts as too close. For comparison, the sum of two
+# orthogonal vectors of equal length has a cosine of 0.71 to each.
+MAX_COSINE = 0.9
 
 
 def select_releasable(candidates: Cohort, current: Cohort, history: Sequence[Cohort], min_size: int) -> frozenset[str]:
-    """Select the vectors of a generation's next release: one per hospital, as many and as new as cohorts allow.
+    """Select a generation's vectors for the next release: at most one per hospital, without revealing any hospital.
 
-    Unreleased vectors from `min_size` hospitals make any selection safe: they occur in no other release, so every
-    combination that uses this one contains all of them. With fewer, only released vectors are selected.
+    If at least `min_size` hospitals have a vector that was never released, every hospital's newest vector is selected.
+    That is safe, because no other release contains the new vectors, so subtracting releases cannot separate them. With
+    fewer new vectors, the result is the largest safe selection that was found among the already released vectors.
 
     Args:
         candidates: Each hospital's newest vector, in order of arrival. The latest arrivals are left out first.
-        current: The vectors of the latest release that can still be merged. Each stays until it is replaced.
+        current: The vectors of the latest release that can still be merged. Each of them stays selected until a newer
+            vector of its hospital replaces it.
         history: The vectors that each past release added. Revoked releases count too, because copies may survive.
         min_size: The minimum number of hospitals in a cohort.
     """
@@ -53,18 +57,23 @@ def select_releasable(candidates: Cohort, current: Cohort, history: Sequence[Coh
 
 
 def reveals_nothing_new(added: Cohort, history: Sequence[Cohort]) -> bool:
-    """Whether releasing `added` reveals no hospital beyond those that the past releases have revealed."""
+    """Whether releasing the vectors `added` would reveal no hospital that past releases have not already revealed."""
     unreleased = set(added).difference(*history)
-    if len({added[vector] for vector in unreleased}) > 1:  # see `select_releasable`
+    # New vectors of two or more hospitals hide each other, because no other release contains any of them.
+    if len({added[vector] for vector in unreleased}) > 1:
         return True
-    if added in history:  # a new head; this spares a decomposition of all releases
+    # The same vectors were released before, so only the head is new. Returning here avoids an SVD of all releases.
+    if added in history:
         return True
     revealed = revealed_hospitals([*_related_releases(added, history), added])
     return not revealed or revealed <= revealed_hospitals(history)
 
 
 def find_cohorts(history: Iterable[Cohort]) -> list[Cohort]:
-    """Partition the released vectors into groups that occur in exactly the same releases."""
+    """Group the released vectors by the releases that contain them.
+
+    The vectors of one group occur in exactly the same releases, so no combination of releases can separate them.
+    """
     releases_by_vector = defaultdict[str, set[int]](set)
     hospitals: dict[str, str] = {}
     for index, added in enumerate(history):
@@ -78,7 +87,7 @@ def find_cohorts(history: Iterable[Cohort]) -> list[Cohort]:
 
 
 def revealed_hospitals(history: Sequence[Cohort]) -> set[str]:
-    """Return the hospitals for which some linear combination of the releases involves only that hospital's vectors."""
+    """Return the hospitals whose vectors an attacker can isolate, by scaling, adding and subtracting releases."""
     hospitals = {vector: hospital for added in history for vector, hospital in added.items()}
     if not hospitals:
         return set()
@@ -94,9 +103,10 @@ def revealed_hospitals(history: Sequence[Cohort]) -> set[str]:
 
 
 def estimable_hospitals(history: Sequence[Cohort]) -> set[str]:
-    """Return the hospitals with a vector to which a combination of the releases has a cosine above MAX_COSINE.
+    """Return the hospitals with a vector that an attacker can closely approximate by combining releases.
 
-    This assumes orthogonal vectors of equal length. Real ones are correlated: see docs/privacy.md.
+    "Closely" means a cosine similarity above MAX_COSINE. The computation assumes that all vectors are orthogonal and of
+    equal length. Real vectors are correlated; docs/privacy.md describes the effect.
     """
     hospitals = {vector: hospital for added in history for vector, hospital in added.items()}
     if not hospitals:
@@ -106,7 +116,10 @@ def estimable_hospitals(history: Sequence[Cohort]) -> set[str]:
 
 
 def _row_space(history: Sequence[Cohort]) -> NDArray[np.float64]:
-    """Return an orthonormal basis of the combinations that an attacker can compute, shape (rank, vectors)."""
+    """Return an orthonormal basis of all linear combinations of the releases, with shape (rank, vectors).
+
+    Each release is a row with a 1 for every vector that it contains. The row space is what an attacker can compute.
+    """
     vectors = dict.fromkeys(vector for added in history for vector in added)
     membership = np.array([[vector in added for vector in vectors] for added in history], dtype=np.float64)
     _, singular_values, right_vectors = np.linalg.svd(membership, full_matrices=False)
@@ -114,7 +127,10 @@ def _row_space(history: Sequence[Cohort]) -> NDArray[np.float64]:
 
 
 def _related_releases(vectors: Iterable[str], history: Sequence[Cohort]) -> list[Cohort]:
-    """Return the releases that are linked to `vectors` by shared vectors. Other releases say nothing about them."""
+    """Return the releases that contain one of `vectors`, or are linked to such a release through shared vectors.
+
+    The other releases cannot help an attacker to isolate these vectors, so the caller can ignore them.
+    """
     names = set(vectors)
     while True:
         related = [added for added in history if not names.isdisjoint(added)]
@@ -125,13 +141,18 @@ def _related_releases(vectors: Iterable[str], history: Sequence[Cohort]) -> list
 
 
 def _replace(current: Cohort, newer: Cohort) -> Cohort:
-    """Return the `newer` vectors, and the `current` ones of all other hospitals."""
+    """Return `current` with each hospital's vector replaced by its vector in `newer`, and new hospitals added."""
     replaced = set(newer.values())
     return {**{vector: hospital for vector, hospital in current.items() if hospital not in replaced}, **newer}
 
 
 def _smaller_selections(available: Cohort, cohorts: Iterable[Cohort], min_size: int) -> Iterator[Cohort]:
-    """Propose who leaves with a missing vector: members of its cohort, or else any one vector, the latest first."""
+    """Yield subsets of `available` to try, in case releasing all of it would reveal a hospital.
+
+    That happens when a released vector is gone, as after a withdrawal: the difference to the earlier release would be
+    that vector. The first proposal therefore also drops other members of the missing vector's cohort. Each further
+    proposal drops a single vector, starting with the latest arrival.
+    """
     remaining: dict[str, str] = {}
     for cohort in cohorts:
         members = [vector for vector in available if vector in cohort]
@@ -145,10 +166,14 @@ def _smaller_selections(available: Cohort, cohorts: Iterable[Cohort], min_size: 
 
 
 def _is_safe(selection: Cohort, history: Sequence[Cohort], cohorts: Iterable[Cohort], min_size: int) -> bool:
-    """Whether another sum of released vectors lets an attacker isolate no further group below `min_size` hospitals."""
+    """Whether a selection of already released vectors can be released together.
+
+    It can if the new release lets an attacker isolate no further group of fewer than `min_size` hospitals.
+    """
     if len(selection) < min_size:
         return False
-    # If it splits a cohort, the two parts have different coefficients in any new combination, so one part remains.
+    # The selection is safe if it splits a cohort into two parts that are both large enough. In any combination that
+    # uses the new release, the two parts have different coefficients, so at least one whole part remains in the result.
     for cohort in cohorts:
         included = {hospital for vector, hospital in cohort.items() if vector in selection}
         excluded = {hospital for vector, hospital in cohort.items() if vector not in selection}
@@ -156,5 +181,6 @@ def _is_safe(selection: Cohort, history: Sequence[Cohort], cohorts: Iterable[Coh
             return True
     if min_size == 2:
         return reveals_nothing_new(selection, history)
-    # For larger groups, the exact test takes exponential time. Accept only a sum that can be computed already.
+    # For a minimum size above 2, the exact test takes exponential time. To be safe, accept the selection only if its
+    # sum can already be computed from past releases, which means that it does not raise their rank.
     return len(_row_space([*history, selection])) == len(_row_space(history))

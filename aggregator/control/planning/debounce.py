@@ -1,9 +1,11 @@
-"""Debounces uploads: decides when a policy's next version is built.
+"""Debounces uploads: delays a policy's next merge until uploads have paused, so that one merge covers them all.
 
-This is the last condition of `versions._start_merge_when_due`.
+This delay is the last condition that `versions._start_merge_when_due` checks.
 
-After a restore or a long outage the aggregator may have missed withdrawals, so hospitals get a grace period to send
-them again.
+After a restore or a long outage, the aggregator may have missed withdrawals. Merges then also wait for a grace period,
+in which hospitals send their withdrawals again.
+
+Tests: tests/aggregator/control/planning/test_policy_state.py.
 """
 
 from __future__ import annotations
@@ -17,13 +19,14 @@ from aggregator.resources.version import Phase
 
 
 def merge_due_at(state: PolicyState, now: datetime) -> datetime | None:
-    """Return when the policy's desired version is to be built, or None for immediately.
+    """Return when the policy's next version is to be built, or None if it is to be built immediately.
 
-    New vectors, or new feature statistics, wait until none has arrived for quietPeriodSeconds. They wait at most
-    maxWaitSeconds after the first one arrived and there were enough hospitals. There is no wait if nothing new has
-    arrived, as after a withdrawal or a change of the policy, or if a withdrawal has left the policy without a version.
-    New vectors also wait for the last expected members, if these are too few to form a cohort of their own.
-    Nothing is due before the end of the grace period in which hospitals replay their withdrawals.
+    - New vectors or feature statistics are merged once no further upload has arrived for quietPeriodSeconds.
+    - If uploads keep coming, the merge starts maxWaitSeconds after enough hospitals had uploaded.
+    - New vectors also wait for the last expected members, if those members are too few to form a cohort later.
+    - A merge without any new upload does not wait, as after a withdrawal or a change of the policy. Nor does a merge
+      wait if a withdrawal has left the policy without a model.
+    - No merge is due during the grace period in which hospitals resend their withdrawals.
     """
     due_at = _debounced_time(state, now)
     if now < state.replay_grace_until:
@@ -32,7 +35,7 @@ def merge_due_at(state: PolicyState, now: datetime) -> datetime | None:
 
 
 def _debounced_time(state: PolicyState, now: datetime) -> datetime | None:
-    """Return `merge_due_at` without regard to the grace period."""
+    """Return when the next merge is due by the rules of `merge_due_at`, ignoring the grace period after a restore."""
     trigger = state.policy.spec.trigger
     quiet_period = timedelta(seconds=trigger.quiet_period_seconds)
     max_wait = timedelta(seconds=trigger.max_wait_seconds)
@@ -44,8 +47,9 @@ def _debounced_time(state: PolicyState, now: datetime) -> datetime | None:
         return None
 
     if arrival_count:
-        # New vectors are merged only in cohorts (groups of several hospitals), for anonymity. The maximum wait starts
-        # once a cohort is complete, so that its earliest member's long wait does not shorten that of the others.
+        # New vectors are merged only in cohorts (groups of several hospitals), for anonymity. Count the maximum wait
+        # from the upload that completed the cohort. Its first member may have waited for weeks, and counting from that
+        # upload would leave no quiet period at all.
         cohort_size = min(state.min_cohort_size, arrival_count)
         wait_start = _nth_time(state.arrival_wait_starts, cohort_size - 1, now)
         if not state.start:
@@ -55,7 +59,8 @@ def _debounced_time(state: PolicyState, now: datetime) -> datetime | None:
         held_until = state.training_plan.merge_held_until(state.arrivals[0].spec.generation, now)
         return max(due_at, held_until or due_at)
 
-    # No new vector: look for new feature statistics, of hospitals or of DP-only participants (`guests`).
+    # No vector is new, so the merge would only refit the head. Debounce the new feature statistics of hospitals and
+    # guests in the same way.
     used_digests = {
         upload.digest
         for version in state.versions
@@ -75,6 +80,9 @@ def discard_future(time: datetime, now: datetime) -> datetime:
 
 
 def _nth_time(sorted_times: list[datetime], index: int, now: datetime) -> datetime:
-    """Compute `sorted(discard_future(time, now) for time in sorted_times)[index]` in logarithmic time."""
+    """Return the time at `index` in a sorted list, treating times in the future as the Unix epoch.
+
+    This equals `sorted(discard_future(time, now) for time in sorted_times)[index]`, but takes logarithmic time.
+    """
     future_count = len(sorted_times) - bisect_right(sorted_times, now + MAX_CLOCK_SKEW)
     return UNIX_EPOCH if index < future_count else sorted_times[index - future_count]

@@ -1,10 +1,12 @@
-"""Erasure by replacement: a hospital withdraws its vectors only once clients have a model without them.
+"""Erases a patient without interrupting service: a hospital first replaces its vectors, and only then withdraws them.
 
-The hospital sends a new first vector with a *mark*, a sequence number. Its vectors up to that number are *listed*, and
-the erasure is *open* until it has withdrawn them. Only its agent knows the deadline for that.
+The hospital trains a new first vector without the patient, and sends it with a *mark*. The mark is a sequence number,
+and means "I will withdraw all my vectors up to this number". Those old vectors are called *listed*. The erasure is
+*open* until the hospital has withdrawn them. The deadline for the withdrawal is known only to the hospital's agent.
 
-`update_start` begins an update for the marked vector, and `slot_table` leaves out what descends from the listed ones.
-Each poll tells the agent which of its vectors are still needed, and it withdraws once no listed one is.
+`update_start` begins an update for the marked vector. `slot_table` then leaves out every vector that was retrained from
+a model with a listed vector. Each poll tells the agent which of its vectors are still in use, and the agent withdraws
+the listed vectors once none of them is.
 """
 
 from __future__ import annotations
@@ -22,7 +24,15 @@ from aggregator.store.updates import AgentStatus
 def listed_by(
     marked: Iterable[DataVector], vectors: Collection[DataVector], marks: Mapping[str, int]
 ) -> dict[str, set[str]]:
-    """Return, by hospital, the names of the `vectors` that the `marked` ones list, and that are not withdrawn yet."""
+    """Return the old vectors that hospitals have announced to withdraw, as {hospital: vector names}.
+
+    Vectors that are already withdrawn are left out.
+
+    Args:
+        marked: The possible replacement vectors. Any of them without an entry in `marks` is ignored.
+        vectors: The vectors among which the old ones are looked up.
+        marks: By the name of a replacement, the highest sequence number that its hospital will withdraw.
+    """
     listed: dict[str, set[str]] = {}
     for replacement in (vector for vector in marked if vector.name in marks):
         hospital = replacement.spec.hospital
@@ -40,7 +50,11 @@ def needed_vectors(
     agents: Mapping[str, AgentStatus],
     now: datetime,
 ) -> Iterator[tuple[str, str]]:
-    """Yield base digest and SHA-256 of a hospital's vectors that the policy's clients, or its followers, still use."""
+    """Yield (base model digest, SHA-256) for each vector of a hospital that is still in use under one policy.
+
+    A vector is in use if the served version contains it, or if a hospital may still be serving an older version that
+    contains it (see `awaited_followers`). An agent delays an erasure's withdrawal while its old vectors are in use.
+    """
     served = newest_served(versions)
     held_names = {name for agent in agents.values() for name in agent.releases}
     for version in (version for version in versions if version is served or version.name in held_names):
@@ -56,9 +70,11 @@ def awaited_followers(
     agents: Mapping[str, AgentStatus],
     now: datetime,
 ) -> set[str]:
-    """Return the hospitals that may serve a release with one of these vectors, or a personalised model of it.
+    """Return the hospitals that may still be serving a model that contains one of the named vectors.
 
-    None is awaited any more once a model without the vectors has been served for the policy's `waitSeconds`.
+    Such a *follower* serves a release, or a personalised model built from it, and would lose that model if the vectors
+    were withdrawn now. Followers get the policy's `waitSeconds` to switch. So the result is empty once a model without
+    the vectors has been served for that long.
     """
     unrevoked = [version for version in versions if version.status.phase is not Phase.REVOKED]
     ready_at = {version.name: version.status.ready_at for version in unrevoked if version.status.ready_at}
@@ -76,5 +92,9 @@ def awaited_followers(
 
 
 def _was_served(version: ModelVersion) -> bool:
-    """A superseded version no longer says so. A final one counts, or else each update would prolong the wait."""
+    """Whether clients get a version now, or probably got it in the past.
+
+    A Superseded version's status no longer says whether it was served, so it counts as served if it has a final head.
+    Otherwise each new update would retire the version from which the followers' wait is counted, and restart that wait.
+    """
     return version.is_served or (version.status.phase is Phase.SUPERSEDED and version.has_final_head)

@@ -1,4 +1,4 @@
-"""Whether a consortium is large enough for a final head, which is fitted on hospitals' feature statistics."""
+"""Checks whether a consortium is large enough for a final head, which is fitted on hospitals' feature statistics."""
 
 from __future__ import annotations
 
@@ -13,12 +13,19 @@ MIN_HOSPITALS_FOR_HEAD = 2  # a head is never fitted on the feature statistics o
 
 
 def degrees_of_freedom(classes: Classes) -> int:
-    """Return the fewest dimensions that can separate all classes: k - 1 for each softmax over k classes."""
+    """Return how many feature dimensions a head needs to separate all classes: k - 1 per softmax of k classes."""
     return len(classes) // 2 if classes.is_multilabel else len(classes) - 1
 
 
 def missing_statistics_reason(base: BaseModelFolder, image_counts: Collection[int]) -> str:
-    """Say why hospitals with these numbers of training images are not asked for statistics; empty if they are."""
+    """Explain why the hospitals are too small to be asked for feature statistics; return "" if they are large enough.
+
+    For privacy, a hospital with few images may send statistics of only a few dimensions. If the base model has no
+    reference set, at least one hospital must be allowed enough dimensions to separate all classes.
+
+    Args:
+        image_counts: The number of training images at each hospital.
+    """
     dimensions = degrees_of_freedom(one_vs_rest_classes(base.classes))
     largest = max(image_counts, default=0)
     if base.reference_summary or not largest or allowed_dimensions(largest) >= dimensions:

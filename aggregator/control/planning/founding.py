@@ -18,15 +18,17 @@ FOUNDERS_WAIT = timedelta(days=10)
 
 
 def may_wait_for_founders(admission: Admission, table: SlotTable, now: datetime) -> bool:
-    """Whether the running update is of the kind that waits for founders.
+    """Whether the running update is one that waits for founders: a policy's first update, with retraining.
 
-    The caller checks whether the policy lists any founders, and whether `founders_deadline` has passed.
+    A policy that sets its own `waitSeconds` gets that ordinary wait instead. The caller checks whether the policy lists
+    any founders, and whether `founders_deadline` has passed.
     """
     update = admission.update
     if update is None or update.stage is Stage.ENDED:
         return False
-    # Ask the update's record, not whether a final model exists now: two early founders suffice for a final head. The
-    # number alone is not enough, because an established consortium starts again at 1 if its record is lost.
+    # The update's record says whether clients had a final model when it began. The present model cannot tell, because
+    # two early founders suffice for a final head.
+    # The number is not enough either: an established consortium starts again at 1 if its record is lost.
     is_first = update.number == 1 and not update.replaces_final_model
     has_default_wait = admission.policy.spec.generations.wait_seconds is None
     has_retraining = table.last_generation > 0
@@ -38,10 +40,10 @@ def may_wait_for_founders(admission: Admission, table: SlotTable, now: datetime)
 
 
 def wait_start(update: Update) -> datetime | None:
-    """Return the time from which the ten days count: the policy's first merge, or None if there has been none yet.
+    """Return the time from which the wait for founders counts: the policy's first merge; None if there was none yet.
 
-    DataVector 0.21 does not record the first merge. An update that it has merged keeps the deadline that 0.21 has
-    announced, which counts from the update's start.
+    DataVector 0.21 did not record the first merge. If that release has merged for this update, the wait counts from the
+    update's start, so that the deadline which 0.21 has announced still holds.
     """
     return update.first_merged_at or (update.started_at if update.merged_at > UNIX_EPOCH else None)
 

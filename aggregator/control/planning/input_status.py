@@ -1,6 +1,8 @@
-"""The status of a merge's inputs, vectors and base models, on which the planner's later stages depend.
+"""Computes the status of vectors and base models, which tells the planner's later steps whether they can be merged.
 
-Functions named `with_...` and `mark_...` return an updated copy of a resource, and save nothing.
+Functions named `with_...` and `mark_...` return a changed copy of a resource, and save nothing.
+
+Tests: tests/aggregator/control/status/test_policy_status.py, tests/aggregator/control/planning/test_revocation.py.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from aggregator.resources.vector import QUARANTINED, DataVector
 from datavector.artifacts.base_model import BaseModelFolder
 
 # Reasons of a vector's Ready condition.
-START_REVOKED = "StartRevoked"  # the version that it was retrained from is revoked
+START_REVOKED = "StartRevoked"  # the vector was retrained from a version that is now revoked
 REPLACED = "Replaced"
 AWAITING_COHORT = "WaitsForCompany"
 
@@ -39,7 +41,7 @@ def with_vector_status(
     *,
     is_awaiting_cohort: bool = False,
 ) -> DataVector:
-    """Return the vector with its current status.
+    """Return a copy of the vector whose status reflects its consent, its file, its quarantine and its merges.
 
     Args:
         base: The vector's base model; None if it is missing from the store.
@@ -72,7 +74,7 @@ def with_vector_status(
 def _file_problem_conditions(
     vector: DataVector, base: BaseModelFolder | None, file_size: int | None
 ) -> ConditionChanges:
-    """Return the conditions for a missing base model, a missing file or a wrong file size; otherwise none."""
+    """Return the conditions that report a missing base model, a missing file or a wrong file size; else {}."""
     spec = vector.spec
     if base is None:
         message = f"the store has no base model {spec.base_model_ref}: import it, or delete this resource"
@@ -90,7 +92,7 @@ def _file_problem_conditions(
 
 
 def mark_quarantined(vector: DataVector, reason: str, now: datetime) -> DataVector:
-    """Return the vector with the status of an outlier that awaits review."""
+    """Return a copy of the vector that is marked as quarantined: it is not merged until an administrator accepts it."""
     return vector.with_status({QUARANTINED: ("True", "OutOfLine", reason), **_quarantine_conditions(reason)}, now)
 
 
@@ -99,10 +101,11 @@ def _quarantine_conditions(reason: str) -> ConditionChanges:
 
 
 def mark_erased(vector: DataVector, now: datetime, *, revoked_start: str | None = None) -> DataVector:
-    """Return the vector with the status of an erased one.
+    """Return a copy of the vector whose status says that its file was erased, and why.
 
     Args:
-        revoked_start: The revoked version that the vector was retrained from; None if it was withdrawn or replaced.
+        revoked_start: The name of a revoked version, if the vector is erased because it was retrained from that
+            version. None if the vector itself was withdrawn or replaced.
     """
     conditions = _terminal_conditions(vector)
     if vector.has_consent and revoked_start:
@@ -112,12 +115,15 @@ def mark_erased(vector: DataVector, now: datetime, *, revoked_start: str | None 
 
 
 def is_erased_as_replaced(vector: DataVector) -> bool:
-    """Whether a vector's file was erased only because its hospital had sent a newer one."""
+    """Whether a vector's file was erased only because its hospital had sent a newer vector."""
     return bool(vector.status.erased_at) and vector.has_consent and vector.condition("Ready").reason == REPLACED
 
 
 def mark_restored(vector: DataVector, now: datetime) -> DataVector:
-    """Return an erased vector with the status of one whose file is back. A quarantine stays in force."""
+    """Return a copy of an erased vector that is marked as stored again, because a restore has brought its file back.
+
+    A vector that was quarantined before stays quarantined.
+    """
     restored = vector.with_status(dict.fromkeys(ERASED), now, erased_at=None)
     if vector.quarantine_reason:
         return restored.with_status(_quarantine_conditions(vector.quarantine_reason), now)
@@ -125,10 +131,11 @@ def mark_restored(vector: DataVector, now: datetime) -> DataVector:
 
 
 def _terminal_conditions(vector: DataVector) -> ConditionChanges:
-    """Return the conditions of a vector that is withdrawn or erased."""
+    """Return the conditions that say why a withdrawn or erased vector will never be merged again."""
     if not vector.has_consent:
         withdrawn = not_ready_conditions("Withdrawn", "its consent was withdrawn", stalled=True)
-        # A replaced vector is erased already, but `kubectl wait` ignores a condition of an earlier generation.
+        # If the vector was erased before its withdrawal, write the Erased condition again. The withdrawal has raised
+        # `metadata.generation`, and `kubectl wait` ignores a condition that was written for an earlier value.
         return {**ERASED, **withdrawn} if vector.status.erased_at else withdrawn
     ready = vector.condition("Ready")
     if ready.reason == START_REVOKED:
@@ -142,14 +149,15 @@ def awaits_cohort(vector: DataVector) -> bool:
 
 
 def is_status_current(vector: DataVector) -> bool:
-    """Whether a vector's status reflects its spec, including a withdrawal or a manual acceptance.
+    """Whether a vector's status is up to date with its spec, including a withdrawal or a manual acceptance.
 
-    A status that reports a problem with the file or base model never counts as current: that can change at any time.
+    A status that reports a missing or wrong file, or a missing base model, never counts as up to date. The file can
+    appear at any time without a change of the spec, so it has to be checked in every round.
     """
     ready = vector.condition("Ready")
     if not ready.reason or ready.observed_generation != vector.metadata.generation:
         return False
-    if ready.reason == QUARANTINED and not vector.quarantine_reason:  # it was accepted since
+    if ready.reason == QUARANTINED and not vector.quarantine_reason:  # an administrator has accepted the vector
         return False
     if ready.reason in ("BaseModelMissing", "FileMissing", "WrongSize"):
         return False
@@ -157,7 +165,7 @@ def is_status_current(vector: DataVector) -> bool:
 
 
 def same_readiness(old: Resource, new: Resource) -> bool:
-    """Whether two states of a resource have Ready conditions with the same status and reason."""
+    """Whether a resource's Ready condition has the same status and reason before and after a change."""
     old_ready = old.condition("Ready")
     new_ready = new.condition("Ready")
     return bool(old_ready.reason) and (old_ready.status, old_ready.reason) == (new_ready.status, new_ready.reason)

@@ -3,8 +3,10 @@
 Called by `Reconciler.reconcile`, which hands the actions to the `executor` and plans again. A merge starts in the last
 step of `plan_round`, under the conditions that `versions._start_merge_when_due` lists.
 
-Actions are grouped by *scope*, the unit of failure: a policy's name, or a label such as "the files of VERSION". An
-error stops only the remaining actions of its own scope, with two exceptions. If the store is unusable, only
+Actions are grouped by *scope*, so that one error does not stop unrelated work. A scope is a policy's name, or a label
+such as "the files of VERSION".
+
+An error stops only the remaining actions of its own scope, with two exceptions. If the store is unusable, only
 revocations are planned. If a policy has failed, no job is stopped and no file is erased.
 """
 
@@ -23,10 +25,11 @@ from aggregator.control.planning.versions import abandon_versions, plan_versions
 from aggregator.control.planning.withdrawn_results import plan_result_erasure
 from aggregator.resources.version import Phase
 
-# Scopes that concern no single policy or resource. Policy names cannot contain spaces, so these never collide.
-STORE_SCOPE = "the store"  # has no actions; the reconciler fails it if the store is missing or resources are lost
+# Scopes that belong to no single policy or resource. These names contain spaces, so no policy can have the same name.
+# The store's scope has no actions. The reconciler marks it as failed if the store is missing or resources are lost.
+STORE_SCOPE = "the store"
 STATUS_SCOPE = "status updates"
-ORPHANS_SCOPE = "versions without a policy"  # unrelated to the orphaned files of `garbage_collection`
+ORPHANS_SCOPE = "versions without a policy"  # not the orphaned files that `garbage_collection` deletes
 
 MAX_PASSES_PER_ROUND = 100  # a round that needs more passes of planning and executing has hit a bug
 
@@ -36,14 +39,16 @@ def update_scope(policy: str) -> str:
 
 
 def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[str] = ()) -> dict[str, list[Action]]:
-    """Return the next actions by scope, from the first step that has any. The caller executes them, and plans again.
+    """Return the actions of the first step below that has work to do, grouped by scope.
+
+    The caller executes the actions, takes a new snapshot, and calls this again. One such call is a *pass*.
 
     Args:
-        failed_scopes: Scopes that have already failed in this round, and are skipped.
+        failed_scopes: The scopes that have already failed in this round. Their actions are left out.
     """
     # 1. Revoke the versions with withdrawn data. Nothing may delay that, not even a missing store.
     revocations: dict[str, list[Action]] = {}
-    for version in snapshot.revoked:  # only those whose revocation is not saved yet
+    for version in snapshot.revoked:  # only the versions whose revocation is not saved yet
         scope = f"the revocation of {version.name}"
         if scope not in failed_scopes:
             revocations[scope] = [SaveStatus(version)]
@@ -52,24 +57,27 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
     if STORE_SCOPE in failed_scopes:
         return {}
 
-    # 2. Update the status of resources, from which the later steps know what is usable.
+    # 2. Refresh the status of resources. The later steps read it to know which vectors and base models are usable.
     if STATUS_SCOPE not in failed_scopes:
         status_changes = list(_plan_status_changes(snapshot, now))
         if status_changes:
             return {STATUS_SCOPE: status_changes}
 
-    # 3. Erase withdrawn evaluation results, also during the hold after a restore, so that they are never served again.
+    # 3. Erase withdrawn evaluation results. This runs even while merging is paused after a restore, so that results
+    # from the backup are never served again.
     erasures: dict[str, list[Action]] = {}
     for scope, action in _plan_result_erasures(snapshot, now):
-        if scope not in failed_scopes and [action] not in erasures.values():  # two can hold back the same version
+        # Results that were withdrawn from two versions can lead to the same action on one version. Plan it only once.
+        if scope not in failed_scopes and [action] not in erasures.values():
             erasures[scope] = [action]
     if erasures:
         return erasures
 
-    # After a restore, the store may lack withdrawals. Steps 4 and 6 wait until hospitals could send them again.
+    # A restored backup may lack the latest withdrawals. Steps 4 and 6 are therefore paused until hospitals have had
+    # time to send them again.
     states = {} if snapshot.restore.on_hold else snapshot.policy_states
 
-    # 4. Begin, advance and end each policy's update, which decides the inputs of its versions.
+    # 4. Begin, advance or end each policy's update. The update's stage decides which uploads step 6 may merge.
     updates = {}
     for name, state in states.items():
         if update_scope(name) in failed_scopes:
@@ -79,13 +87,14 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
     if updates:
         return updates
 
-    # 5. Erase files, also during that hold, to free space for step 6. A policy that has failed may still need them.
+    # 5. Erase unneeded files to free space for step 6, even during the pause after a restore. Skip this if a policy has
+    # failed in this round, because that policy may still need the files.
     policy_names = {policy.name for policy in snapshot.policies}
     plan = _plan_cleanup(snapshot, now) if policy_names.isdisjoint(failed_scopes) else {}
     policyless_versions = (version for version in snapshot.versions if version.spec.policy_ref not in policy_names)
     plan[ORPHANS_SCOPE] = abandon_versions(policyless_versions, now)
 
-    # 6. In the same pass, start each policy's next merge if it is due, and serve and retire its versions.
+    # 6. Together with step 5: start each policy's next merge if it is due, and serve or retire its versions.
     plan |= {name: _plan_safely(plan_versions, state, now) for name, state in states.items()}
     return {scope: actions for scope, actions in plan.items() if scope not in failed_scopes}
 
@@ -93,26 +102,28 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
 def _plan_safely(
     plan: Callable[[PolicyState, datetime], list[Action]], state: PolicyState, now: datetime
 ) -> list[Action]:
-    """Plan one policy, so that an error, such as an incompatible job report, does not stop other policies."""
+    """Call `plan` for one policy. An exception becomes a `Fail` action, so that other policies are still planned."""
     try:
         actions = plan(state, now)
     except Exception as error:
         return [Fail(error)]
-    # Without the base model, for example on an empty volume, the job would fail and its version be Failed for good.
+    # Start no job while the base model is missing, as on an empty volume. The job would fail, and a Failed version is
+    # not retried.
     return [action for action in actions if state.base or not isinstance(action, RunJob)]
 
 
 def _plan_status_changes(snapshot: Snapshot, now: datetime) -> Iterator[Action]:
-    """Record releases that are missing from the release history, and update the status of vectors and base models.
+    """Yield the actions that bring the release history and the status of vectors and base models up to date.
 
-    Versions are handled by `plan_versions`, except that a built version without a complete release is marked Superseded
-    here. It is then no longer served, and is built again if it is still the desired one.
+    The status of versions is left to `plan_versions`, with one exception: a built version whose release is missing from
+    the store is marked Superseded here. That stops it from being served, and it is built again if it is still needed.
     """
     if snapshot.unrecorded_releases:
         yield RecordReleases(snapshot.unrecorded_releases)
     unrecorded = {vector.name for vector in snapshot.unrecorded_withdrawals}
     for vector in snapshot.vectors_to_refresh:
-        # Write a withdrawal to the store before the vector's status shows it: the resource may then be deleted.
+        # Wait until the store has recorded the withdrawal. Once the status shows it, somebody may delete the resource,
+        # and the withdrawal would be lost with it.
         if vector.name in unrecorded:
             continue
         refreshed_vector = with_vector_status(
@@ -124,7 +135,7 @@ def _plan_status_changes(snapshot: Snapshot, now: datetime) -> Iterator[Action]:
             is_awaiting_cohort=vector.name in snapshot.awaiting_cohort,
         )
         if refreshed_vector is not vector:
-            # `is_silent` suppresses the event, which would repeat the previous one.
+            # Emit no event if the Ready condition is unchanged, because it would repeat the previous event.
             yield SaveStatus(refreshed_vector, is_silent=same_readiness(vector, refreshed_vector))
     reports = {name: report for state in snapshot.policy_states.values() for name, report in state.reports.items()}
     for version in snapshot.versions:
@@ -151,7 +162,7 @@ def _plan_result_erasures(snapshot: Snapshot, now: datetime) -> Iterator[tuple[s
 
 
 def _plan_cleanup(snapshot: Snapshot, now: datetime) -> dict[str, list[Action]]:
-    """Return the actions that stop jobs and erase files, without stopping any job twice."""
+    """Return the actions that stop jobs and erase files. A job that was already asked to stop is not asked again."""
     actions = plan_erasure(
         snapshot.versions,
         snapshot.by_base.values(),

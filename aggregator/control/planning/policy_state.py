@@ -1,9 +1,11 @@
-"""The observed state of one policy, and what follows from it: the vectors to merge and the desired version.
+"""The observed state of one policy, and what follows from it: which vectors to merge, and which version to build.
 
-The slot table (see `slot_table`) is built one generation at a time, each as a version that starts from the one
-before. The *desired version* is the first of these that is missing, or else the last.
+A policy's model is built one generation at a time. Each generation is a version that adds that generation's vectors
+(see `slot_table`) to the version of the generation before. The *desired version* is the first of these versions that is
+not built yet, or the last if all are built.
 
-Version names are hashes of the dicts that are built here. Their keys, and which keys are omitted, must not change.
+A version's name is a hash of the dicts that are built here. Do not change their keys, or which keys are omitted: stored
+versions would no longer be recognised, and would be built again.
 """
 
 from __future__ import annotations
@@ -46,9 +48,11 @@ from datavector.labels import MIN_TRAINING_IMAGES, Classes, has_competing_classe
 from datavector.merge import get_method
 from datavector.utils.fs import canonical_json
 
-MAX_HOSPITALS_TO_SIMULATE = 40  # see `indispensable_hospitals`
+# `indispensable_hospitals` skips its simulation for larger consortia
+MAX_HOSPITALS_TO_SIMULATE = 40
 
-HASHED_KEYS = {"is_inherited": "held", "reported_count": "told_count"}  # the names of stored versions depend on them
+# These fields are hashed under their former names, so that stored versions keep their names.
+HASHED_KEYS = {"is_inherited": "held", "reported_count": "told_count"}
 
 
 @dataclass(frozen=True)
@@ -62,17 +66,19 @@ class PolicyState:
         released: The release history of all policies, as {backbone_id: {name of an added vector: hospital}}.
         replay_grace_until: End of the grace period after a restore or a long outage, in which hospitals resend their
             withdrawals of consent. No version is built earlier.
-        preceding_versions: Pending versions of other policies with the same base model that take precedence in the
-            cohort check. Policies are ordered by name.
+        preceding_versions: The Pending versions of other policies with the same base model and an earlier name.
+            The cohort rule treats them as released, so that two simultaneous merges cannot reveal a hospital.
         reports: The reports of finished jobs, by version.
         feature_statistics: Hospitals' feature statistics, by backbone_id and hospital.
         guests: Guests' feature statistics that are not withdrawn, by backbone_id and guest.
         evaluators: The hospitals that have evaluated each Ready version.
-        contradictions: By Ready version and hospital, the classes on which its results contradict the model.
-        with_outdated_results: The Ready versions whose release leaves out other results than these.
+        contradictions: By Ready version and hospital, the classes on which the model does clearly worse than chance at
+            that hospital, which suggests wrong labels.
+        with_outdated_results: The Ready versions whose release must be rewritten, because the results that it leaves
+            out no longer match `contradictions`.
         versions_with_thresholds: The versions whose release has a decision threshold for at least one class.
         evaluation_results: The evaluation results of each Ready version; loaded only if the policy has a release gate.
-        thresholds: The high-sensitivity thresholds in the releases of these versions, by class.
+        thresholds: The high-sensitivity threshold of each class, for each version in `evaluation_results`.
         running: The versions with a running job.
         failures: The job failures of Pending versions, by version.
         troubles: (reason, message) for each Pending version whose job makes no progress.
@@ -81,9 +87,10 @@ class PolicyState:
         without_weights: The Ready versions whose file of merged weights is missing.
         spec_error: Why the policy's spec is invalid; empty if it is valid.
         is_store_full: Whether the store lacks room for another vector and its version.
-        update: The policy's latest update, which may be of another base model.
+        update: The record of the policy's latest update. It can belong to a base model that the policy had before.
         agents: What each hospital's agent has done and declined.
-        marks: The erasure marks, by vector name; see `erasures`.
+        marks: By vector name, the sequence number up to which that vector replaces its hospital's earlier vectors in
+            order to erase a patient. See `erasures`.
     """
 
     policy: MergePolicy
@@ -123,7 +130,15 @@ class PolicyState:
         versions: Collection[ModelVersion],
         released: Mapping[str, Cohort],
     ) -> PolicyState:
-        """Return the state that decides the slot table. `vectors` must be of `base`; `versions` of any policy."""
+        """Build a state from resources alone, which is enough to compute the slot table.
+
+        The fields that come from the store and from jobs keep their defaults, and the caller fills in those that it
+        needs.
+
+        Args:
+            vectors: The vectors of the base model `base`, and no others.
+            versions: The versions of all policies.
+        """
         try:
             policy.spec.check()
             spec_error = ""
@@ -156,7 +171,7 @@ class PolicyState:
 
     @cached_property
     def existing_version(self) -> ModelVersion | None:
-        """The existing resource of the desired version, in whatever phase; None if it has not been created."""
+        """The desired version's ModelVersion resource, in whatever phase it is; None if it has not been created."""
         return {version.name: version for version in self.versions}.get(self.desired_version.name)
 
     @cached_property
@@ -173,7 +188,11 @@ class PolicyState:
 
     @property
     def _replaced_names(self) -> set[str]:
-        """The versions that were Ready before the served one. Revoking them, as an erasure does, needs no update."""
+        """The names of the versions that became Ready before the served version did.
+
+        Clients no longer get these versions. So if one of them is revoked, as at the end of an erasure, no new update
+        has to begin.
+        """
         served = newest_served(self.ready)
         served_ready_at = (served.status.ready_at if served else None) or UNIX_EPOCH
         ready_times = {version.name: version.status.ready_at for version in self.versions}
@@ -181,7 +200,7 @@ class PolicyState:
 
     @cached_property
     def held_at_gate(self) -> tuple[ModelVersion, ...]:
-        """The Ready versions that clients do not get yet (see `release_gate`), and are newer than the served one."""
+        """The Ready versions that are newer than the served version, but that `release_gate` keeps from clients."""
         held = [version for version in self.ready if not version.is_served]
         served = newest_served(self.ready)
         served_ready_at = served.status.ready_at if served else None
@@ -202,7 +221,10 @@ class PolicyState:
 
     @cached_property
     def hospitals_awaiting_update(self) -> set[str]:
-        """The hospitals with a deferred vector, or with deferred feature statistics for the newest backbone."""
+        """The hospitals with an upload that waits for the next update.
+
+        The upload is either a vector, or feature statistics for the backbone of the newest Ready version.
+        """
         admission = self.admission
         newest = newest_ready(admission.versions.values())
         feature_statistics = self.feature_statistics.get(newest.spec.backbone_id, {}) if newest else {}
@@ -234,7 +256,11 @@ class PolicyState:
 
     @cached_property
     def lost_inputs(self) -> frozenset[str]:
-        """The current model's vectors that are lost or quarantined, and the released backbones that are rebuilt."""
+        """The inputs of the current model that have become unavailable, and call for an update that repairs it.
+
+        These are the names of its vectors whose file is lost or that were quarantined, and the IDs of released
+        backbones that are being built again because no Ready version has them any more.
+        """
         model = self.admission.current_model
         lost = {entry.data_vector for entry in model.summed_inputs} if model else set()
         lost -= {vector.name for vector in self.vectors if vector.status.erased_at or vector.is_usable}
@@ -259,25 +285,27 @@ class PolicyState:
 
     @cached_property
     def _rows(self) -> list[TableRow]:
-        """The generations that have vectors to merge."""
+        """The rows of the slot table, one per generation, that have at least one vector to merge."""
         return [row for row in self.table.generations if row.merged]
 
     @cached_property
     def first_backbone(self) -> str:
-        """The backbone of generation 0; empty if it has nothing to merge."""
+        """The ID of the backbone that merging the first vectors gives; empty if there is no first vector to merge."""
         return self._merge_version(None, self._rows[0].merged.values()).spec.backbone_id if self._rows else ""
 
     @property
     def collected_backbone(self) -> str:
-        """The same, but empty while one of its vectors lacks a cohort."""
+        """The same ID as `first_backbone`, but empty while an admitted first vector still lacks a cohort."""
         row = self.table.generations[0]
         return "" if row.waiting or row.withheld else self.first_backbone
 
     @cached_property
     def built(self) -> tuple[ModelVersion, ...]:
-        """The Ready versions of the table's first generations, by number. Each is the parent model of the next.
+        """The Ready versions that are already built from the slot table's vectors, one per generation, from 0 on.
 
-        Of several that differ only in the head, this has the one that the next generation builds on, or the newest.
+        Each version is the parent model of the next. A generation can have several Ready versions that differ only in
+        the head. The result then has the version on which the next generation builds or, for the last generation, the
+        newest.
         """
         matches = [version for version in self.ready if version.spec.backbone_id == self.first_backbone]
         for row in self._rows[1:]:
@@ -299,13 +327,20 @@ class PolicyState:
         return tuple(built)
 
     def is_only_start_model(self, version: ModelVersion) -> bool:
-        """Whether a version lacks a generation that an earlier model has, and that is about to be added to it."""
+        """Whether a version is only an intermediate step, which hospitals retrain from but clients should not get.
+
+        That is so if another Ready version already has a later generation, and this version is about to get that
+        generation too. Serving it meanwhile would be a step back.
+        """
         highest = max((other.spec.generation for other in self.ready if other.name in self.table.versions), default=0)
         generation = version.spec.generation
         return generation < highest and (generation < len(self._rows) - 1 or self._will_refill(generation + 1))
 
     def _will_refill(self, generation: int) -> bool:
-        """Whether an erasure has emptied the slots of a generation, and a cohort of hospitals is willing to retrain."""
+        """Whether a generation that an erasure has emptied will get new vectors.
+
+        It will if enough hospitals for a cohort are willing to retrain for that generation.
+        """
         if not self.table.listed_versions or generation > self.table.last_generation:
             return False
         willing = [name for name in self._rows[0].merged if not self.training_plan.decline_cause(name, generation)]
@@ -313,23 +348,30 @@ class PolicyState:
 
     @cached_property
     def version_to_evaluate(self) -> ModelVersion | None:
-        """The newest Ready version, unless clients will never get it."""
+        """The version that hospitals are asked to evaluate, which is the newest Ready version.
+
+        None if that version is only an intermediate step that clients will never get (see `is_only_start_model`).
+        """
         newest = newest_ready(self.versions)
         return None if newest and not newest.is_served and self.is_only_start_model(newest) else newest
 
     @cached_property
     def _newest_allowed(self) -> ModelVersion | None:
-        """The newest Ready version, unless the policy now has another method or fewer generations."""
+        """The newest Ready version, if it still fits the policy's merge method and number of generations; else None."""
         newest = newest_ready(self.table.versions.values())
         is_allowed = newest and self._has_method(newest) and newest.spec.generation <= self.table.last_generation
         return newest if is_allowed else None
 
     @cached_property
     def _kept_version(self) -> ModelVersion | None:
-        """The newest version, if it stays although the table may differ from it.
+        """The newest version, if it should remain the policy's model although the slot table would give another.
 
-        It stays while the cohort rule would drop one of its hospitals, or while the table has only its first
-        generations, as after a late joiner's withdrawal.
+        There are three such cases:
+
+        - The version is a chain from DataVector 0.15 or older, and nothing new has arrived (see `chains`).
+        - A new version would lack one of this version's hospitals, because of the cohort rule.
+        - The table has fewer generations than this version, and no new vector. That happens when a hospital joins late
+          and then withdraws, which takes the others' latest retrained vectors with it.
         """
         newest = self._newest_allowed
         if newest is None or is_kept_chain(newest, self.table, self.update) or self._would_lose_hospital(newest):
@@ -338,7 +380,11 @@ class PolicyState:
         return newest if is_ahead and not self.table.has_news(newest) else None
 
     def _would_lose_hospital(self, version: ModelVersion) -> bool:
-        """Whether the table leaves out one of a version's hospitals, other than with a withdrawn hospital's cohort."""
+        """Whether a new merge would lack a hospital of this version, because its first vector has no cohort.
+
+        A hospital does not count if its withheld vector is not the one that this version contains. Such a vector was
+        released later, and has lost its cohort through another hospital's withdrawal.
+        """
         first = self.table.generations[0]
         left_later = {name for name, vector in first.withheld.items() if vector.name not in version.vector_names}
         left_out = first.hospitals - first.merged.keys() - left_later
@@ -346,34 +392,35 @@ class PolicyState:
 
     @cached_property
     def _desired_generation(self) -> TableRow | None:
+        """The row of the slot table that the desired version merges; None if no new merge is wanted."""
         if self._kept_version or not self._rows:
             return None
         return self._rows[min(len(self.built), len(self._rows) - 1)]
 
     @cached_property
     def start(self) -> ModelVersion | None:
-        """The version that the next version starts from; None for the base model."""
+        """The version to whose weights the next version adds its vectors; None if it starts from the base model."""
         row = self._desired_generation
         return self.built[row.number - 1] if row and row.number else self._kept_version
 
     @cached_property
     def vectors_to_add(self) -> tuple[DataVector, ...]:
-        """The vectors that the next version adds to its parent model, sorted by digest. There may be none."""
+        """The vectors that the next version adds to its parent model, sorted by digest. The result can be empty."""
         return sort_by_digest(self._desired_generation.merged.values()) if self._desired_generation else ()
 
     @cached_property
     def hospitals(self) -> frozenset[str]:
-        """The hospitals with a vector in the next version, added or inherited."""
+        """The hospitals in the next version, through a vector that it adds or that its parent model already has."""
         inherited = self.start.hospitals if self.start else ()
         return frozenset((*inherited, *(vector.spec.hospital for vector in self.vectors_to_add)))
 
     @property
     def queue(self) -> tuple[DataVector, ...]:
-        """The vectors that the next version adds, and those that the cohort rule withholds for now."""
+        """The vectors that the next version adds, and the vectors that are left out because they lack a cohort."""
         return (*self.vectors_to_add, *self.vectors_awaiting_cohort, *self.training_plan.withheld_vectors)
 
     def usable_statistics(self, backbone_id: str) -> Mapping[str, StatisticsUpload]:
-        """Return a backbone's feature statistics by hospital, or none if there are too few to fit a head."""
+        """Return a backbone's admitted feature statistics by hospital, or {} if too few hospitals have sent any."""
         admits = self.admission.admits_statistics
         feature_statistics = {
             name: upload
@@ -383,7 +430,11 @@ class PolicyState:
         return feature_statistics if len(feature_statistics) >= MIN_HOSPITALS_FOR_HEAD else {}
 
     def usable_guests(self, backbone_id: str) -> Mapping[str, StatisticsUpload]:
-        """Return a backbone's feature statistics by guest. They are usable only in addition to hospitals'."""
+        """Return guests' feature statistics for a backbone, by guest.
+
+        A head is never fitted on guests' noisy statistics alone, so the result is empty until hospitals' statistics are
+        usable too.
+        """
         return self.guests.get(backbone_id, {}) if self.usable_statistics(backbone_id) else {}
 
     # --- Anonymity cohorts
@@ -412,25 +463,28 @@ class PolicyState:
 
     @cached_property
     def hospitals_to_retrain(self) -> tuple[str, ...]:
-        """The hospitals with a vector that dropped out of the model because a member of its cohort withdrew."""
+        """The hospitals that must send a new vector, because the cohort rule has taken theirs out of the model.
+
+        That happens when another member of the old vector's cohort withdraws.
+        """
         return tuple(sorted({vector.spec.hospital for vector in self.training_plan.withheld_vectors}))
 
     @cached_property
     def revealed(self) -> tuple[str, ...]:
-        """The hospitals whose vectors can be computed from the past releases. This cannot be undone."""
+        """The hospitals whose vectors can be computed from past releases. This is permanent, as copies may exist."""
         return tuple(sorted(revealed_hospitals([*self.released.values()])))
 
     @cached_property
     def estimable(self) -> tuple[str, ...]:
-        """The further hospitals with a vector that an average of the past releases approaches."""
+        """The hospitals that are not `revealed`, but whose vector can be closely approximated from past releases."""
         return tuple(sorted(estimable_hospitals([*self.released.values()]).difference(self.revealed)))
 
     @cached_property
     def indispensable_hospitals(self) -> tuple[str, ...]:
         """The hospitals whose withdrawal would leave the policy without a model until others upload new vectors.
 
-        Empty above MAX_HOSPITALS_TO_SIMULATE hospitals: the check simulates one withdrawal per hospital, and large
-        groups survive any single one.
+        The check simulates one withdrawal per hospital, which is slow. It is skipped above MAX_HOSPITALS_TO_SIMULATE
+        hospitals, because a consortium of that size keeps a model after any single withdrawal.
         """
         if self.min_cohort_size == 1 or not newest_served(self.versions):
             return ()
@@ -451,21 +505,28 @@ class PolicyState:
         return bool(newest_served(versions)) or len(simulated.hospitals) >= self.policy.spec.trigger.min_hospitals
 
     def preserves_cohorts(self, version: ModelVersion) -> bool:
-        """Whether a version still reveals no hospital, given what other policies have released since its creation."""
+        """Whether a finished version can be released without revealing a hospital's vector.
+
+        The cohort rule was checked when the version was created, but other policies may have released models since.
+        """
         return self.min_cohort_size == 1 or reveals_nothing_new(version.added_vectors, self._release_history)
 
     @cached_property
     def _release_history(self) -> list[Cohort]:
-        """The vectors that each release added, with `preceding_versions` counted as if they were released."""
+        """The vectors that each past release added, as the cohort rule needs them.
+
+        Other policies' merges that are still running (`preceding_versions`) are included as if they were released.
+        """
         return [*self.released.values(), *(version.added_vectors for version in self.preceding_versions)]
 
     # --- The desired version
 
     @cached_property
     def desired_version(self) -> ModelVersion:
-        """The version that the current vectors and feature statistics define. `hospitals` must not be empty.
+        """The version that the policy should have, given its current vectors and feature statistics.
 
-        Its name is a hash of its inputs and merge method.
+        The version need not exist yet. Its name is a hash of its inputs and its merge method, so the same inputs always
+        give the same name. Use this property only if `hospitals` is not empty.
         """
         if self.start and not self.vectors_to_add:
             return self._with_current_statistics(self.start)
@@ -480,10 +541,10 @@ class PolicyState:
         return version.spec.method.model_dump(include={"name", "parameters"}) == self.method
 
     def _merge_version(self, start: ModelVersion | None, vectors: Collection[DataVector]) -> ModelVersion:
-        """Return the version that adds one generation's vectors to `start`.
+        """Describe the version that adds one generation's vectors to `start`, or to the base model if `start` is None.
 
-        It inherits the inputs of `start` and of the versions that the vectors were trained from, so that it is revoked
-        if one of those is withdrawn.
+        The new version also lists the inputs of `start`, and of every version from which one of the vectors was
+        retrained. It depends on those inherited inputs too, so it must be revoked if one of them is withdrawn.
         """
         assert self.base  # noqa: S101  there are vectors, so there is a base model
         parent_names = {start.name, *(vector.spec.start for vector in vectors)} if start else set()
@@ -517,9 +578,10 @@ class PolicyState:
         return self._new_version(VersionSpec.model_validate(spec))
 
     def _with_current_statistics(self, version: ModelVersion) -> ModelVersion:
-        """Return a version with the same backbone and all feature statistics so far.
+        """Describe a version with the same backbone as `version`, and a head fitted on all usable feature statistics.
 
-        If its parent model or one of its added vectors is gone, it cannot be built, and `version` itself is returned.
+        Building that version needs the parent model and the added vectors again. If one of them is gone, `version` is
+        returned unchanged.
         """
         usable_names = {vector.name for vector in VectorIndex.wrap(self.vectors).usable}
         has_start = version.spec.start in (None, *(ready.name for ready in self.ready))
@@ -534,11 +596,12 @@ class PolicyState:
         return ModelVersion(metadata=Metadata(name=f"{self.policy.name}-{spec.inputs_hash[:10]}"), spec=spec)
 
     def _statistics_fields(self, backbone_id: str, inherited_guests: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-        """Return the spec fields that list a backbone's feature statistics, and the hash of backbone and statistics."""
+        """Return the fields of a version's spec that depend on feature statistics: their lists, and `inputs_hash`."""
         feature_statistics = _statistics_entries(self.usable_statistics(backbone_id))
         guests = _statistics_entries(self.usable_guests(backbone_id))
         hashed: list[Any] = [backbone_id, *feature_statistics]
-        if guests:  # omitted otherwise, so that versions without guests keep their names
+        # An empty list is not hashed, so that versions from before guests existed keep their names.
+        if guests:
             hashed.append({"guests": guests})
         return {
             "feature_statistics": feature_statistics,
@@ -556,22 +619,22 @@ class PolicyState:
 
     @cached_property
     def arrivals(self) -> tuple[DataVector, ...]:
-        """The vectors to add that are in none of the policy's versions yet."""
+        """The next version's new vectors: those of `vectors_to_add` that no version of this policy contains yet."""
         return tuple(vector for vector in self.vectors_to_add if vector.name not in self._merged_names)
 
     @cached_property
     def arrival_times(self) -> list[datetime]:
-        """When the `arrivals` were stored, sorted."""
+        """The times at which the new vectors (`arrivals`) were stored, earliest first."""
         return sorted(vector.arrived_at for vector in self.arrivals)
 
     @cached_property
     def arrival_wait_starts(self) -> list[datetime]:
-        """When the hospitals of the `arrivals` began to wait for a merge, sorted."""
+        """For each new vector (`arrivals`), the time since which its hospital has waited for a merge; sorted."""
         return sorted(self._wait_start(vector) for vector in self.arrivals)
 
     @cached_property
     def hospital_wait_starts(self) -> list[datetime]:
-        """When the hospitals of all `vectors_to_add` began to wait for a merge, sorted."""
+        """For each vector of the next merge, new or not, the time since which its hospital has waited; sorted."""
         return sorted(self._wait_start(vector) for vector in self.vectors_to_add)
 
     def _wait_start(self, vector: DataVector) -> datetime:
@@ -579,9 +642,10 @@ class PolicyState:
 
     @cached_property
     def _first_unmerged_arrivals(self) -> Mapping[str, datetime]:
-        """By hospital, the earliest arrival among its vectors that are newer than its last merged one.
+        """By hospital, when its first upload since its last merged vector arrived.
 
-        Waiting from this time keeps a hospital that uploads continually from delaying others beyond maxWaitSeconds.
+        maxWaitSeconds counts from this time, and not from the hospital's latest upload. Otherwise a hospital that keeps
+        replacing its vector could delay the merge for ever.
         """
         first_arrivals: dict[str, datetime] = {}
         valid_starts = {None, *(version.name for version in self.versions)}
@@ -611,13 +675,17 @@ def _input_entry(vector: DataVector) -> dict[str, Any]:
         "sample_count": spec.sample_count,
         "reported_count": sum(spec.class_counts),  # omits the classes whose small counts the hospital suppressed
     }
-    if spec.generation:  # omitted otherwise, so that versions of generation 0 keep their names
+    # Generation 0 is not written, so that versions from before generations existed keep their names.
+    if spec.generation:
         entry["generation"] = spec.generation
     return entry
 
 
 def _rare_classes(class_counts: Collection[Sequence[int]], classes: Classes) -> list[int]:
-    """Return the indices of the classes on which no hospital has trained; none if an old agent has sent no counts."""
+    """Return the indices of the classes that no hospital had enough images to train on.
+
+    The result is empty if a hospital's counts are missing, as with an old agent, because any class may then be trained.
+    """
     if any(len(counts) != len(classes) for counts in class_counts):
         return []
     has_enough = np.array([*class_counts]) >= MIN_TRAINING_IMAGES  # (hospitals, classes)

@@ -1,7 +1,7 @@
 """The checks that hold a Ready version back from clients: the policy's release gate, and built-in safeguards.
 
-Hospitals evaluate a Ready version on their own patients, and upload score histograms. A class's *decision thresholds*
-are chosen from these, and a score above one raises an alarm.
+Hospitals evaluate a Ready version on their own patients, and upload histograms of its scores. Each class's *decision
+thresholds* are chosen from those histograms. Clients need the thresholds to turn a score into a decision.
 
 Each check returns a human-readable reason, or an empty string if the version passes. `served` is always the version
 that clients currently get, or None.
@@ -28,15 +28,21 @@ from datavector.release.pooled_results import pool_scores, stratify_scores
 from datavector.utils.console import format_count, format_list
 
 ResultsByHospital = Mapping[str, EvaluationResults]
-"""The evaluation results of one version."""
+"""The evaluation results of one version, by the name of the hospital that sent them."""
 
 
 class _ClassScores(NamedTuple):
-    """A version's evaluation results, and the position of one class among those of its own base model."""
+    """One version's evaluation results, seen for a single class.
+
+    Attributes:
+        class_index: The position of the class in this version's base model. Another base model may order its classes
+            differently.
+    """
 
     results: ResultsByHospital
     class_index: int
-    released_threshold: float | None  # the reference set's, if the results do not suffice for one
+    # The threshold in the version's release. It comes from the reference set if hospitals' results are too few.
+    released_threshold: float | None
 
     def histograms(self, hospitals: Collection[str]) -> ScoreHistograms:
         """Sum these hospitals' score histograms. Shape (2, bins): negative patients, then positive ones."""
@@ -45,20 +51,23 @@ class _ClassScores(NamedTuple):
         return np.sum(histograms, axis=0) if histograms else np.zeros((2, 1), dtype=np.int64)
 
     def threshold(self) -> float | None:
-        """Return the high-sensitivity threshold that clients get, if there is any."""
+        """Return the class's high-sensitivity threshold (`sensitivity95`) as clients get it, or None if it has none."""
         pooled = pool_scores(plausible(self.results.values()))
         points = {} if pooled is None else operating_points(*pooled[self.class_index])
         return points["screening"].threshold if points else self.released_threshold
 
     def stratified(self, hospitals: Collection[str]) -> StratifiedScores:
-        """Return the scores at each of these hospitals, at least one of which must have histograms."""
+        """Return the class's scores separately for each of these hospitals. At least one must have sent histograms."""
         return stratify_scores([self.results[name] for name in sorted(hospitals)])[self.class_index]
 
 
 def missing_thresholds_reason(
     version: ModelVersion, served: ModelVersion | None, versions_with_thresholds: Collection[str]
 ) -> str:
-    """Hold back a version without decision thresholds if the served one has some, as clients would lose alarms."""
+    """Hold back a version that has no decision thresholds yet, if the served version has thresholds.
+
+    Clients would otherwise stop getting decisions until hospitals have evaluated the new version.
+    """
     if served is None or served.name not in versions_with_thresholds or version.name in versions_with_thresholds:
         return ""
     evaluator_count = len(version.status.evaluation.hospitals) if version.status.evaluation else 0
@@ -70,10 +79,11 @@ def missing_thresholds_reason(
 
 
 def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, base: BaseModelFolder) -> str:
-    """Hold back a version with a provisional head if the served one has a final head, and this one can get one.
+    """Hold back a version with a provisional head, if the served version has a final head.
 
-    The final head is fitted on the feature statistics that hospitals upload. Until then, a version
-    has a provisional head, which can miss rare classes far more often. Within one base model, the recipe decides.
+    The final head is fitted on the feature statistics that hospitals upload. A provisional head can miss rare classes
+    far more often. The version is not held back if its hospitals are too small ever to get a final head. Nor is it held
+    back if both versions have the same base model, and that model's training recipe says not to wait.
     """
     if served is None or version.has_final_head or not served.has_final_head:
         return ""
@@ -90,16 +100,20 @@ def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, 
 def unfinished_move_reason(
     version: ModelVersion, served: ModelVersion | None, policy: MergePolicy, bases: Mapping[str, BaseModelFolder]
 ) -> str:
-    """Hold back a version of a new base model until the served version's hospitals have got as far with it.
+    """Hold back a version of a new base model until the served version's hospitals have trained the new model too.
 
-    If the policy lists `expectedMembers`, only these count. If it lists none of them, the new version's hospitals do.
+    Each of those hospitals must have reached the generation that it has in the served version. If the policy lists
+    `expectedMembers`, only the listed hospitals are waited for. If that list names none of the served version's
+    hospitals, the new version's own hospitals are waited for instead.
     """
     base = bases.get(version.spec.base_model_ref)
     if served is None or base is None or served.spec.base_model_ref == base.digest:
         return ""
     generation = last_generation(policy, base)
     if served.spec.generation < last_generation(policy, bases.get(served.spec.base_model_ref, base)):
-        generation = min(generation, served.spec.generation)  # its hospitals may never retrain
+        # The served version never reached its last generation. Its hospitals may decline to retrain, so do not require
+        # more generations of the new version.
+        generation = min(generation, served.spec.generation)
     finished = version.latest_contributors if version.spec.generation >= generation else frozenset[str]()
     unfinished = (set(served.hospitals) - set(version.hospitals)) | (served.latest_contributors - finished)
     if members := set(policy.spec.expected_members or ()):
@@ -124,7 +138,7 @@ def gate_failure_reason(
     """Hold back a version that fails one of the gate's criteria (`demands`).
 
     Args:
-        bases: By digest.
+        bases: The base models in the store, by digest.
         thresholds: The high-sensitivity thresholds of releases, by version and class.
     """
     if not gate.demands:
@@ -146,7 +160,9 @@ def gate_failure_reason(
 
     reasons = []
     for criterion in gate.demands:
-        served_scores = None  # also for a class that the served version lacks: there is nothing to compare with
+        # This stays None if no version is served, or if the served version lacks the class. The criterion is then
+        # checked without a comparison.
+        served_scores = None
         if served and criterion.label in bases[served.spec.base_model_ref].classes:
             served_scores = class_scores(served, results_by_version.get(served.name, {}), criterion.label)
         reasons.append(_check_criterion(criterion, class_scores(version, results, criterion.label), served_scores))
@@ -161,7 +177,11 @@ def gate_caveat(
     bases: Mapping[str, BaseModelFolder],
     results_by_version: Mapping[str, ResultsByHospital],
 ) -> str:
-    """Name the pairs of classes that the gate's criteria on the AUROC cannot see. They hold no version back."""
+    """Return a warning about pairs of classes that the gate's AUROC criteria cannot check, or an empty string.
+
+    The AUROC is computed within hospitals, so it compares two classes only if some hospital has patients of both. The
+    warning is for information, and does not hold the version back.
+    """
     base = bases.get(version.spec.base_model_ref)
     if gate is None or base is None or base.classes.is_multilabel:
         return ""
@@ -188,8 +208,8 @@ def _check_criterion(criterion: GateCriterion, scores: _ClassScores, served: _Cl
 
     `criterion.least` is the metric's minimum, and `criterion.most_below` its maximum drop below the served version's.
     The two versions are compared only at the hospitals that evaluated both. Sensitivity and specificity are measured
-    at the served version's screening (high-sensitivity) threshold, which clients have configured, or if there is none,
-    at the new version's. The AUROC is that within hospitals.
+    at the served version's threshold `sensitivity95`, because clients have configured that threshold. If it has none,
+    the new version's threshold is used. The AUROC compares only patients of the same hospital.
     """
     if shortage := _describe_shortage(criterion, scores, scores.results):
         return f"it was evaluated on {shortage}"
@@ -220,7 +240,7 @@ def _check_criterion(criterion: GateCriterion, scores: _ClassScores, served: _Cl
 
 
 def _describe_shortage(criterion: GateCriterion, scores: _ClassScores, hospitals: Collection[str]) -> str:
-    """Describe the patients of these hospitals if they are too few for a criterion, or return an empty string."""
+    """If these hospitals have too few patients to check a criterion, say how many they have; otherwise return ""."""
     negatives, positives = scores.histograms(hospitals).sum(axis=1)
     scope = ""
     if criterion.measure == "auroc" and min(negatives, positives) >= MIN_PATIENTS:

@@ -30,12 +30,12 @@ def plan_erasure(
 ) -> dict[str, Action]:
     """Return actions that erase the files which must not or need not be kept.
 
-    Each is keyed by a scope of its own (a unit of failure, see `planner`), so one failure does not stop the others.
+    Each action has its own scope (see `planner`) as its key, so that one failed action does not stop the others.
 
     - A version in a terminal phase: its job is stopped first, and then its files are erased.
     - A vector that was withdrawn, replaced, or retrained from a revoked version: its file is erased, unless a version
-      is being built from it. The file also stays while the vector is in the sum of a policy's newest model, because
-      it is merged again until its replacement has a cohort.
+      is being built from it. A replaced vector's file also stays while a policy's newest model uses that vector,
+      because further merges need the old vector until its replacement has a cohort.
     - Feature statistics: they are erased once all versions with their backbone are in a terminal phase.
 
     Args:
@@ -91,11 +91,14 @@ def expired_resources(
     on_disk: Collection[str],
     now: datetime,
 ) -> list[ModelVersion | DataVector]:
-    """Return the terminal versions and erased vectors whose retention period is over.
+    """Return the resources that can be deleted: terminal versions and erased vectors whose retention period is over.
 
-    Vectors, and versions of deleted policies, get the longest retention period of all policies. A vector is kept while
-    a version contains it. A version is kept while it has files, or while a vector that was retrained from it is not
-    erased. The store keeps its own record of withdrawals permanently.
+    A version has the retention period of its policy. Vectors belong to no single policy, so they get the longest period
+    of all policies, and so do versions whose policy was deleted.
+
+    A vector is kept while a version contains it. A version is kept while it has files, or while a vector that was
+    retrained from it is not erased. Deleting a resource forgets no withdrawal, because the store records those
+    permanently.
 
     Args:
         on_disk: The versions with files in the store.

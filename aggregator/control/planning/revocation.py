@@ -22,8 +22,9 @@ def revoke_affected(withdrawn: Collection[str], versions: Iterable[ModelVersion]
     """Return Revoked copies of the versions that contain withdrawn data and are not Revoked yet.
 
     Args:
-        withdrawn: Digests of withdrawn vectors and guest statistics. Unlike a flag on the vector's resource, a digest
-            still matches after that resource is deleted.
+        withdrawn: The digests of all withdrawn vectors and guest statistics. Digests are used because they still
+            identify
+            the data after the vector's resource has been deleted.
     """
     if not withdrawn:
         return []

@@ -1,11 +1,14 @@
-"""The slot table, with one slot per hospital and generation. The model is a function of this table.
+"""The slot table, which says which vectors make up a policy's model. It has one *slot* per hospital and generation.
 
     model[g] = model[g - 1] + merge(the vectors of generation g)        model[-1] = the base model
 
-A newer vector replaces the older one in its slot, as soon as cohorts allow (see `anonymity_cohorts`). A *top-up* is a
-replacement that is trained on the same data with a new seed, only to complete another hospital's cohort. A vector that
-was trained from an earlier model[g - 1] stays until it is replaced, so an absent hospital delays nobody. The
-exception is an erasure: once generation 0 has the marked vector, whatever descends from a listed one leaves its slot.
+A hospital's newer vector replaces the older vector in its slot as soon as the cohort rule allows that (see
+`anonymity_cohorts`). A *top-up* is a replacement that is trained on the same data with a new seed. Its only purpose is
+to complete a cohort for another hospital's vector.
+
+When model[g - 1] changes, the vectors that were retrained from its earlier state stay in their slots until they are
+replaced. An absent hospital therefore delays nobody. The exception is an erasure (see `erasures`): once its replacement
+vector is merged, all vectors that were retrained from a model with the patient's data leave their slots.
 """
 
 from __future__ import annotations
@@ -23,31 +26,36 @@ from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, current_vectors
 from datavector.artifacts.base_model import BaseModelFolder
 
-STALE_SHARE = Fraction(1, 5)  # a vector is retrained once its parent model lacks this share of a generation's vectors
+# A hospital is asked to retrain if the model that it started from lacks this share of a generation's current vectors.
+STALE_SHARE = Fraction(1, 5)
 
 VectorsByHospital = Mapping[str, DataVector]
 
 
 def last_generation(policy: MergePolicy, base: BaseModelFolder) -> int:
-    """Return the highest generation that a policy allows: its setting `generations.most`, or 0.
+    """Return the highest generation that a policy trains: its setting `generations.most`, or 0 if it cannot retrain.
 
-    It is 0 if every tensor is trainable, as in torchvision's CNNs; `base.trained`, the list of trainable modules, is
-    then empty. Such models are not retrained from a merged model, because they have BatchNorm statistics or change too
-    much. This does not apply to timm's CNNs, whose statistics are frozen.
+    A base model in which every tensor is trainable, such as torchvision's CNNs, is never retrained from a merged model,
+    because it has BatchNorm statistics or changes too much in training. For such a model, `base.trained` (the list of
+    trainable modules) is empty. timm's CNNs are retrained, because their BatchNorm statistics are frozen.
     """
     return policy.spec.generations.most if base.trained else 0
 
 
 @dataclass(frozen=True)
 class TableRow:
-    """The slots of one generation.
+    """The slots of one generation. The mappings are by hospital.
 
     Attributes:
-        merged: The vectors that are to be in the model.
-        waiting: Newer vectors that were never released, and wait for a cohort.
-        withheld: Vectors that were released, but would now reveal a hospital, as after a withdrawal from their cohort.
-        spare: The hospitals with an unreleased top-up that came too late. It counts towards the next cohort.
-        stale: The hospitals whose newest vector was trained from a model that is out of date.
+        number: The generation.
+        merged: The vectors that belong in the model now.
+        waiting: New vectors that cannot be merged yet, because too few other hospitals have a new vector to form a
+            cohort with them.
+        withheld: Vectors that were released before, but must now be left out because releasing them again would reveal
+            a hospital. That happens after a member of their cohort has withdrawn.
+        spare: The hospitals whose top-up arrived after its cohort was already complete. Such a top-up is kept, and
+            counts towards the next cohort.
+        stale: The hospitals that should retrain, because their newest vector started from a model that is out of date.
     """
 
     number: int
@@ -59,19 +67,20 @@ class TableRow:
 
     @property
     def hospitals(self) -> set[str]:
-        """The hospitals whose slot is filled."""
+        """The hospitals that have a vector in this generation, whether it is merged, waiting or withheld."""
         return {*self.merged, *self.waiting, *self.withheld}
 
 
 @dataclass(frozen=True)
 class SlotTable:
-    """The slots of one policy.
+    """The slots of one policy, as one row for each generation.
 
     Attributes:
-        vectors: All vectors of the policy's base model.
+        vectors: The vectors of the policy's base model that the current update has admitted.
         versions: The versions of this policy and base model that are not Revoked, by name.
         history: The vectors that each release of any policy added.
-        marks: The erasure marks, by vector name.
+        marks: By vector name, the sequence number up to which that vector replaces its hospital's earlier vectors in
+            order to erase a patient. See `erasures`.
     """
 
     vectors: VectorIndex
@@ -83,7 +92,7 @@ class SlotTable:
 
     @cached_property
     def generations(self) -> Sequence[TableRow]:
-        """The rows, up to the last generation or to the first that has nothing to merge."""
+        """One row per generation, up to the policy's last generation or the first row with nothing to merge."""
         rows = [self._first_row]
         while rows[-1].merged and len(rows) <= self.last_generation:
             rows.append(self._generation(rows))
@@ -95,21 +104,32 @@ class SlotTable:
 
     @cached_property
     def listed_versions(self) -> frozenset[str]:
-        """The names of the versions with a listed vector of a hospital whose marked vector is merged."""
+        """The names of the versions that an open erasure makes obsolete, because they contain a vector to be withdrawn.
+
+        An erasure counts here only once its replacement vector can be merged.
+        """
         listed = set[str]().union(*listed_by(self._first_row.merged.values(), self.vectors, self.marks).values())
         return frozenset(name for name, version in self.versions.items() if listed and listed & version.vector_names)
 
     def has_valid_start(self, vector: DataVector) -> bool:
-        """False if a vector was retrained for another policy, or from a version that is revoked, listed or deleted."""
+        """Whether the model from which a vector was trained allows the vector into this table.
+
+        The base model always does. A version does not if it belongs to another policy, is revoked or deleted, or
+        contains a vector that an erasure is about to withdraw.
+        """
         start = vector.spec.start
         return start is None or (start in self.versions and start not in self.listed_versions)
 
     def in_generation(self, vectors: Iterable[DataVector], number: int) -> list[DataVector]:
-        """Filter the vectors that belong in one row."""
+        """Return those of `vectors` that belong to generation `number`, and were trained from a valid model."""
         return [vector for vector in vectors if vector.spec.generation == number and self.has_valid_start(vector)]
 
     def has_news(self, version: ModelVersion) -> bool:
-        """Whether the table has a first vector that a version lacks, or a later one that was never released."""
+        """Whether the table has a vector to merge that would be a reason to replace this version.
+
+        Any first vector that the version lacks is a reason. A retrained vector is a reason only if it was never
+        released.
+        """
         return any(
             vector.name not in version.vector_names and (not row.number or vector.name not in self.released_names)
             for row in self.generations
@@ -144,13 +164,20 @@ class SlotTable:
         return TableRow(number, merged, waiting, withheld, frozenset(spare), stale_hospitals)
 
     def _is_top_up(self, vector: DataVector, in_use: DataVector, stale_names: set[str]) -> bool:
-        """Whether a vector has nothing that the merged one in its slot lacks."""
+        """Whether a hospital's newest vector only repeats the training of its merged vector, `in_use`.
+
+        In generation 0, that means both were trained on the same data. In a later generation, it means that `in_use` is
+        not stale, so that retraining had nothing to improve.
+        """
         if vector.spec.generation == 0:
             return self._origin(vector) == self._origin(in_use)
         return in_use.name not in stale_names
 
     def _select(self, newest: VectorsByHospital, number: int) -> VectorsByHospital:
-        """Apply the cohort rule to the newest vectors of a generation."""
+        """Return the vectors of one generation to merge: each hospital's newest, as far as the cohort rule allows.
+
+        A hospital whose newest vector lacks a cohort keeps the vector that it has in the current model, if it has one.
+        """
         if self.min_cohort_size == 1:
             return newest
         current_names = current_vectors(self.versions.values())
@@ -160,13 +187,21 @@ class SlotTable:
         return _by_hospital(vector for vector in usable if vector.name in selected)
 
     def _stale_names(self, vectors: Sequence[DataVector], earlier: Sequence[TableRow]) -> set[str]:
-        """Name the vectors whose parent model lacks their hospital's current data, or STALE_SHARE of a generation."""
+        """Return the names of the retrained vectors that started from a model that is now out of date.
+
+        A model is out of date for a hospital if it lacks that hospital's own current data. It is out of date for all
+        hospitals if it lacks at least STALE_SHARE of the vectors of an earlier generation.
+
+        Args:
+            earlier: The rows of the generations before that of `vectors`.
+        """
         stale = set()
         for start_name in {vector.spec.start for vector in vectors if vector.spec.start}:
             start = self.versions[start_name]
             in_start = {entry.data_vector for entry in start.summed_inputs}
             origins = {self._origin(vector) for vector in self.vectors if vector.name in in_start}
-            is_too_old = start.spec.generation != len(earlier) - 1  # a top-up of a chain
+            # The start should be of the previous generation. That fails only for top-ups from DataVector 0.15 or older.
+            is_too_old = start.spec.generation != len(earlier) - 1
             missing_hospitals = set()
             for row in earlier:
                 missing = {name for name, vector in row.merged.items() if self._origin(vector) not in origins}
@@ -180,7 +215,10 @@ class SlotTable:
         return stale
 
     def _origin(self, vector: DataVector) -> Hashable:
-        """Return what a vector has in common with its top-ups, and with no other vector."""
+        """Return a key that is equal for a vector and its top-ups, and different for all other vectors.
+
+        The key is the hospital, together with the backbone that it retrained from or, for a first vector, its data.
+        """
         spec = vector.spec
         if start := self.versions.get(spec.start or ""):
             return spec.hospital, start.spec.backbone_id
@@ -193,5 +231,6 @@ def _by_hospital(vectors: Iterable[DataVector]) -> VectorsByHospital:
 
 
 def _cohort(vectors: VectorsByHospital) -> Cohort:
+    """Convert vectors to the form that the cohort rule takes: {vector name: hospital}, in order of arrival."""
     oldest_first = sorted(vectors.values(), key=lambda vector: (vector.arrived_at, vector.spec.artifact.digest))
     return {vector.name: vector.spec.hospital for vector in oldest_first}

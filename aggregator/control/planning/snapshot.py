@@ -1,4 +1,4 @@
-"""The planner's only input: the resources, files and jobs at one moment."""
+"""The planner's only input: the resources, files and jobs at one moment. `control.snapshot_reader` builds it."""
 
 from __future__ import annotations
 
@@ -27,10 +27,12 @@ class Snapshot:
     """The resources, files and jobs at one moment.
 
     Attributes:
-        vectors: All vectors. A withdrawn vector is Withdrawn here, even if only the store has recorded that.
+        vectors: All vectors. A vector appears as Withdrawn as soon as the store has recorded its withdrawal, even if
+            its resource does not say so yet.
         by_base: The same vectors, by the digest of their base model.
-        versions: All versions. One that contains withdrawn data is Revoked here, even if its resource is not yet.
-        revoked: The versions that are Revoked here but not yet in the registry.
+        versions: All versions. A version with withdrawn data appears as Revoked, even if its resource does not say so
+            yet.
+        revoked: The versions whose revocation has yet to be saved to their resource.
         unrecorded_withdrawals: Vectors that are withdrawn in the registry or in the store, but not yet in both. They
             appear as the registry has them.
         bases: The store's base models, by digest.
@@ -46,7 +48,7 @@ class Snapshot:
         blobs: (hospital, SHA-256) of each vector file in the store.
         backbones_with_statistics: The backbones for which the store has feature statistics.
         withdrawn: The digests of all withdrawn vectors and guest statistics.
-        withdrawn_results: By version, the hospitals whose withdrawn evaluation results it still has.
+        withdrawn_results: By version, the hospitals that have withdrawn evaluation results which are not erased yet.
         running: The versions with a running job.
         stopping: The versions whose running job was asked to stop.
         policy_states: The state of each policy, by policy name.
@@ -104,13 +106,16 @@ class Snapshot:
 
     @cached_property
     def awaiting_cohort(self) -> frozenset[str]:
-        """The names of the vectors that wait for other hospitals' vectors, because alone they could be inferred."""
+        """The names of the vectors that are not merged yet, because merging them without a cohort would reveal them."""
         waiting = {vector.name for state in self.policy_states.values() for vector in state.vectors_awaiting_cohort}
         return frozenset(waiting - self.merged_in.keys())
 
     @cached_property
     def vectors_to_refresh(self) -> list[DataVector]:
-        """The vectors that lack a file or a base model, or whose status is outdated. Usually there are none."""
+        """The vectors whose status the planner must compute again. Usually there are none.
+
+        These are the vectors whose status is out of date, and those whose file or base model is missing.
+        """
         return [
             vector
             for vector in self.vectors

@@ -1,6 +1,9 @@
-"""Which trainings the slot table calls for, and for whom the aggregator waits before it asks for them.
+"""Decides which hospitals are asked to train, and for which hospitals the aggregator waits before it asks.
 
-The receiver passes the requests on to agents, and the policy's status reports them.
+The requests follow from the empty and outdated slots of the `slot_table`. The receiver passes the requests on to agents
+(`receiver.training_requests`), and the policy's status reports them.
+
+Tests: tests/aggregator/control/planning/test_timing.py, tests/aggregator/control/planning/test_founding.py.
 """
 
 from __future__ import annotations
@@ -24,7 +27,15 @@ from aggregator.store.updates import Stage
 
 
 class Purpose(Enum):
-    """Why a hospital is asked to train."""
+    """Why a hospital is asked to train.
+
+    Attributes:
+        EMPTY_SLOT: The hospital has no vector of this generation yet.
+        STALE_START: The hospital's vector was retrained from a model that is now out of date.
+        WITHHELD: The hospital's vector cannot be released again without revealing another vector.
+        LOST_TOP_UP: The file of the top-up that replaced the hospital's first vector is lost.
+        TOP_UP: Another hospital's new vector needs a cohort.
+    """
 
     EMPTY_SLOT = auto()
     STALE_START = auto()
@@ -34,7 +45,7 @@ class Purpose(Enum):
 
 
 class TrainingRequest(NamedTuple):
-    """A request for a hospital's vector of one generation. Without a `start_version`, it trains the base model."""
+    """A request that a hospital train a vector of one generation, from `start_version` or else from the base model."""
 
     generation: int
     start_version: ModelVersion | None
@@ -42,7 +53,13 @@ class TrainingRequest(NamedTuple):
 
 
 class OpenCohort(NamedTuple):
-    """A cohort that lacks `missing` vectors. Any of the `candidates` can supply one, by the training in `request`."""
+    """A cohort that is too small to be merged, and the top-ups that would complete it.
+
+    Attributes:
+        request: The training that produces such a top-up.
+        missing: How many more vectors the cohort needs.
+        candidates: The hospitals that can be asked. Any `missing` of them will do.
+    """
 
     request: TrainingRequest
     missing: int
@@ -69,8 +86,9 @@ class TrainingPlan:
     """The trainings that one policy needs.
 
     Attributes:
-        built: The Ready versions of the table's first generations, from which hospitals retrain.
-        resting_chain: The newest version, if it is a chain that no vector has followed yet.
+        built: The Ready version of each generation that is already built. Hospitals retrain from these versions.
+        resting_chain: The newest version, if DataVector 0.15 or older built it and nothing has been uploaded since. See
+            `chains`.
     """
 
     policy: MergePolicy
@@ -81,7 +99,7 @@ class TrainingPlan:
     next_start: UpdateStart
 
     def requests(self, now: datetime) -> dict[str, TrainingRequest]:
-        """Return each hospital's next training, apart from top-ups."""
+        """Return the next training of each hospital that has one to do. Top-ups are left to `open_cohort`."""
         requests = {}
         idle = set(self._members) - self.admission.with_late_vector
         if self._is_between_updates(now):
@@ -90,21 +108,28 @@ class TrainingPlan:
             for hospital in sorted(idle):
                 if purpose := self._purpose(hospital, row):
                     requests[hospital] = self._request(row, purpose)
-            # A hospital goes on to the next generation once that generation's parent model has its vector.
+            # Do not ask a hospital for a later generation while it owes a vector of this generation, or while that
+            # vector waits for a cohort. The model from which it would retrain must contain its own vector first.
             idle -= {*requests, *row.waiting}
         return {hospital: request for hospital, request in requests.items() if self._is_allowed(request)}
 
     def open_cohort(self, now: datetime) -> OpenCohort | None:
-        """Return the earliest generation's incomplete cohort, unless expected members may still complete it."""
+        """Return the incomplete cohort for which hospitals should train a top-up now, or None.
+
+        Only the earliest generation with a waiting vector is considered. No top-up is requested while that generation
+        waits for expected members, because their vectors may complete the cohort without extra work.
+        """
         row = next((row for row in self._open_generations(now) if row.waiting), None)
         if row is None:
             return None
         wait = self.waits(now).get(row.number)
-        if wait and wait.until:  # without a deadline, the wait could block the very merge that gives it one
+        # The wait for founders gets its deadline from the first merge. Until then it must not block a top-up, because
+        # that merge may need the top-up.
+        if wait and wait.until:
             return None
-        if self.policy.spec.suspend or self.resting_chain:  # nothing would be merged
+        if self.policy.spec.suspend or self.resting_chain:  # a top-up would not be merged anyway
             return None
-        # The next update comes first, and a deferred vector may complete the cohort in it.
+        # If vectors are waiting for the next update, they may complete the cohort then, without any top-up.
         if self._is_between_updates(now) or self.admission.with_late_vector:
             return None
         uploaders = row.spare.union(row.waiting)
@@ -112,7 +137,11 @@ class TrainingPlan:
         return OpenCohort(self._request(row, Purpose.TOP_UP), missing, self._members - uploaders)
 
     def trainers(self, generation: int, now: datetime) -> set[str]:
-        """Return the hospitals that are asked for a vector of one generation, or may be for a top-up, and agree."""
+        """Return the hospitals from which a vector of one generation can be expected.
+
+        These are the hospitals that are asked to train it, and the candidates for a top-up. Hospitals whose agent
+        declines the training are left out.
+        """
         asked = {name for name, request in self.requests(now).items() if request.generation == generation}
         cohort = self.open_cohort(now)
         if cohort and cohort.request.generation == generation:
@@ -126,7 +155,7 @@ class TrainingPlan:
 
     @cached_property
     def unretrained(self) -> set[str]:
-        """The hospitals that have not retrained since the first vector of their admitted data."""
+        """The hospitals that have sent a first vector of their current data, but have not retrained since."""
         retrained = {
             vector.spec.hospital: vector.spec.sequence
             for vector in self.table.vectors.oldest_first
@@ -136,16 +165,21 @@ class TrainingPlan:
         return {name for name, vector in first.items() if retrained.get(name, 0) < vector.data_sequence}
 
     def waits(self, now: datetime) -> dict[int, Wait]:
-        """Return, by number, the generations that wait for expected members."""
-        # A later deadline comes from a wrong clock.
+        """Return the waits for expected members that are still running, by the number of the generation that waits."""
+        # No real wait ends later than this. A later deadline comes from a wrong clock, and that wait is ignored.
         latest = now + self.policy.spec.generations.max_wait + MAX_CLOCK_SKEW
         waits = {number: wait for number, wait in self._deadlines.items() if not wait.is_running(latest)}
-        if founders := self.missing_founders(now):  # also once expired, so that a latecomer starts no ordinary wait
+        # The wait for founders replaces generation 0's ordinary wait, even after it has expired. Otherwise a founder
+        # who uploads after the deadline would start another day of waiting for the rest.
+        if founders := self.missing_founders(now):
             waits[0] = founders
         return {number: wait for number, wait in sorted(waits.items()) if wait.is_running(now)}
 
     def missing_founders(self, now: datetime) -> Wait | None:
-        """Return the first update's wait for expected members that have not uploaded, even if it has expired."""
+        """Return the first update's wait for founders who have not uploaded, or None if there is no such wait.
+
+        The wait is returned even after its deadline. `awaits_founders` tells whether it is still running.
+        """
         may_wait = self.rows and may_wait_for_founders(self.admission, self.table, now)
         hospitals = self._awaited_hospitals(self.rows[0]) if may_wait else set()
         return Wait(tuple(sorted(hospitals)), founders_deadline(self.admission)) if hospitals else None
@@ -156,15 +190,20 @@ class TrainingPlan:
         return founders is not None and founders.is_running(now)
 
     def takes_corrections(self, now: datetime) -> bool:
-        """Whether the running update takes a member's new data, although its first vectors are already merged.
+        """Whether the running update accepts a member's new data, although its first vectors are already merged.
 
-        It does while it waits for founders: nobody has retrained yet, and the next update may be ten days away. The
-        policy's minimum interval still applies, or hospitals that add images daily would train daily.
+        The first update does so while it waits for founders: no retraining is wasted yet, and the next update may be
+        ten days away. The policy's minimum interval still applies. Otherwise hospitals that add images daily would
+        train daily.
         """
         return self.awaits_founders(now) and not self.next_start.not_before(now)
 
     def is_founding(self, now: datetime) -> bool:
-        """Whether the first update is within its wait for founders, or within one step's wait after that."""
+        """Whether the policy lists expected members, and its first update is still running and not overdue.
+
+        Unlike `awaits_founders`, this stays true after the last founder has uploaded. It also lasts one `waitSeconds`
+        beyond the founders' deadline, which is the time that hospitals get for the top-up or retraining that follows.
+        """
         spec = self.policy.spec
         if not (spec.expected_members and may_wait_for_founders(self.admission, self.table, now)):
             return False
@@ -172,13 +211,18 @@ class TrainingPlan:
         return deadline is None or now < deadline + spec.generations.max_wait
 
     def merge_held_until(self, generation: int, now: datetime) -> datetime | None:
-        """Return until when a merge waits for the last expected members, who are too few for a cohort of their own."""
+        """Return until when a generation's merge is delayed for missing expected members, or None if it is not delayed.
+
+        The merge is delayed only if the missing members are too few to form a cohort among themselves. If they missed
+        this merge, their vectors could be merged only after another hospital's top-up.
+        """
         wait = self.waits(now).get(generation)
         if wait is None or len(wait.hospitals) >= self.table.min_cohort_size:
             return None
         if generation or not self.missing_founders(now):
             return wait.until
-        # Clients need a model meanwhile, so a merge waits no longer for a founder than for any other member.
+        # Retraining waits ten days for founders, but clients need a model meanwhile. So the merge waits only the
+        # ordinary `waitSeconds`, counted from the first vector that is not released yet.
         arrived_at = self._first_arrival_since(self.rows[0], self.table.released_names)
         if arrived_at is None or arrived_at > now + MAX_CLOCK_SKEW:
             return None
@@ -187,29 +231,39 @@ class TrainingPlan:
 
     @property
     def rows(self) -> Sequence[TableRow]:
-        """The rows of the table. They call for nothing while a chain rests."""
+        """The rows of the slot table that can call for trainings.
+
+        There are none while a model from DataVector 0.15 or older is kept unchanged (see `chains`).
+        """
         return () if self.resting_chain else self.table.generations
 
     @cached_property
     def withheld_vectors(self) -> tuple[DataVector, ...]:
-        """The released vectors that must be replaced before their hospitals are in the model again."""
+        """The vectors that the cohort rule has taken out of the model. Their hospitals must send new vectors."""
         return tuple(vector for row in self.rows for vector in row.withheld.values())
 
     def replaced_sequence(self, hospital: str, generation: int) -> int:
-        """Return the sequence number of the vector that a hospital's next one would replace, or 0."""
+        """Return the sequence number of a hospital's newest vector of one generation, or 0 if it has none.
+
+        That is the vector which the hospital's next training for this generation would replace.
+        """
         vectors = self.table.in_generation(self.table.vectors.newest, generation)
         return max((vector.spec.sequence for vector in vectors if vector.spec.hospital == hospital), default=0)
 
     # --- Requests
 
     def _is_between_updates(self, now: datetime) -> bool:
-        """Whether a retraining would be wasted: its vector would be deferred, and outdated by the next update."""
+        """Whether the last update has ended, and the next is still collecting or waits for the minimum interval.
+
+        Retraining would be wasted at such a time: the vector would have to wait for the next update, whose new first
+        vectors would make it stale.
+        """
         admission = self.admission
         return admission.is_closed and (admission.stage is Stage.COLLECTING or bool(self.next_start.not_before(now)))
 
     @cached_property
     def _members(self) -> frozenset[str]:
-        """The hospitals that can be asked: they have sent a first vector, and none of theirs awaits review."""
+        """The hospitals that can be asked to train: they have sent a first vector, and have no vector in quarantine."""
         quarantined = {
             vector.spec.hospital
             for row in self.table.generations
@@ -219,18 +273,27 @@ class TrainingPlan:
 
     @cached_property
     def _lost_top_ups(self) -> set[str]:
-        """The hospitals whose first vector was replaced by a top-up whose file is lost. Agents keep no copy of it."""
+        """The hospitals whose newest first vector is a top-up whose file is missing from the store.
+
+        Agents keep no copy of a top-up, so these hospitals cannot send the file again, and must train again.
+        """
         vectors = self.table.in_generation(self.table.vectors.oldest_first, 0)
         newest = {vector.spec.hospital: vector for vector in vectors}
         return {name for name, vector in newest.items() if vector.spec.top_up_of and not vector.status.stored_at}
 
     def _open_generations(self, now: datetime) -> list[TableRow]:
-        """Return the generations whose parent model is built, large enough, and waits for no expected member."""
+        """Return the rows of the generations for which hospitals may be asked to train now.
+
+        Generation 0 is always open. A later generation opens once the previous generation is merged, has enough
+        hospitals, and no longer waits for expected members.
+        """
         spec = self.policy.spec
         min_hospitals = spec.generations.min_hospitals or spec.trigger.min_hospitals
         waits = self.waits(now)
         rows = [self.table.generations[0]]
-        if rows[0].waiting and self.is_founding(now):  # the last founder's top-up would outdate every retraining
+        # A founder's first vector still waits for a top-up. Merging it will change the model, so any retraining that
+        # started now would have to be repeated.
+        if rows[0].waiting and self.is_founding(now):
             return rows
         for row in self.table.generations[1 : len(self.built) + 1]:
             if len(rows[-1].merged) < min_hospitals or rows[-1].number in waits:
@@ -250,7 +313,9 @@ class TrainingPlan:
 
     def _is_allowed(self, request: TrainingRequest) -> bool:
         start = request.start_version
-        if chain := self.resting_chain:  # only what the older DataVector has asked for
+        # While a model from DataVector 0.15 or older is kept, ask only for the retraining that the older release would
+        # have asked for. An upgrade alone must not cost hospitals a training.
+        if chain := self.resting_chain:
             is_from_chain = start is not None and start.name in (chain.name, chain.spec.start)
             return is_from_chain and request.purpose is Purpose.EMPTY_SLOT
         return request.purpose is Purpose.EMPTY_SLOT or not self.policy.spec.suspend
@@ -259,7 +324,10 @@ class TrainingPlan:
 
     @cached_property
     def _deadlines(self) -> Mapping[int, Wait]:
-        """The ordinary waits by generation, including those that have expired."""
+        """Each generation's ordinary wait for expected members, whether or not it has expired.
+
+        The wait lasts `waitSeconds` from the generation's first new vector. `waits` adds the longer wait for founders.
+        """
         waits = {}
         for row in self.rows if self.policy.spec.expected_members else ():
             hospitals = self._awaited_hospitals(row)
@@ -268,7 +336,10 @@ class TrainingPlan:
         return waits
 
     def _awaited_hospitals(self, row: TableRow) -> set[str]:
-        """Return the expected members that owe a vector. One that has withdrawn does not."""
+        """Return the expected members from which a generation still lacks a vector.
+
+        A member is not waited for if it has withdrawn its vectors, or if its agent declines the training.
+        """
         if row.number == 0:
             return self.missing_members - {vector.spec.hospital for vector in self.table.vectors}
         trained = self.table.generations[row.number - 1].merged
@@ -278,7 +349,10 @@ class TrainingPlan:
 
     @cached_property
     def missing_members(self) -> set[str]:
-        """The expected members without a vector, apart from guests and those that are known to only evaluate."""
+        """The expected members that have no vector, or have withdrawn all their vectors.
+
+        Guests and hospitals that are known only to evaluate are left out, because they will never send a vector.
+        """
         missing = set(self.policy.spec.expected_members or ())
         missing -= {vector.spec.hospital for vector in self.table.vectors.oldest_first}
         missing -= {hospital for hospital, agent in self.admission.agents.items() if agent.is_guest}
@@ -289,7 +363,11 @@ class TrainingPlan:
         return missing
 
     def _first_new_arrival(self, row: TableRow) -> datetime | None:
-        """Return when the first vector arrived since a generation was last used: retrained from, or else released."""
+        """Return when a generation's wait began: the arrival of its first vector that has not been used yet.
+
+        A vector is used once a hospital has retrained from a model that contains it. Nobody retrains from the last
+        generation, so a vector of that generation is used once it is released. None if there is no unused vector.
+        """
         table = self.table
         used_names = table.released_names
         if row.number < table.last_generation:
@@ -298,7 +376,10 @@ class TrainingPlan:
         return self._first_arrival_since(row, used_names)
 
     def _first_arrival_since(self, row: TableRow, used_names: frozenset[str]) -> datetime | None:
-        """Return when a generation's first vector arrived after the named ones, apart from spare top-ups."""
+        """Return the earliest arrival among a generation's vectors that are newer than all vectors in `used_names`.
+
+        Hospitals with a spare top-up are ignored, because a top-up brings no new data. None if no such vector exists.
+        """
         vectors = self.table.in_generation(self.table.vectors.oldest_first, row.number)
         used_at = max((vector.arrived_at for vector in vectors if vector.name in used_names), default=UNIX_EPOCH)
         arrivals = (

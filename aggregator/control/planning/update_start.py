@@ -1,7 +1,7 @@
-"""Why and when a policy's next update may begin.
+"""Decides why and when a policy's next update may begin.
 
-The planner begins updates, the receiver asks for trainings, and the status names dates by this one answer, which they
-read as `PolicyState.next_start`.
+The planner, the receiver and the policy's status must agree on that, so all three read the result of `why_begin`, as
+`PolicyState.next_start`.
 """
 
 from __future__ import annotations
@@ -16,13 +16,14 @@ from aggregator.store.updates import AdminChoices, Stage, Update
 
 
 class UpdateStart(NamedTuple):
-    """The conditions of the next update.
+    """Why a policy's next update is needed, and how soon it may begin.
 
     Attributes:
-        reason: None while nothing calls for one. The interval is then that which new data would have to wait for.
-        interrupts: Whether it replaces the running update, instead of following it.
-        min_interval: The time that must have passed since the `last_start`.
-        is_erasure: Whether it builds a model without vectors that are yet to be withdrawn.
+        reason: None while no update is needed. `min_interval` then says how long new data would have to wait.
+        interrupts: Whether the next update replaces the running update at once, instead of waiting for its end.
+        min_interval: The time that must pass after `last_start` before the next update begins.
+        is_erasure: Whether the update is for a patient's erasure. It then builds a model without the vectors that the
+            hospital is about to withdraw.
     """
 
     reason: UpdateReason | None
@@ -32,22 +33,25 @@ class UpdateStart(NamedTuple):
     is_erasure: bool = False
 
     def not_before(self, now: datetime) -> datetime | None:
-        """Return when the minimum interval allows the update, or None if it does now."""
+        """Return the time at which the minimum interval ends, or None if the interval does not delay the update now."""
         until = self.last_start + self.min_interval
         return until if self.min_interval and self.last_start - MAX_CLOCK_SKEW <= now < until else None
 
 
 class StartFacts(NamedTuple):
-    """The state of a policy's model, which `why_begin` compares with the record of the last update.
+    """The present state of a policy's model. `why_begin` compares it with the last update's record to find changes.
 
     Attributes:
-        revoked: The names of the Revoked versions, apart from those that the served one had replaced before.
+        revoked: The names of the Revoked versions, apart from versions that are older than the served version.
         failed: The names of the Failed versions.
         lost: The model's inputs that are lost or quarantined.
-        first_backbone: The backbone that the admitted first vectors give; empty while one of them lacks a cohort.
-        has_deferred_work: Whether a vector or feature statistics wait for the next update. The receiver knows no
-            statistics, so it may get no reason in place of LATE_WORK. The minimum interval is the same for both.
-        had_other_base: Whether the last update was of another base model.
+        choices: The policy's settings, and the vectors that administrators have accepted.
+        first_backbone: The ID of the backbone that merging the admitted first vectors gives. Empty while one of those
+            vectors lacks a cohort.
+        has_deferred_work: Whether a vector or feature statistics wait for the next update. The receiver does not load
+            feature statistics, so it can miss the reason LATE_WORK. That is harmless, because the receiver needs only
+            the minimum interval, which is the same without a reason.
+        had_other_base: Whether the last update belonged to a different base model.
     """
 
     revoked: frozenset[str]
@@ -60,7 +64,7 @@ class StartFacts(NamedTuple):
 
 
 def why_begin(admission: Admission, facts: StartFacts) -> UpdateStart:
-    """Return the most urgent reason for another update."""
+    """Return the most urgent reason to begin another update, and how soon that update may begin."""
     update = admission.update
 
     # 1. Reasons that replace a running update, because its model is no longer wanted.
@@ -68,21 +72,22 @@ def why_begin(admission: Admission, facts: StartFacts) -> UpdateStart:
         return UpdateStart(_reason_without_record(admission, facts), interrupts=True)
     if facts.revoked - update.revoked:
         return UpdateStart(UpdateReason.WITHDRAWAL, interrupts=True)
-    if not update.is_open and _has_admin_acted(update, facts):  # an open update takes the action in
+    # An update that has not merged its first vectors yet simply applies the administrator's change, and goes on.
+    if not update.is_open and _has_admin_acted(update, facts):
         return UpdateStart(UpdateReason.ADMIN_ACTION, interrupts=True)
 
-    # 2. An erasure does so too, unless that would delay another erasure.
+    # 2. An erasure replaces the running update too, unless that update is still working on an earlier erasure.
     has_ended = update.stage is Stage.ENDED
     if admission.deferred_erasures:
         return UpdateStart(UpdateReason.WITHDRAWAL, interrupts=not admission.unreplaced_erasures, is_erasure=True)
 
-    # 3. Reasons that wait for its end, but not for the minimum interval.
-    if has_ended and facts.lost - update.lost:  # a running update deals with a loss itself
+    # 3. Reasons that wait for the running update to end, but not for the minimum interval.
+    if has_ended and facts.lost - update.lost:  # a running update repairs a loss by itself
         return UpdateStart(UpdateReason.INPUT_LOST)
     if admission.joiners:
         return UpdateStart(UpdateReason.JOINING_HOSPITAL)
 
-    # 4. Routine reasons.
+    # 4. Routine reasons: members have sent new data, or work arrived too late for the last update.
     has_other_first_vectors = has_ended and facts.first_backbone != update.first_backbone
     reason = None
     if admission.with_new_data:
@@ -90,7 +95,7 @@ def why_begin(admission: Admission, facts: StartFacts) -> UpdateStart:
     elif facts.has_deferred_work or has_other_first_vectors:
         reason = UpdateReason.LATE_WORK
 
-    # 5. These wait for the minimum interval, once there is a model to use meanwhile.
+    # 5. Routine reasons wait for the minimum interval, but only if clients have a model to use meanwhile.
     if _lacks_first_model(update, admission):
         return UpdateStart(UpdateReason.FIRST_MODEL if reason else None)
     min_interval = timedelta(seconds=admission.policy.spec.trigger.min_interval_seconds or 0)
@@ -104,8 +109,14 @@ def _reason_without_record(admission: Admission, facts: StartFacts) -> UpdateRea
 
 
 def _has_admin_acted(update: Update, facts: StartFacts) -> bool:
-    """Whether a failed version was deleted, a vector accepted, or the policy changed in a way that alters the model."""
-    if update.choices is None:  # DataVector 0.17 recorded none, so only their effect shows
+    """Whether an administrator has done something that changes the model, since the update recorded their choices.
+
+    The actions that count are deleting a failed version, accepting a quarantined vector, and changing the policy's
+    merge settings.
+    """
+    # DataVector 0.17 did not record the choices. Infer an action from its effect: the merge of the first vectors has
+    # changed although no input was lost.
+    if update.choices is None:
         return facts.first_backbone != update.first_backbone and not facts.lost
     has_deleted_failure = bool(update.failed_version) and update.failed_version not in facts.failed
     has_accepted_vector = bool(facts.choices.accepted - update.choices.accepted)
@@ -113,7 +124,11 @@ def _has_admin_acted(update: Update, facts: StartFacts) -> bool:
 
 
 def _lacks_first_model(update: Update, admission: Admission) -> bool:
-    """A provisional head counts if the update had nothing left to wait for: small consortia never get another."""
+    """Whether the policy is still without a usable first model, so that the minimum interval should not apply yet.
+
+    A model with a provisional head counts as usable unless the last update failed or timed out. Small consortia never
+    get a final head, and must still keep their interval.
+    """
     model = admission.current_model
     was_cut_short = update.outcome in (Outcome.FAILED, Outcome.TIMED_OUT)
     return model is None or (was_cut_short and not model.has_final_head)

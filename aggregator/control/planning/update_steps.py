@@ -1,10 +1,14 @@
-"""The step that a running update has reached, and the hospitals for which it waits.
+"""Finds the step that a running update has reached, and the hospitals for which that step waits.
 
     collecting first vectors -> retraining -> final head -> thresholds
 
-A step waits `generations.waitSeconds` for the hospitals that have connected during the update; if the policy lists
-`expectedMembers`, only for these. It waits longer, and for others too, only while it lacks the minimum for a result,
-such as a cohort, and some agent can still supply that.
+Normally a step waits up to `generations.waitSeconds` for the hospitals that have connected during the update. If the
+policy lists `expectedMembers`, it waits only for the listed hospitals among them.
+
+Some steps have no result without a minimum of answers, such as a cohort of vectors. While that minimum is missing and
+some agent can still supply it, the step waits for absent and unlisted hospitals too, for up to MAX_STALL.
+
+Tests: tests/aggregator/control/planning/test_updates.py, tests/aggregator/control/planning/test_update_start.py.
 """
 
 from __future__ import annotations
@@ -25,11 +29,14 @@ MAX_STALL = timedelta(days=35)  # long enough for agents that connect once a mon
 
 
 class Step(NamedTuple):
-    """An unfinished step.
+    """A step of an update that is not finished yet.
 
     Attributes:
-        until: When it goes on without the `hospitals`; None while it waits for a merge or its cohort.
-        delays_merge: Whether the next version waits too, as it would only be an interim one.
+        hospitals: The hospitals for whose work the step waits.
+        until: When the update goes on without those hospitals. None if the step has no deadline, as while it waits for
+            a merge job or for a cohort.
+        delays_merge: Whether the next merge waits for this step too. Merging earlier would give a version that the
+            awaited work replaces at once.
     """
 
     name: StepName
@@ -39,7 +46,7 @@ class Step(NamedTuple):
 
 
 def current_step(state: PolicyState, now: datetime) -> Step | None:
-    """Return the first unfinished step of a policy's update, or None if it has none."""
+    """Return the first unfinished step of a policy's update, or None if the update has nothing left to wait for."""
     admission = state.admission
     if admission.update is None or admission.stage is Stage.ENDED:
         return None
@@ -48,7 +55,8 @@ def current_step(state: PolicyState, now: datetime) -> Step | None:
         return Step(StepName.COLLECTING, admission.awaited(admission.unanswered), until) if now < until else None
     if admission.stage is Stage.MERGING:
         return _merging_step(admission.update, state, now)
-    # From an agent that has ever polled, from a job, or from a founder.
+    # Further work can come only from an agent that has polled at some time, a running merge job, or a missing founder.
+    # Without any of these, waiting is pointless.
     expects_work = state.agents or state.pending or state.training_plan.missing_founders(now)
     if not (state.hospitals and expects_work):
         return None
@@ -58,12 +66,16 @@ def current_step(state: PolicyState, now: datetime) -> Step | None:
 
 
 def has_timed_out(state: PolicyState, now: datetime) -> bool:
-    """Whether a step has given up waiting for its minimum."""
+    """Whether a step has reached its deadline without the minimum of answers that it needs for a result."""
     return bool(state.hospitals) and any(step.until and step.until <= now for step in _finishing_steps(state, now))
 
 
 def _merging_step(update: Update, state: PolicyState, now: datetime) -> Step:
-    """While new first vectors wait for a top-up, late work on the previous model gives no version of its own."""
+    """Return the step of an update whose first vectors are about to be merged, or still wait for a cohort.
+
+    While new first vectors wait for a top-up, the step delays other merges. Otherwise late work on the previous model
+    would produce a version of its own, which this update would soon replace.
+    """
     until = discard_future(update.started_at, now) + MAX_STALL
     is_unchanged = update.replaces_final_model and state.first_backbone == update.first_backbone
     expects_top_up = is_unchanged and now < until and state.training_plan.trainers(0, now) & state.agents.keys()
@@ -71,28 +83,29 @@ def _merging_step(update: Update, state: PolicyState, now: datetime) -> Step:
 
 
 def _finishing_steps(state: PolicyState, now: datetime) -> Iterator[Step]:
-    """Yield the unfinished steps after the first merge in their order, including those whose time is over."""
-    # 1. Hospitals retrain from each generation that is built.
+    """Yield the unfinished steps that follow the merge of the first vectors, in order, even if they have timed out."""
+    # 1. Wait for hospitals to retrain from each generation that is already merged.
     for start, row in zip(state.built, state.training_plan.rows[1:], strict=False):
         yield from _wait_for_retraining(state, start, row, now)
-    if state.training_plan.waits(now):  # for expected members; that wait has a deadline of its own
+    # A generation waits for expected members. `TrainingPlan.waits` has the deadline, so this step needs none.
+    if state.training_plan.waits(now):
         yield Step(StepName.RETRAINING)
 
-    # 2. The newest vectors are merged.
+    # 2. Wait for the merge of the newest vectors.
     desired = state.desired_version
     siblings = _same_backbone(state, desired)
     if not siblings:
         yield Step(StepName.RETRAINING if desired.spec.start else StepName.COLLECTING)
         return
 
-    # 3. Hospitals send feature statistics of that backbone, and its final head is fitted.
+    # 3. Wait for hospitals' feature statistics of the merged backbone, and for the job that fits the final head.
     yield from _wait_for_statistics(state, siblings, now)
     version = state.existing_version
     if version is None or version not in state.ready:
         yield Step(StepName.HEAD)
         return
 
-    # 4. Hospitals evaluate the model, unless clients have it already.
+    # 4. Wait for hospitals to evaluate the final model, unless clients already get it.
     if not version.is_served:
         yield from _wait_for_results(state, version, now)
 
@@ -100,7 +113,8 @@ def _finishing_steps(state: PolicyState, now: datetime) -> Iterator[Step]:
 def _wait_for_retraining(state: PolicyState, start: ModelVersion, row: TableRow, now: datetime) -> Iterator[Step]:
     trainers = state.training_plan.trainers(row.number, now) & state.agents.keys()
     is_repair = state.update is not None and state.update.is_repair
-    # Otherwise a vector without a cohort can enter the next update. A repair is there to take it in now.
+    # A generation needs a cohort if nothing of it is merged. A single further vector can normally wait for the next
+    # update. But an update that repairs the model exists to merge such a vector now, so it waits for that cohort too.
     lacks_cohort = not row.merged or (is_repair and bool(row.waiting))
     is_cohort_possible = len(trainers | row.hospitals) >= state.min_cohort_size
     blocks_new_base = bool((trainers & _hospitals_to_move(state)) - row.hospitals)
@@ -118,7 +132,8 @@ def _wait_for_statistics(state: PolicyState, siblings: Collection[ModelVersion],
 
 
 def _wait_for_results(state: PolicyState, version: ModelVersion, now: datetime) -> Iterator[Step]:
-    # A hospital outside the model may have come only once, so it counts only if it has connected during this update.
+    # A hospital that has no vector in the model may have connected only once, long ago. Wait for such a hospital only
+    # if it has connected during this update.
     evaluators = _yet_to_evaluate(state, [version]) & {*version.hospitals, *state.admission.present}
     gate = state.policy.spec.gate
     lacks_results = gate is not None and len(state.evaluators.get(version.name, ())) < gate.min_hospitals
@@ -129,7 +144,10 @@ def _wait_for_results(state: PolicyState, version: ModelVersion, now: datetime) 
 
 
 def _hospitals_to_move(state: PolicyState) -> set[str]:
-    """Return the hospitals without whose retraining clients keep the former base model."""
+    """After a change of base model, return the hospitals that must retrain before clients get the new model.
+
+    The result is empty if the served version already belongs to the policy's current base model.
+    """
     served = newest_served(state.ready)
     if served is None or served.name in state.table.versions:
         return set()
@@ -145,12 +163,15 @@ def _wait(
     *,
     is_needed: bool,
 ) -> Iterator[Step]:
-    """Yield the step if it waits for these hospitals' work on one of the `versions`, or has waited in vain.
+    """Yield a step that waits for these hospitals' work on one of the `versions`, or nothing if no wait is needed.
 
-    A step that has waited in vain has its `until` in the past: `current_step` skips it, and `has_timed_out` finds it.
+    The wait counts from the time at which the first of the versions became Ready, or else from the update's merge if
+    that is later. A step whose needed work never came is still yielded, with `until` in the past. `current_step` skips
+    such a step, and `has_timed_out` looks for it.
 
     Args:
-        is_needed: Whether the step has no result without them. It then waits for absent hospitals too, and longer.
+        is_needed: Whether the step has no result without these hospitals. It then waits for absent hospitals too, and
+            for up to MAX_STALL.
     """
     update = state.admission.update
     assert update  # noqa: S101  it has steps
@@ -169,9 +190,10 @@ def _same_backbone(state: PolicyState, version: ModelVersion) -> list[ModelVersi
 
 
 def _yet_to_evaluate(state: PolicyState, versions: Collection[ModelVersion]) -> set[str]:
-    """Return the hospitals that evaluate releases, and have reported on none of these.
+    """Return the hospitals that are willing to evaluate, and have not reported on any of these versions.
 
-    Older agents do not say whether they evaluate, but one that retrains does.
+    An older agent does not say whether it evaluates. It counts as willing if it has evaluated before, or if it accepts
+    retraining.
     """
     names = {version.name for version in versions}
     willing = {

@@ -1,4 +1,7 @@
-"""When an update of a policy's model begins and ends, as a pure function of the policy's state and the time."""
+"""Moves a policy's update through its stages, as a pure function of the policy's state and the time.
+
+Called by `planner.plan_round`. `update_start` says when an update may begin, and `update_steps` what it waits for.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +20,17 @@ from aggregator.store.updates import REPAIRS, Stage, Update
 
 
 def plan_update(state: PolicyState, now: datetime) -> list[Action]:
-    """Record how far the update has come. This precedes the policy's other actions, whose inputs it decides."""
+    """Return the action that saves the update's progress, or no action if its record is up to date.
+
+    This runs before the policy's merges are planned, because the update's stage decides which uploads they may use.
+    """
     has_inputs = state.base is not None and bool(state.vectors)
     is_paused = state.spec_error or now < state.replay_grace_until
     if is_paused or not has_inputs:
         return []
     recorded = state.update
     changes = []
-    for _ in Stage:  # an update can pass through all stages at once
+    for _ in Stage:  # repeat, because an update can pass through several stages at once
         if (update := _advance(state, now)) is None:
             break
         state = replace(state, update=update)
@@ -33,16 +39,18 @@ def plan_update(state: PolicyState, now: datetime) -> list[Action]:
 
 
 def _advance(state: PolicyState, now: datetime) -> Update | None:
-    """Return the update in its next stage, or None if it stays as it is.
+    """Return the update's record after its next change, or None if nothing changes.
 
-    COLLECTING -> MERGING -> FINISHING -> ENDED. An update that asks nobody for new images begins at MERGING.
+    The stages are COLLECTING -> MERGING -> FINISHING -> ENDED. An update that does not ask members for new images
+    begins at MERGING. An update goes back to MERGING if its first vectors change.
     """
     admission = state.admission
     update = admission.update
     if update is None:
         return _begin(state, now)
 
-    # 1. Forget a failed version before the retention deletes it, which would look like a request to retry.
+    # 1. Forget a failed version shortly before its retention period ends. Deleting a failed version is how an
+    # administrator asks for a retry, and the automatic deletion must not be mistaken for that.
     if update.failed_version:
         may_be_deleted_at = update.ended_at + timedelta(days=state.policy.spec.retention_days) - MAX_CLOCK_SKEW
         if now >= may_be_deleted_at:
@@ -53,7 +61,7 @@ def _advance(state: PolicyState, now: datetime) -> Update | None:
     if start.interrupts:
         return _begin(state, now)
 
-    # 3. Complete a record of DataVector 0.17, so that later actions of administrators are noticed.
+    # 3. DataVector 0.17 did not record the administrators' choices. Add them, so that later changes are noticed.
     if update.choices is None:
         return update.model_copy(update={"choices": state.admin_choices})
 
@@ -70,27 +78,31 @@ def _advance(state: PolicyState, now: datetime) -> Update | None:
         case Stage.MERGING:
             return _close(update, state, now)
         case _ if state.collected_backbone != update.first_backbone:
-            return merging  # a first vector was quarantined or lost: merge the rest
+            return merging  # a first vector was quarantined or lost, so merge the remaining ones
         case Stage.COLLECTING:
             have_all_answered = admission.stage is Stage.MERGING
             return merging if have_all_answered or current_step(state, now) is None else None
         case Stage.FINISHING if admission.with_new_data and state.training_plan.takes_corrections(now):
-            is_joining = bool(admission.joiners)  # only members' new data count towards the minimum interval
+            is_joining = bool(admission.joiners)  # a joining hospital does not restart the minimum interval
             return merging if is_joining else merging.model_copy(update={"interval_start": now})
         case Stage.FINISHING:
-            takes_joiner = admission.joiners and not update.replaces_final_model  # clients get interim models meanwhile
+            # An update that builds the first model takes in a joining hospital, because clients get interim models
+            # anyway. A later update finishes first, so that clients are not kept on the old model.
+            takes_joiner = admission.joiners and not update.replaces_final_model
             return merging if takes_joiner else _end(update, state, now)
 
 
 def _begin(state: PolicyState, now: datetime) -> Update:
-    """Return the policy's next update, in its first stage."""
+    """Return the record of the policy's next update, in its first stage."""
     assert state.base  # noqa: S101  there are vectors
     admission = state.admission
     start = state.next_start
-    # Only an update whose model can wait asks for new images: clients have a final one, and nothing is wrong with it.
+    # Asking members for new images takes time. An update can afford that only if clients have a final model, and no
+    # withdrawal, erasure or repair makes the new model urgent.
     is_urgent = start.interrupts or start.is_erasure or start.reason is UpdateReason.INPUT_LOST
     can_wait = admission.has_final_model and not is_urgent
-    # A joiner alone is no reason to ask all members for new images, unless their next chance is an interval away.
+    # If only a joining hospital has uploaded, do not ask all members for new images. The exception is a policy with a
+    # minimum interval, where members would have to wait a whole interval for their next chance.
     has_member_sent_data = bool(admission.with_new_data - admission.joiners)
     asks_members = has_member_sent_data or state.policy.spec.trigger.min_interval_seconds
     update = Update(
@@ -107,15 +119,21 @@ def _begin(state: PolicyState, now: datetime) -> Update:
     if previous is None:
         return update
     carried_over = {name: getattr(previous, name) for name in ("first_backbone", "inputs", "members")}
-    if is_urgent:  # it begins without notice
+    # Hospitals had no notice of this update. Remember the last regular update, whose connections still count.
+    if is_urgent:
         carried_over["follows"] = previous.follows or previous.number
-    if start.is_erasure or start.reason in REPAIRS:  # it asks for no new images, which would wait a second interval
+    # This update collects no new images, so it must not restart the minimum interval. Otherwise members' new images
+    # would have to wait a second interval.
+    if start.is_erasure or start.reason in REPAIRS:
         carried_over["interval_start"] = previous.interval_start or previous.started_at
     return update.model_copy(update={**carried_over, "number": previous.number + 1})
 
 
 def _close(update: Update, state: PolicyState, now: datetime) -> Update | None:
-    """Take no further first vectors once their merge has begun."""
+    """Move the update to FINISHING once the merge of its first vectors has begun; until then, return None.
+
+    The record notes which vectors and hospitals were taken. First vectors that arrive later are deferred.
+    """
     backbone = state.collected_backbone
     begun = (version for version in state.table.versions.values() if version.status.phase is not Phase.SUPERSEDED)
     if not any(version.spec.backbone_id == backbone for version in begun):
@@ -132,7 +150,10 @@ def _close(update: Update, state: PolicyState, now: datetime) -> Update | None:
 
 
 def _end(update: Update, state: PolicyState, now: datetime) -> Update | None:
-    """End the update once clients have got its final model, or it has nothing left to wait for."""
+    """Return the record of the ended update, or None if the update must go on.
+
+    An update ends when clients get its final model, or when it has nothing left to wait for.
+    """
     result = _served_result(update, state)
     is_unfinished = result is None and (current_step(state, now) or plan_gate(state, now))
     if is_unfinished:
@@ -146,7 +167,9 @@ def _end(update: Update, state: PolicyState, now: datetime) -> Update | None:
     outcome = Outcome.SERVED if result else _outcome(update, state, now)
     failed_version = state.desired_version.name if outcome is Outcome.FAILED else ""
     changes = {"outcome": outcome, "ended_at": now, "failed_version": failed_version, "lost": state.lost_inputs}
-    # Late work must give no second model. Deferring a late vector can uncover late statistics of the result's backbone.
+    # Uploads that arrived after the served result was built must not produce a second model in this update, so remove
+    # them from its inputs. This needs a loop: once a late vector is removed, the desired version has the result's
+    # backbone again, and may pick up late feature statistics of that backbone.
     while True:
         ended = update.model_copy(update={**changes, "stage": Stage.ENDED, "inputs": update.inputs | inputs})
         late = _input_names(replace(state, update=ended).desired_version) - _input_names(result) if result else set()
@@ -156,7 +179,11 @@ def _end(update: Update, state: PolicyState, now: datetime) -> Update | None:
 
 
 def _served_result(update: Update, state: PolicyState) -> ModelVersion | None:
-    """Return the update's final model once it has replaced another. A first one may still improve within its update."""
+    """Return the final model that this update has built, if clients now get it in place of an earlier final model.
+
+    For an update that builds a policy's first final model, the result is always None. Such an update goes on while it
+    has steps left, because retraining may still improve the model.
+    """
     newest = newest_ready(state.versions)
     if newest is None or not update.replaces_final_model:
         return None
@@ -165,7 +192,7 @@ def _served_result(update: Update, state: PolicyState) -> ModelVersion | None:
 
 
 def _outcome(update: Update, state: PolicyState, now: datetime) -> Outcome:
-    """Classify an update that has nothing left to wait for."""
+    """Return how an update has turned out, once it has nothing left to wait for."""
     version = state.existing_version if state.hospitals else None
     if version and version.status.phase is Phase.FAILED:
         return Outcome.FAILED

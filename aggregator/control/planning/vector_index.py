@@ -1,4 +1,4 @@
-"""The vectors of one base model, and which of them have replaced which."""
+"""Sorts the vectors of one base model by their state: which are the newest, which can be merged, which are obsolete."""
 
 from __future__ import annotations
 
@@ -11,18 +11,22 @@ from aggregator.resources.vector import DataVector
 
 
 class VectorIndex(tuple[DataVector, ...]):
-    """The vectors of one base model, with cached subsets that all policies and runs of the control loop share."""
+    """A tuple of the vectors of one base model, which caches the subsets that the planner needs.
+
+    All policies, and successive rounds of the control loop, share one instance, so each subset is computed only once.
+    """
 
     @classmethod
     def wrap(cls, vectors: Iterable[DataVector]) -> VectorIndex:
-        """Wrap `vectors`. An existing instance is reused, together with its caches."""
+        """Return `vectors` as a VectorIndex. An existing VectorIndex is returned as it is, to keep its caches."""
         return vectors if isinstance(vectors, cls) else cls(vectors)
 
     @cached_property
     def newest(self) -> tuple[DataVector, ...]:
         """The newest vector of each slot (hospital, policy, generation), among those that are stored or withdrawn.
 
-        One that was replaced and erased does not count, or it would displace an older one that a restore brings back.
+        A vector that was erased because a newer vector replaced it is ignored. Otherwise, after a restore from a
+        backup, the erased vector could hide an older vector whose file has come back.
         """
         arrived = (vector for vector in self if not vector.has_consent or vector.status.stored_at)
         candidates = (vector for vector in arrived if not is_erased_as_replaced(vector))
@@ -31,15 +35,16 @@ class VectorIndex(tuple[DataVector, ...]):
 
     @cached_property
     def eligible(self) -> tuple[DataVector, ...]:
-        """The newest vector of each slot, if it can be merged; sorted by digest.
+        """The newest vector of each slot, if that vector can be merged; sorted by digest.
 
-        If the newest vector is withdrawn, quarantined or trained from a revoked version, no older one takes its place.
+        If the newest vector is withdrawn, quarantined or trained from a revoked version, the slot stays empty. An older
+        vector of the hospital does not take its place.
         """
         return sort_by_digest(vector for vector in self.newest if vector.is_usable)
 
     @cached_property
     def usable(self) -> tuple[DataVector, ...]:
-        """All vectors that can be merged, including replaced ones."""
+        """All vectors that could be merged, including those for which the hospital has already sent a replacement."""
         return tuple(vector for vector in self if vector.is_usable)
 
     @cached_property
@@ -69,7 +74,7 @@ class VectorIndex(tuple[DataVector, ...]):
 
     @cached_property
     def oldest_first(self) -> tuple[DataVector, ...]:
-        """The vectors with consent, in the order in which each hospital's vectors replaced each other."""
+        """The vectors that are not withdrawn, sorted so that a hospital's older vectors precede its newer ones."""
         return tuple(sorted((vector for vector in self if vector.has_consent), key=replacement_order))
 
 

@@ -1,13 +1,13 @@
-"""Plans the next actions for one policy, as a pure function of its state and the time.
+"""Plans the life of one policy's versions: when to merge, which version to serve, and which versions to retire.
 
 Called by `planner.plan_round`. `_start_merge_when_due` decides whether a merge starts, from the vectors that
-`admission` has let in, unless a restore or a failed job comes first. Next, the `executor` applies the actions, and
-`RunJob` has the job runner start `aggregator.job`.
+`admission` has let in. Next, the `executor` applies the actions, and `RunJob` has the job runner start
+`aggregator.job`.
 
 Version names are deterministic, so planning again after a crash yields the same resources. The caller executes the
 actions and plans again, until only `WakeAt` actions are left.
 
-To *supersede* a version is to retire it, whether or not another replaces it.
+To *supersede* a version is to retire it, whether or not another version replaces it.
 """
 
 from __future__ import annotations
@@ -51,19 +51,19 @@ def plan_versions(state: PolicyState, now: datetime) -> list[Action]:
     if now < state.replay_grace_until:
         return [WakeAt(state.replay_grace_until)]
 
-    # 2. Record failed jobs and lost weights, which change what must be built.
+    # 2. Record failed jobs and lost weights first, because they change which versions must be built.
     if problems := _record_job_problems(state, now) or _supersede_without_weights(state, now):
         return problems
 
-    # 3. Start a merge if one is due. That changes the versions, so the later steps wait for a new pass.
+    # 3. Start a merge if one is due. That changes the list of versions, so leave the later steps to the next pass.
     creation = _start_merge_when_due(state, now)
     if not all(isinstance(action, WakeAt) for action in creation):
         return creation
 
-    # 4. Start the jobs of Pending versions, or apply their reports.
+    # 4. For each Pending version, start its merge job, or apply the report of its finished job.
     builds = [action for version in state.pending for action in _advance_pending(version, state, now)]
 
-    # 5. Record evaluation results, and serve what the gate lets pass.
+    # 5. Record hospitals' evaluation results, and serve the versions that pass the release gate.
     decisions = plan_gate(state, now)
 
     # 6. Retire old versions, and wake up at the next deadline.
@@ -72,12 +72,15 @@ def plan_versions(state: PolicyState, now: datetime) -> list[Action]:
 
 
 def plan_gate(state: PolicyState, now: datetime) -> list[Action]:
-    """Record new evaluation results, and only then let the gate consider them."""
+    """Return the actions that record new evaluation results or, if none are new, the release gate's decisions.
+
+    The gate waits for the next pass, so that it never decides on results that the version's status does not show yet.
+    """
     return _record_new_evaluations(state) or _apply_gate(state, now)
 
 
 def _deadlines(state: PolicyState, now: datetime) -> list[Action]:
-    """Wake up when a wait for hospitals, or for the minimum interval, is over."""
+    """Return a `WakeAt` for each time at which a wait for hospitals, or the minimum interval, ends."""
     step = current_step(state, now)
     waits = (wait.until for wait in state.training_plan.waits(now).values())
     return [WakeAt(time) for time in (*waits, step.until if step else None, state.next_start.not_before(now)) if time]
@@ -94,9 +97,9 @@ def supersede(version: ModelVersion, message: str, now: datetime) -> SaveStatus:
 
 
 def parse_evaluation(evaluation: Mapping[str, Any]) -> Evaluation:
-    """Convert the `evaluation` entry of `release.json` to its form in a version's status."""
+    """Convert the `evaluation` entry of `release.json` to the `Evaluation` that a version's status holds."""
     scores = {
-        "site": _fill_balanced_accuracy(evaluation["site"]),  # on the aggregator's own labelled images
+        "site": _fill_balanced_accuracy(evaluation["site"]),  # the score on the reference set
         "hospitals": {name: _fill_balanced_accuracy(score) for name, score in evaluation["hospitals"].items()},
         "all": _fill_balanced_accuracy(evaluation["all"]),
     }
@@ -114,13 +117,17 @@ def _fill_balanced_accuracy(score: Mapping[str, Any] | None) -> Mapping[str, Any
 
 
 def _record_job_problems(state: PolicyState, now: datetime) -> list[Action]:
-    """Write into each Pending version's status why its job failed or is stuck, and clear that once it runs again."""
+    """Write into each Pending version's status why its job has failed or is stuck.
+
+    The message about a stuck job is cleared once the job makes progress again.
+    """
     changed = []
     for version in state.pending:
         retry_at = version.status.retry_at
         failure = state.failures.get(version.name)
         trouble = state.troubles.get(version.name)
-        if failure and (retry_at is None or retry_at <= failure.at):  # a later retry means that it is recorded
+        # If a retry is scheduled for after the failure, an earlier pass has already recorded this failure.
+        if failure and (retry_at is None or retry_at <= failure.at):
             changed.append(apply_job_failure(version, failure))
         elif trouble:
             if (stuck := version.with_message(*trouble, now=now)) is not version:
@@ -131,7 +138,10 @@ def _record_job_problems(state: PolicyState, now: datetime) -> list[Action]:
 
 
 def _supersede_without_weights(state: PolicyState, now: datetime) -> list[Action]:
-    """Have the versions rebuilt whose lost weights are still needed, as a parent model or for an evaluation."""
+    """Supersede the Ready versions whose weights are lost but still needed, which causes them to be built again.
+
+    Weights are needed by hospitals that retrain from the version or evaluate it, and by jobs that build on it.
+    """
     served = newest_served(state.ready)
     starts = {version.spec.start for version in state.pending}
     needed = {
@@ -171,22 +181,23 @@ def _start_merge_when_due(state: PolicyState, now: datetime) -> list[Action]:
     if is_paused or len(state.hospitals) < spec.trigger.min_hospitals:
         return []
 
-    # 2. No version has these inputs yet. A Failed one counts too: the same inputs would fail again.
+    # 2. No version with these inputs exists yet. A Failed version counts as existing, because the same inputs would
+    # fail again.
     desired = state.desired_version
     existing = state.existing_version
     if existing is not None and existing.status.phase is not Phase.SUPERSEDED:
         return [*_supersede_other_pending(existing, state, now), *_promote_to_newest(existing, state, now)]
 
-    # 3. No other merge is under way. One that reports no problem finishes first, within seconds, so that frequent
-    # uploads cannot prevent a model from ever becoming Ready.
+    # 3. No other merge is under way. A running merge that reports no problem may finish first, which takes seconds.
+    # If each upload cancelled the running merge, frequent uploads could keep any model from becoming Ready.
     has_healthy_build = any(version.name in state.reports or not version.has_trouble for version in state.pending)
-    # Nor does the update expect further input, which would replace this version at once.
+    # The merge also waits if the update expects further uploads, which would replace this version at once.
     step = current_step(state, now)
     would_be_interim = step is not None and step.delays_merge
     if has_healthy_build or would_be_interim:
         return []
 
-    # 4. No upload has arrived for quietPeriodSeconds, or maxWaitSeconds have passed. `merge_due_at` has the exceptions.
+    # 4. Uploads have paused for quietPeriodSeconds, or maxWaitSeconds have passed (see `merge_due_at`).
     due_at = merge_due_at(state, now)
     if due_at is not None and now < due_at:
         return [WakeAt(due_at)]
@@ -204,7 +215,10 @@ def _reset_to_pending(version: ModelVersion, now: datetime) -> ModelVersion:
 
 
 def _supersede_other_pending(desired: ModelVersion, state: PolicyState, now: datetime) -> list[Action]:
-    """Supersede the other Pending versions, except those whose job has finished and only awaits a status update."""
+    """Supersede all Pending versions other than the desired version.
+
+    A version whose job has already finished is spared, because it only needs its status to be saved.
+    """
     return [
         supersede(version, f"overtaken by {desired.name}", now)
         for version in state.pending
@@ -213,7 +227,11 @@ def _supersede_other_pending(desired: ModelVersion, state: PolicyState, now: dat
 
 
 def _promote_to_newest(desired: ModelVersion, state: PolicyState, now: datetime) -> list[Action]:
-    """Make an older Ready version the newest again, as is needed after a policy change was reverted."""
+    """Make the desired version the newest Ready version again, by moving its `ready_at` after that of all others.
+
+    Clients get the newest Ready version. When a change of the policy is reverted, the desired version is an older
+    version that is still Ready, so it must be moved to the front.
+    """
     ready_times = {version.name: version.status.ready_at for version in state.ready}
     desired_ready_at = ready_times.pop(desired.name, None)
     latest_other = max((ready_at for ready_at in ready_times.values() if ready_at), default=None)
@@ -225,7 +243,10 @@ def _promote_to_newest(desired: ModelVersion, state: PolicyState, now: datetime)
 
 
 def _hold_if_regression(newest: ModelVersion, state: PolicyState, now: datetime) -> ModelVersion:
-    """Do not serve the newest Ready version yet if `_regression_reason` objects, unless the gate has decided on it."""
+    """Return the newest Ready version, marked as held back if serving it would be a step back for clients.
+
+    `_regression_reason` decides what is a step back. A version on which the gate has already decided is unchanged.
+    """
     reason = _regression_reason(newest, state)
     if reason and not newest.condition(SERVED).reason:
         return newest.with_gate_decision(reason, now=now)
@@ -233,7 +254,7 @@ def _hold_if_regression(newest: ModelVersion, state: PolicyState, now: datetime)
 
 
 def _regression_reason(version: ModelVersion, state: PolicyState) -> str:
-    """Return why a version must not replace the served one even without a gate, or an empty string."""
+    """Return why a version must not replace the served version, even if the policy has no gate; "" if it may."""
     served = newest_served(state.ready)
     if served and served.spec.generation > version.spec.generation and state.is_only_start_model(version):
         return f"it is only the parent model of generation {version.spec.generation + 1}"
@@ -259,7 +280,8 @@ def _advance_pending(version: ModelVersion, state: PolicyState, now: datetime) -
     if quarantines:
         names = ", ".join(action.resource.name for action in quarantines)
         return [*quarantines, supersede(version, f"{names} is quarantined as an outlier and needs review", now)]
-    if "failure" in report:  # the outliers were accepted manually, but the build failed
+    # The build failed, and quarantine cannot help, because an administrator has accepted the suspected outliers.
+    if "failure" in report:
         return [SaveStatus(version.with_phase(Phase.FAILED, now=now, message=report["failure"]))]
     if not state.preserves_cohorts(version):
         return [supersede(version, "together with another policy's new model it would reveal a hospital's vector", now)]
@@ -267,7 +289,8 @@ def _advance_pending(version: ModelVersion, state: PolicyState, now: datetime) -
     ready = version.with_phase(
         Phase.READY,
         now=now,
-        message=head.note if version.spec.feature_statistics else "",  # whose statistics were excluded, and why
+        # The head's note says which hospitals' feature statistics were left out, and why.
+        message=head.note if version.spec.feature_statistics else "",
         ready_at=now,
         head=head,
         evaluation=parse_evaluation(report["evaluation"]),
@@ -288,7 +311,7 @@ def _run_job_when_due(version: ModelVersion, state: PolicyState, now: datetime) 
 
 
 def _quarantine(outliers: Mapping[str, str], state: PolicyState, now: datetime) -> list[SaveStatus]:
-    """Exclude the `outliers` ({vector name: reason}) from merges until reviewed, unless they were accepted manually."""
+    """Quarantine the `outliers` ({vector name: reason}) that a job reported, unless an administrator accepted them."""
     return [
         SaveStatus(mark_quarantined(vector, outliers[vector.name], now))
         for vector in state.vectors
@@ -309,7 +332,7 @@ def _record_new_evaluations(state: PolicyState) -> list[Action]:
 
 
 def _apply_gate(state: PolicyState, now: datetime) -> list[Action]:
-    """Serve the versions that no longer need to be held back, and update the reason for the others."""
+    """Serve the held-back versions that now pass all checks. For the others, save the reason if it has changed."""
     if state.base is None:
         return []
     gate = state.policy.spec.gate
@@ -341,7 +364,10 @@ def _apply_gate(state: PolicyState, now: datetime) -> list[Action]:
 
 
 def _retire_left_behind(state: PolicyState, now: datetime) -> list[Action]:
-    """Supersede chains and versions of former base models once clients have moved on, so that none is a fallback."""
+    """Supersede the versions of a former base model, and those of DataVector 0.15 or older, once they are replaced.
+
+    If they stayed Ready, clients would fall back to one of them when the served version is revoked.
+    """
     served = newest_served(state.ready)
     if served is None or is_left_behind(served, state.table):
         return []
@@ -355,11 +381,15 @@ def _retire_left_behind(state: PolicyState, now: datetime) -> list[Action]:
 
 
 def _enforce_history_limit(state: PolicyState, now: datetime) -> list[Action]:
-    """Supersede the Ready versions beyond the policy's `historyLimit`.
+    """Supersede the oldest Ready versions, so that no more than the policy's `historyLimit` remain.
 
-    Also kept are the served version, the approved one, the newest final one at the gate, and those that the next
-    version is built from. With generations, so is the last model that was served before a hospital joined: it outlasts
-    that hospital's withdrawal.
+    Some versions are kept beyond the limit:
+
+    - the served version, and the manually approved version;
+    - the newest version with a final head that the gate holds back;
+    - the versions from which the next version is built;
+    - if the policy has retraining, the last version that was served before a hospital joined. Clients fall back to that
+      version if the new hospital withdraws.
     """
     newest_first = sorted(state.ready, key=lambda version: (version.status.ready_at or now, version.name), reverse=True)
     limit = state.policy.spec.history_limit
@@ -367,7 +397,8 @@ def _enforce_history_limit(state: PolicyState, now: datetime) -> list[Action]:
         return []
     newest = newest_first[0]
     kept = [newest_served(state.ready), *state.built]
-    if state.policy.spec.gate:  # an interim model of an earlier generation does not replace the one under review
+    # Keep the final model that is under review at the gate, even if newer interim models have been built since.
+    if state.policy.spec.gate:
         kept += current_versions(version for version in state.held_at_gate if version.has_final_head)
     if state.is_only_start_model(newest):
         kept += current_versions(state.table.versions.values())

@@ -1,4 +1,9 @@
-"""Takes withdrawn evaluation results out of versions. A version that the hospital has only evaluated is not revoked."""
+"""Erases a hospital's evaluation results from versions, after the hospital has withdrawn them.
+
+A version that the hospital has only evaluated is not revoked, because its weights do not depend on the hospital's data.
+
+Tests: tests/aggregator/control/planning/test_release_gate.py.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +20,23 @@ NEEDS_APPROVAL = "NeedsApproval"  # a reason of the condition RESULTS_WITHDRAWN
 def plan_result_erasure(
     version: ModelVersion, hospitals: Set[str], gate: ReleaseGate | None, ready: Collection[ModelVersion], now: datetime
 ) -> Action:
-    """Return the next action that erases these hospitals' results on a version. `ready` are those of its policy."""
+    """Return the next action towards erasing these hospitals' evaluation results from a version.
+
+    For a Ready version, the first passes set the condition RESULTS_WITHDRAWN, and a later pass erases the results.
+
+    Args:
+        ready: All Ready versions of the same policy.
+    """
     evaluation = version.status.evaluation or Evaluation()
-    if version.status.phase is not Phase.READY:  # its files are erased anyway
+    # This version has no release that clients can get, and its files are erased elsewhere. Only its status has to lose
+    # the results.
+    if version.status.phase is not Phase.READY:
         remaining = {name: score for name, score in evaluation.hospitals.items() if name not in hospitals}
         without = Evaluation(site=evaluation.site, hospitals=remaining)
         return SaveStatus(version.with_status(evaluation=without), is_silent=True)
 
-    # The model may really have failed at that hospital, so its departure must not open the gate.
+    # A version that the gate holds back may really have failed at this hospital. Erasing the bad results must not let
+    # the version pass, so it needs manual approval from now on.
     if gate and not hospitals.isdisjoint(evaluation.hospitals):
         for held in _judged_by_results_of(version, gate, ready):
             if not approval_reason(held):
@@ -34,7 +48,11 @@ def plan_result_erasure(
 def _judged_by_results_of(
     version: ModelVersion, gate: ReleaseGate, ready: Collection[ModelVersion]
 ) -> Iterator[ModelVersion]:
-    """Yield the versions that the gate holds back, and has judged with these results."""
+    """Yield the held-back versions whose verdict at the gate depends on the evaluation results of `version`.
+
+    Usually that is only `version` itself. But sensitivity and specificity are measured at the served version's
+    threshold, so the served version's results affect the verdict on every held-back version.
+    """
     has_criterion_at_threshold = any(criterion.measure != "auroc" for criterion in gate.demands)
     gives_threshold = has_criterion_at_threshold and version == newest_served(ready)
     for other in ready if gives_threshold else [version]:
@@ -49,7 +67,7 @@ def _mark(version: ModelVersion, reason: str, now: datetime) -> Action:
 
 
 def approval_reason(version: ModelVersion) -> str:
-    """Say why a version cannot pass the gate by its criteria any more; empty if it can."""
+    """Return why a version needs manual approval after a withdrawal of results, or "" if it does not."""
     if version.condition(RESULTS_WITHDRAWN).reason != NEEDS_APPROVAL:
         return ""
     return "it waits for manual approval, because results were withdrawn while it was held back"
