@@ -2,6 +2,8 @@
 
 Objects are plain JSON dicts. Only this module imports the `kubernetes` package, which supplies the server's address and
 the credentials: the Pod's service account, or else the file in KUBECONFIG.
+
+Tests: tests/aggregator/cluster/test_outage.py, tests/aggregator/registries/test_refused_writes.py.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Copies the deny list (the clients that may not connect) from a ConfigMap to the store, where the receiver reads it.
 
 The ConfigMap is watched through the API, because a mounted one can lag by 90 seconds.
+
+Tests: tests/aggregator/cluster/test_receiver.py.
 """
 
 from __future__ import annotations

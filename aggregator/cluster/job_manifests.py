@@ -1,6 +1,8 @@
 """Pure functions that build the Kubernetes manifests of merge Jobs.
 
 A merge Job runs `aggregator.job` to build one version.
+
+Tests: tests/aggregator/cluster/test_jobs.py, tests/aggregator/cluster/test_volume_affinity.py.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Executes actions. This is the only place where a plan changes resources, files and jobs."""
+"""Executes actions. This is the only place where a plan changes resources, files and jobs.
+
+Called by `reconciler`, with the actions from `planning.planner`. `RunJob` starts `aggregator.job`, which builds a
+release. Next, `publishing` signs the release when its version is saved as Ready, and links it for clients.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 Orphans remain when a resource is deleted by hand, or when a process is killed between writing a file and creating its
 resource. An orphan is marked when it is first seen, and erased after a grace period. The mark is itself a file, so a
 restart does not reset the period. If the resource reappears, the mark is removed.
+
+Tests: tests/aggregator/embedded/test_reconciler.py.
 """
 
 from __future__ import annotations

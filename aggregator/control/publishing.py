@@ -1,4 +1,11 @@
-"""Publishes releases in the store: signs them, and links each policy's name to its served release."""
+"""Publishes releases in the store: signs them, and links each policy's name to its served release.
+
+The `executor` calls `finalise_release` when it saves a Ready version, and the `reconciler` calls `publish_releases` at
+the end of each round. Next, a server's `datavector.apps.serving.release_watcher` sees the changed link and loads the
+model. A server without access to the store first downloads the release from the receiver (`agent.releases.watch`).
+
+Tests: tests/aggregator/embedded/test_reconciler.py, tests/aggregator/embedded/test_restore.py.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 Run by `cluster.controller` or `embedded.main`. Next, `planning.planner.plan_round` decides what is to be done.
 
 A *round* is one run of this loop, not a round of federated training.
+
+Tests: tests/aggregator/embedded/test_reconciler.py, tests/aggregator/embedded/test_restore.py.
 """
 
 from __future__ import annotations

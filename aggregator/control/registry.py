@@ -1,6 +1,8 @@
 """The interface through which the reconciler stores resources, in SQLite or in the Kubernetes API.
 
 The resources are Kubernetes-style objects: policies, vectors, versions and base models.
+
+Tests: tests/aggregator/registries/test_contract.py, tests/aggregator/registries/test_stories.py.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Reads resources, files and jobs into an immutable snapshot, the planner's only input.
 
 Nothing here writes, except that the store removes damaged evaluation files when it loads them.
+
+Tests: tests/aggregator/embedded/test_reconciler.py, tests/aggregator/control/planning/test_planner.py.
 """
 
 from __future__ import annotations

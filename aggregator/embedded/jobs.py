@@ -1,4 +1,7 @@
-"""Runs merge jobs as child processes, for the embedded aggregator (a single process, without Kubernetes)."""
+"""Runs merge jobs as child processes, for the embedded aggregator (a single process, without Kubernetes).
+
+Tests: tests/aggregator/embedded/test_reconciler.py.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 A version *adds* vectors to its *parent model*, which is the base model or an earlier version. It *inherits* the vectors
 of the versions that it builds on.
+
+Tests: tests/aggregator/test_job.py, tests/aggregator/pipeline/test_head_refit.py.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The reference set (the aggregator's labelled images), embedded by a merged backbone."""
+"""The reference set (the aggregator's labelled images), embedded by a merged backbone.
+
+Tests: tests/aggregator/pipeline/test_head_refit.py, tests/aggregator/pipeline/test_harmful_vectors.py.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 A hospital's *separation* of two classes is the distance between its two class means, divided by that distance in the
 reference set. It is about 1 if the labels agree, and negative if they are swapped.
+
+Tests: tests/aggregator/pipeline/test_harmful_vectors.py, tests/aggregator/pipeline/test_contradicting_hospitals.py.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """The middleware of every call to the receiver: authentication, rate limits, access log and gRPC error mapping.
 
 Callers are hospitals or readers. A certificate's *trust domain* is the SPIFFE name of the collaboration that issued it.
+
+Tests: tests/aggregator/receiver/test_service.py, tests/aggregator/receiver/test_overload.py.
 """
 
 from __future__ import annotations

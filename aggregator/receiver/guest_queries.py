@@ -3,6 +3,8 @@
 A guest runs a version on its images, and uploads noisy per-class counts and feature sums. That is one *DP query*, which
 the protocol calls a `Look`. The next version's classification head is fitted on these statistics. They are valid for
 all versions with the same backbone, whose digest is `spec.backbone_id`.
+
+Tests: tests/agent/evaluation/test_guest_evaluator.py, tests/integration/test_guest.py.
 """
 
 from __future__ import annotations

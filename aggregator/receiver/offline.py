@@ -6,6 +6,8 @@ calls, and their replies go into a reply bundle, together with the files that th
 
 A hospital's first bundle is just its certificate, and has the number 0. Later bundles are numbered by the Unix time at
 which they were written. A *query* is a call that only asks for information: see QUERY_METHODS.
+
+Tests: tests/agent/transport/test_offline_client.py, tests/integration/test_offline_bundles.py.
 """
 
 from __future__ import annotations

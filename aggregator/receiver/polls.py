@@ -1,6 +1,8 @@
 """What a polling agent is told: whether to send new images, what to train, and what to evaluate.
 
 Nothing here reads a file or a clock, so that simulations ask the same code as real agents.
+
+Tests: tests/aggregator/control/planning/test_updates.py, tests/aggregator/receiver/test_generations.py.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 The view combines `view.json`, which the reconciler writes, with the uploads and withdrawals in the inbox. A withdrawal
 is *unverified* (`only_said`) if the aggregator never received the data.
+
+Tests: tests/aggregator/receiver/test_uploads.py, tests/aggregator/store/test_inbox.py.
 """
 
 from __future__ import annotations

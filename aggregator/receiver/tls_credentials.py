@@ -1,4 +1,7 @@
-"""The receiver's certificate, key and client CAs. Renewed files apply to new connections without a restart."""
+"""The receiver's certificate, key and client CAs. Renewed files apply to new connections without a restart.
+
+Tests: tests/aggregator/receiver/test_certificate_renewal.py.
+"""
 
 from __future__ import annotations
 

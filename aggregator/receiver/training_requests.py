@@ -2,6 +2,8 @@
 
 Only as many hospitals are asked for a top-up as the cohort needs, in the order in which they connect. Among agents that
 are online together, the one that has trained least is asked.
+
+Tests: tests/aggregator/control/planning/test_timing.py, tests/aggregator/receiver/test_generations.py.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 The stream is an `open` message that announces the file's digest, then chunks of bytes, then a `final` record with its
 size and digest.
+
+Tests: tests/aggregator/receiver/test_uploads.py.
 """
 
 from __future__ import annotations

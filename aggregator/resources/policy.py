@@ -1,6 +1,8 @@
 """The MergePolicy resource: when and how the data vectors of a base model are merged.
 
 Field names are a public API; their descriptions say what they mean.
+
+Tests: tests/aggregator/resources/test_validation.py, tests/aggregator/resources/test_crds.py.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The DataVector resource: one hospital's weight delta from fine-tuning, and the consent to use it."""
+"""The DataVector resource: one hospital's weight delta from fine-tuning, and the consent to use it.
+
+Tests: tests/aggregator/resources/test_validation.py, tests/aggregator/resources/test_crds.py.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,8 @@ A version *adds* vectors to its *parent model*, which is the base model or an ea
 of the versions that it builds on, and marks these as `held`.
 
 Up to DataVector 0.15, a version could be a *chain*, whose sum has several vectors of one hospital and generation.
+
+Tests: tests/aggregator/resources/test_validation.py, tests/aggregator/resources/test_crds.py.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 A withdrawal erases the vector or the guest's statistics, every version that contains it, the feature statistics of a
 backbone that depends on it, and every vector that was retrained from one of those versions.
+
+Tests: tests/aggregator/control/planning/test_revocation.py, tests/aggregator/store/test_histories.py.
 """
 
 from __future__ import annotations

@@ -11,6 +11,8 @@ them time to do so.
 
 A denied hospital cannot connect, and a withdrawal on its behalf begins with a denial. The hold therefore lasts while
 such a hospital is unconfirmed and has vectors in the store.
+
+Tests: tests/aggregator/embedded/test_restore.py.
 """
 
 from __future__ import annotations

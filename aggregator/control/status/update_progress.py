@@ -1,4 +1,7 @@
-"""A policy's `status.update`, and the events that report its changes."""
+"""A policy's `status.update`, and the events that report its changes.
+
+Tests: tests/aggregator/control/planning/test_update_start.py, tests/aggregator/control/planning/test_founding.py.
+"""
 
 from __future__ import annotations
 

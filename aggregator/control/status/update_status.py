@@ -1,4 +1,7 @@
-"""What a policy's status says about its update: the step, who is asked for what, and what waits for the next one."""
+"""What a policy's status says about its update: the step, who is asked for what, and what waits for the next one.
+
+Tests: tests/aggregator/control/planning/test_updates.py, tests/aggregator/control/planning/test_timing.py.
+"""
 
 from __future__ import annotations
 
