@@ -64,9 +64,8 @@ class Trigger(FrozenModel):
     together: int | None = Field(
         default=None,
         ge=1,
-        description="Minimum cohort size. Vectors enter and leave versions only in groups from this many hospitals, so "
-        "that no single hospital's vector can be computed by comparing versions. At most minHospitals. Defaults to 2, "
-        "or to 1 if minHospitals is 1. Set it to 1 only if you trust everyone who gets the model.",
+        description="Minimum cohort size, at most minHospitals. Defaults to 2, or to 1 if minHospitals is 1. "
+        "With 1, anyone who gets the models can compute a hospital's vector. See docs/architecture.md#cohorts.",
     )
     quiet_period_seconds: Seconds = Field(
         default=60, description="A version is built once no upload has arrived for this long."
@@ -77,9 +76,8 @@ class Trigger(FrozenModel):
     )
     min_interval_seconds: Seconds | None = Field(
         default=None,
-        description="Minimum time from the start of one update of the model to the start of the next. "
-        "Running agents then look for new images by themselves. Only new data and late work wait for it. "
-        "By default there is none.",
+        description="Minimum time between the starts of two updates. If it is set, running agents look for new "
+        "images by themselves. See docs/consortium.md#new-images.",
     )
 
     @model_validator(mode="after")
@@ -101,8 +99,8 @@ class GenerationSettings(FrozenModel):
         default=1,
         ge=0,
         le=100,
-        description="Maximum number of generations, that is, of asynchronous rounds in which hospitals retrain from a "
-        "merged model. 0: hospitals train from the base model only. Applies to DINOv2 and timm base models.",
+        description="Maximum number of rounds in which hospitals retrain from a merged model. With 0, they train "
+        "only from the base model. Applies to DINOv2 and timm base models.",
     )
     min_hospitals: int | None = Field(
         default=None,
@@ -112,9 +110,8 @@ class GenerationSettings(FrozenModel):
     )
     wait_seconds: Seconds | None = Field(
         default=None,
-        description="How long an update collects first vectors, how long each of its later steps waits for slow "
-        "hospitals, a generation for expectedMembers, and an erasure for hospitals to leave the old model. Defaults to "
-        "one day; a policy's first update then waits ten days for expectedMembers before hospitals retrain.",
+        description="How long the aggregator waits for slow hospitals. Defaults to one day, except for founders. "
+        "See docs/architecture.md#when-a-merge-happens.",
     )
 
     @property
@@ -125,8 +122,7 @@ class GenerationSettings(FrozenModel):
 class GateCriterion(FrozenModel):
     label: str = Field(min_length=1, description="Class of the base model, such as melanoma.")
     measure: Literal["sensitivity", "specificity", "auroc"] = Field(
-        description="Metric. Sensitivity and specificity are measured at the served version's screening threshold. "
-        "The AUROC is that within hospitals: it ranks only pairs of one hospital's patients."
+        description="The metric to check. See docs/aggregator.md#release-gate."
     )
     least: float | None = Field(default=None, ge=0, le=1, description="Minimum value of the metric.")
     most_below: float | None = Field(
@@ -206,8 +202,8 @@ class PolicySpec(FrozenModel):
     )
     gate: ReleaseGate | None = Field(
         default=None,
-        description="Release gate that a Ready version must pass before it is served. Even without a gate, a version "
-        "is held back while it lacks decision thresholds or a final head, if the served version has them.",
+        description="Release gate that a Ready version must pass before it is served. Some checks apply even without "
+        "a gate. See docs/aggregator.md#release-gate.",
     )
     about: CardFields = Field(
         default=CardFields(), description="Model card fields, such as the intended use; shown in reports."
@@ -215,8 +211,8 @@ class PolicySpec(FrozenModel):
     expected_members: tuple[Name, ...] | None = Field(
         default=None,
         max_length=1000,
-        description="Hospitals that are expected to take part. Waiting for them saves trainings; see "
-        "generations.waitSeconds. The web page lists those that have not contributed. This does not restrict access.",
+        description="Hospitals to wait for, which saves trainings. The web page lists those that have not "
+        "contributed. This does not restrict access.",
     )
     job: JobSettings = Field(default=JobSettings(), description="Settings of merge Jobs. Ignored outside Kubernetes.")
     history_limit: int = Field(default=5, ge=1, description="Number of Ready versions to keep.")
@@ -250,9 +246,7 @@ class PolicyStatus(FrozenModel):
     served_version: str | None = Field(default=None, description="The version that is served to clients.")
     waiting_for: str = Field(
         default="",
-        description="The policy's progress in words, even if it waits for nothing. A count at the start is of the "
-        'hospitals that have contributed: "3 hospitals; merging now" means that three have sent a vector, not that '
-        "three are missing.",
+        description="A progress message. A count at its start is the number of hospitals that have uploaded.",
     )
     update: UpdateStatus | None = Field(default=None, description="The running or last update of the model.")
     alone: tuple[Name, ...] = Field(

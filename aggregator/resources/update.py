@@ -47,7 +47,7 @@ class UpdateStatus(FrozenModel):
     number: int = Field(description="Number of the update, from 1.")
     reason: UpdateReason | None = Field(
         default=None,
-        description="Why it began, if that is known. NewData and LateWork wait for trigger.minIntervalSeconds.",
+        description="Why it began, if that is known.",
     )
     started_at: datetime = Field(description="When it began.")
     step: StepName = Field(description="Its current step.")
@@ -58,4 +58,4 @@ class UpdateStatus(FrozenModel):
         description="When the step goes on without them, if it has enough from others; absent without a time limit.",
     )
     outcome: Outcome | None = Field(default=None, description="How it ended; absent while it runs.")
-    message: str = Field(description="Human-readable summary: why it began, what it waits for, and until when.")
+    message: str = Field(description="Why it began, what it waits for, and until when.")

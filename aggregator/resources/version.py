@@ -97,7 +97,7 @@ class VersionSpec(FrozenModel):
     replaced: tuple[ObjectName, ...] | None = Field(
         default=None,
         description="Inputs that are not in the sum, but in a model from which a hospital retrained. Absent in "
-        "generation 0, and before DataVector 0.16.",
+        "generation 0.",
     )
     backbone_id: str = Field(
         alias="body",

@@ -133,10 +133,8 @@ spec:
                     minimum: 1
                     default: 2
                   together:
-                    description: Minimum cohort size. Vectors enter and leave versions only in groups from this
-                      many hospitals, so that no single hospital's vector can be computed by comparing versions.
-                      At most minHospitals. Defaults to 2, or to 1 if minHospitals is 1. Set it to 1 only if you
-                      trust everyone who gets the model.
+                    description: Minimum cohort size, at most minHospitals. Defaults to 2, or to 1 if minHospitals
+                      is 1. With 1, anyone who gets the models can compute a hospital's vector. See docs/architecture.md#cohorts.
                     type: integer
                     minimum: 1
                   quietPeriodSeconds:
@@ -152,9 +150,8 @@ spec:
                     maximum: 315360000
                     default: 3600
                   minIntervalSeconds:
-                    description: Minimum time from the start of one update of the model to the start of the next.
-                      Running agents then look for new images by themselves. Only new data and late work wait for
-                      it. By default there is none.
+                    description: Minimum time between the starts of two updates. If it is set, running agents look
+                      for new images by themselves. See docs/consortium.md#new-images.
                     type: number
                     minimum: 0
                     maximum: 315360000
@@ -172,9 +169,8 @@ spec:
                   most: 1
                 properties:
                   most:
-                    description: 'Maximum number of generations, that is, of asynchronous rounds in which hospitals
-                      retrain from a merged model. 0: hospitals train from the base model only. Applies to DINOv2
-                      and timm base models.'
+                    description: Maximum number of rounds in which hospitals retrain from a merged model. With 0,
+                      they train only from the base model. Applies to DINOv2 and timm base models.
                     type: integer
                     minimum: 0
                     maximum: 100
@@ -185,17 +181,14 @@ spec:
                     type: integer
                     minimum: 1
                   waitSeconds:
-                    description: How long an update collects first vectors, how long each of its later steps waits
-                      for slow hospitals, a generation for expectedMembers, and an erasure for hospitals to leave
-                      the old model. Defaults to one day; a policy's first update then waits ten days for expectedMembers
-                      before hospitals retrain.
+                    description: How long the aggregator waits for slow hospitals. Defaults to one day, except for
+                      founders. See docs/architecture.md#when-a-merge-happens.
                     type: number
                     minimum: 0
                     maximum: 315360000
               gate:
-                description: Release gate that a Ready version must pass before it is served. Even without a gate,
-                  a version is held back while it lacks decision thresholds or a final head, if the served version
-                  has them.
+                description: Release gate that a Ready version must pass before it is served. Some checks apply
+                  even without a gate. See docs/aggregator.md#release-gate.
                 type: object
                 properties:
                   demands:
@@ -214,9 +207,7 @@ spec:
                           type: string
                           minLength: 1
                         measure:
-                          description: 'Metric. Sensitivity and specificity are measured at the served version''s
-                            screening threshold. The AUROC is that within hospitals: it ranks only pairs of one
-                            hospital''s patients.'
+                          description: The metric to check. See docs/aggregator.md#release-gate.
                           type: string
                           enum:
                           - sensitivity
@@ -344,8 +335,8 @@ spec:
                     maxLength: 500
                     default: ''
               expectedMembers:
-                description: Hospitals that are expected to take part. Waiting for them saves trainings; see generations.waitSeconds.
-                  The web page lists those that have not contributed. This does not restrict access.
+                description: Hospitals to wait for, which saves trainings. The web page lists those that have not
+                  contributed. This does not restrict access.
                 type: array
                 maxItems: 1000
                 items:
@@ -524,9 +515,7 @@ spec:
                 description: The version that is served to clients.
                 type: string
               waitingFor:
-                description: 'The policy''s progress in words, even if it waits for nothing. A count at the start
-                  is of the hospitals that have contributed: "3 hospitals; merging now" means that three have sent
-                  a vector, not that three are missing.'
+                description: A progress message. A count at its start is the number of hospitals that have uploaded.
                 type: string
               update:
                 description: The running or last update of the model.
@@ -542,7 +531,7 @@ spec:
                     description: Number of the update, from 1.
                     type: integer
                   reason:
-                    description: Why it began, if that is known. NewData and LateWork wait for trigger.minIntervalSeconds.
+                    description: Why it began, if that is known.
                     type: string
                     enum:
                     - FirstModel
@@ -591,7 +580,7 @@ spec:
                     - TimedOut
                     - Failed
                   message:
-                    description: 'Human-readable summary: why it began, what it waits for, and until when.'
+                    description: Why it began, what it waits for, and until when.
                     type: string
               alone:
                 description: Hospitals whose new vector is waiting for a cohort; see spec.trigger.together.

@@ -176,7 +176,7 @@ spec:
                 - dataVector
               replaced:
                 description: Inputs that are not in the sum, but in a model from which a hospital retrained. Absent
-                  in generation 0, and before DataVector 0.16.
+                  in generation 0.
                 type: array
                 items:
                   type: string
