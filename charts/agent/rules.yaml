@@ -18,6 +18,17 @@ groups:
             PACS get no predictions. Check why its Pod is not running: `kubectl -n {{ $labels.namespace }} describe pods
             -l app.kubernetes.io/component=serving`. If it was turned off on purpose, this alert ends within a day.
           runbook: docs/troubleshooting.md#serving
+      - alert: DataVectorHospitalModelUnconfirmed
+        expr: max by (namespace, job) (time() - datavector_serving_confirmed_timestamp_seconds{}) > 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The hospital's inference server no longer hears from the aggregator.
+          description: >-
+            The aggregator last confirmed the model in namespace {{ $labels.namespace }} {{ $value | humanizeDuration }}
+            ago, so the server may be serving a revoked model. Its log says why: a proxy, a firewall, an outage, or the
+            receiver's certificate. Meanwhile, ask the aggregator's team whether the model is valid.
+          runbook: docs/troubleshooting.md#serving
       - alert: DataVectorErasureDue
         # The inner maximum joins an agent's Pods. The subquery keeps their last word for when none is running,
         # or the ledger cannot be read. That gives NaN, which the comparison with itself drops.

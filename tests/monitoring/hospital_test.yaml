@@ -18,6 +18,18 @@ tests:
       - expr: group by (namespace) (count_over_time(ALERTS{alertname="DataVectorHospitalServerDown", alertstate="firing"}[1h]))
         eval_time: 20m
         exp_samples: [{labels: '{namespace="crashing"}', value: 1}, {labels: '{namespace="pending"}', value: 1}]
+  - name: server that has not heard from the aggregator for over an hour - fires HospitalModelUnconfirmed
+    interval: 1m
+    input_series:
+      - {series: 'datavector_serving_confirmed_timestamp_seconds{namespace="cut-off", job="j"}', values: 0x70}
+      - {series: 'datavector_serving_confirmed_timestamp_seconds{namespace="polling", job="j"}', values: 0+60x70}
+    promql_expr_test:
+      - expr: ALERTS{alertname="DataVectorHospitalModelUnconfirmed", alertstate="firing"}
+        eval_time: 60m
+        exp_samples: []
+      - expr: group by (namespace) (ALERTS{alertname="DataVectorHospitalModelUnconfirmed", alertstate="firing"})
+        eval_time: 70m
+        exp_samples: [{labels: '{namespace="cut-off"}', value: 1}]
   - name: open erasure of an agent that is gone - fires ErasureDue, unlike one that a later Pod has finished
     interval: 1m
     input_series:
