@@ -3,6 +3,8 @@
 The aggregator keeps its releases in its store, with one symbolic link per model to the version to serve. It revokes a
 version by removing it, for example when a hospital withdraws its contribution.
 
+The links are set by `aggregator.control.publishing`, or by `agent.releases.watch` on a server that downloads releases.
+
 Tests: tests/datavector/apps/serving/test_serving.py, tests/datavector/release/graph/test_onnx_session.py.
 """
 
