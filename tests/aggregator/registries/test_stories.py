@@ -165,12 +165,14 @@ def test_retry_builds_a_failed_version_again(backend, start_aggregator):
 def test_wait_for_founders_outlasts_a_restart_and_ends_with_their_uploads(backend, start_aggregator):
     aggregator = start_aggregator(backend, "north", "south", expectedMembers=[*HOSPITALS, "east"])
     aggregator.settle()
+    deadline = aggregator.registry.policies()[0].status.update.waits_until
     aggregator.restart_operator()
     aggregator.settle()
     (policy,) = aggregator.registry.policies()
     update = policy.status.update
     assert aggregator.served.hospitals == ("north", "south")
-    assert (update.awaited_hospitals, update.waits_until) == (("east", "west"), update.started_at + timedelta(days=10))
+    assert (update.awaited_hospitals, update.waits_until) == (("east", "west"), deadline)
+    assert update.started_at < deadline - timedelta(days=10) <= aggregator.served.status.ready_at
 
     send(aggregator, "east", "west")
     (policy,) = aggregator.registry.policies()
