@@ -20,6 +20,7 @@ FROZEN_TEXTS = {
         "excluded from now on",
         "going on without new images",
         "idle after withdrawal",
+        "is recorded",
         "no record of",
         "not reachable",
         "reachable again",
@@ -65,6 +66,7 @@ COMPOSED_TEXTS = (
 OTHER_PROGRAMS_TEXTS = (
     "Insufficient nvidia.com/gpu",
     "Permission denied",
+    "STATUS: deployed",
     "didn't match pod affinity rules",
     "helm test",
     "hostPath type check failed",
