@@ -198,21 +198,21 @@ class Triton:
         was_loading = copy == self._loading
         self._loading = None
         # If an earlier call left this copy loading and it is unavailable now, then that load has failed.
-        refusal = reason if was_loading and state == UNAVAILABLE else ""
+        failure = reason if was_loading and state == UNAVAILABLE else ""
         is_served = state == READY and copy == self._served
-        if not refusal and state != LOADING and not is_served:
+        if not failure and state != LOADING and not is_served:
             try:
                 copy.install_config()
                 self._request(copy.name, "load")
             except TryAgain as error:
-                refusal = error.message
+                failure = error.message
             state, _ = self._state(copy)
-        if refusal:
-            # If the copy is READY, the model is fine and Triton is refusing all our API calls. It would go on serving
+        if failure:
+            # If the copy is READY, the model is fine and Triton is rejecting all our API calls. It would go on serving
             # the model after its files were erased.
             if state != READY:
                 self._roll_back(copy)
-            raise TryAgain(f"{copy.release} cannot be served: {refusal}", remedy=self._remedy)
+            raise TryAgain(f"{copy.release} cannot be served: {failure}", remedy=self._remedy)
         if state != READY:
             self._loading = copy
             raise TryAgain(f"{self.url} is loading {copy.release}", remedy="what it served before answers until then")

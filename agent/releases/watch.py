@@ -107,7 +107,7 @@ def watch_releases(
 
 
 def _ends_watch(error: DataVectorError, output: Path) -> bool:
-    """Return whether waiting cannot help: this client is refused, or does not trust the receiver.
+    """Return whether waiting cannot help: this client is rejected, or does not trust the receiver.
 
     A misnamed or expired receiver certificate is waited out, unless the aggregator has never confirmed this folder.
     At such a first contact, the likelier cause is a wrong address in the settings.

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from datavector.utils.fs import translate_disk_full
 
-# Without it, Linux refuses a private, writable mapping that exceeds RAM plus swap. Python has the name since 3.13.
+# Without it, Linux rejects a private, writable mapping that exceeds RAM plus swap. Python has the name since 3.13.
 MAP_NORESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000 if sys.platform == "linux" else 0)
 
 

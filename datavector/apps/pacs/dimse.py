@@ -207,7 +207,7 @@ def store(dataset: Dataset, settings: ArchiveSettings) -> Response:
     for _ in range(2):
         with _associate(settings, *RESULT_SOP_CLASSES, KeyObjectSelectionDocumentStorage) as association:
             if dataset.SOPClassUID not in {context.abstract_syntax for context in association.accepted_contexts}:
-                return Response(Outcome.REFUSED, "SOP class not accepted")
+                return Response(Outcome.REJECTED, "SOP class not accepted")
             response = classify(association.send_c_store(dataset).get("Status"))
         if response.outcome is not Outcome.FAILED:
             break
@@ -221,7 +221,7 @@ def find_study(study: str, settings: ArchiveSettings) -> Dataset:
         TryAgain: there is no association with the PACS.
         DataVectorError: the query has no match.
     """
-    # A PACS may refuse a query with optional attributes, so ask for fewer each time.
+    # A PACS may reject a query with optional attributes, so ask for fewer each time.
     for keywords in ((*REQUIRED, *OPTIONAL), (*REQUIRED, "IssuerOfPatientID"), REQUIRED):
         query = Dataset()
         query.QueryRetrieveLevel = "STUDY"

@@ -179,12 +179,12 @@ class _Listener:
                 inventory.path,
             )
             if inventory.content.is_outdated:
-                await self._send_result(study, files, images, inventory, refusal=CORRECTED_PART)
+                await self._send_result(study, files, images, inventory, obstacle=CORRECTED_PART)
             elif present_instances - earlier_instances:
-                await self._send_result(study, files, images, inventory, refusal=LATE_IMAGES)
+                await self._send_result(study, files, images, inventory, obstacle=LATE_IMAGES)
         elif self._settings.require_release and self._studies.is_interrupted(study):
             if present_instances != earlier_instances or inventory.content.is_outdated:
-                await self._send_result(study, files, images, inventory, refusal=INTERRUPTED)
+                await self._send_result(study, files, images, inventory, obstacle=INTERRUPTED)
         else:
             await self._send_result(study, files, images, inventory)
             inventory.requests.clear()
@@ -193,9 +193,9 @@ class _Listener:
         await asyncio.to_thread(inventory.write)
 
     async def _send_result(
-        self, study: Path, files: Files, images: Headers, inventory: Inventory, refusal: str = ""
+        self, study: Path, files: Files, images: Headers, inventory: Inventory, obstacle: str = ""
     ) -> None:
-        """Send the prediction, or "no answer" for the reason `refusal`, unless the PACS already has that result."""
+        """Send the prediction, or "no answer" for the reason `obstacle`, unless the PACS already has that result."""
         results = self._studies.results
         version = self._models.version_of(self._settings.model)
         await self._require_valid(version)
@@ -206,7 +206,7 @@ class _Listener:
         record = await asyncio.to_thread(results.find, request, version)
         if not _has_page(record):
             study_prediction = (
-                _no_prediction(refusal, version, images) if refusal else await self._predict(study, images, version)
+                _no_prediction(obstacle, version, images) if obstacle else await self._predict(study, images, version)
             )
             # A result with missing scores gets a different digest, so that the study is not skipped as already
             # classified when it is sent again with intact files.
@@ -217,7 +217,7 @@ class _Listener:
             logger.info(
                 "skipped a study that %s has already classified; for a new result, remove %s", version, inventory.path
             )
-            if not (refusal or content.pixels):  # an older release did not record which images the model saw
+            if not (obstacle or content.pixels):  # an older release did not record which images the model saw
                 await asyncio.to_thread(content.watch, images)
             return
         await asyncio.to_thread(content.watch, study_prediction.seen_files)

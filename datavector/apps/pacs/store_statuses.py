@@ -11,9 +11,9 @@ WARNINGS = (0x0001, 0x0107, 0x0116)  # stored, with a warning; so is every statu
 PROCESSING_FAILURE = 0x0110
 DUPLICATE_INSTANCE = 0x0111
 RESOURCE_LIMITATION = 0x0213
-# The PACS dcm4chee uses these "out of resources" codes for permanent refusals, such as A772: a rejection note names an
+# The PACS dcm4chee uses these "out of resources" codes for permanent failures, such as A772: a rejection note names an
 # unknown instance.
-DCM4CHEE_REFUSALS = range(0xA770, 0xA780)
+DCM4CHEE_FAILURES = range(0xA770, 0xA780)
 
 
 class Outcome(Enum):
@@ -22,7 +22,7 @@ class Outcome(Enum):
     STORED = auto()
     BUSY = auto()  # out of resources: worth a retry
     FAILED = auto()  # no response, or a failure that does not say whether it will last
-    REFUSED = auto()  # a retry would not help
+    REJECTED = auto()  # a retry would not help
 
 
 class Response(NamedTuple):
@@ -38,10 +38,10 @@ def classify(status: int | None) -> Response:
         return Response(Outcome.FAILED, "no response")
     if status in (SUCCESS, DUPLICATE_INSTANCE, *WARNINGS) or status >> 12 == 0xB:
         outcome = Outcome.STORED
-    elif status == RESOURCE_LIMITATION or (status & 0xFF00 == OUT_OF_RESOURCES and status not in DCM4CHEE_REFUSALS):
+    elif status == RESOURCE_LIMITATION or (status & 0xFF00 == OUT_OF_RESOURCES and status not in DCM4CHEE_FAILURES):
         outcome = Outcome.BUSY
     elif status == PROCESSING_FAILURE:
         outcome = Outcome.FAILED
     else:
-        outcome = Outcome.REFUSED
+        outcome = Outcome.REJECTED
     return Response(outcome, f"status {status:04X}")

@@ -64,7 +64,7 @@ class _Transfer:
 
     Attributes:
         series: the digest that identifies the latest image's series; None once the transfer has ended normally.
-        refused: the series of each file that is not safely stored, by file name. A file is entered before it is
+        unstored: the series of each file that is not safely stored, by file name. A file is entered before it is
             stored and removed afterwards, so it stays here if storing fails.
         markers: an empty file for each series that may be incomplete, so that this knowledge survives a crash.
     """
@@ -73,12 +73,12 @@ class _Transfer:
     marker_folder: Path
     series: str | None = ANY_SERIES
     last_file: float = field(default_factory=time.monotonic)
-    refused: dict[str, str] = field(default_factory=dict)
+    unstored: dict[str, str] = field(default_factory=dict)
     markers: dict[str, Path] = field(default_factory=dict)
 
     def update_markers(self) -> None:
         """Mark the series that is arriving, and those that lost a file."""
-        incomplete = {series for series in (self.series, *self.refused.values()) if series is not None}
+        incomplete = {series for series in (self.series, *self.unstored.values()) if series is not None}
         for series in incomplete - self.markers.keys():
             marker = self.marker_folder / f"{self.study.name}.{time.time_ns()}-{series}"
             marker.touch()
@@ -90,9 +90,9 @@ class _Transfer:
     def finish(self) -> None:
         """End the transfer normally: delete the markers, except those of series that lost a file."""
         self.series = None
-        if set(self.refused.values()) - self.markers.keys():
+        if set(self.unstored.values()) - self.markers.keys():
             return  # a lost file has no marker (disk full), so keep the others to show that the study is incomplete
-        for series in self.markers.keys() - self.refused.values():
+        for series in self.markers.keys() - self.unstored.values():
             self.markers.pop(series).unlink(missing_ok=True)
 
 
@@ -124,7 +124,7 @@ class StudySpool:
         is_image = "Rows" in header
         with self._lock:
             transfer = self._transfer_of(association, folder)
-            transfer.refused[name] = series
+            transfer.unstored[name] = series
             if is_image:
                 transfer.series = series
             transfer.update_markers()
@@ -133,7 +133,7 @@ class StudySpool:
             folder.mkdir(exist_ok=True)
             arrived.rename(folder / f"{name}.dcm")
             fsync(folder)
-            del transfer.refused[name]
+            del transfer.unstored[name]
             transfer.update_markers()
             self._resume(folder, {series, ANY_SERIES} if is_image else {series})
             transfer.last_file = time.monotonic()
@@ -162,7 +162,7 @@ class StudySpool:
     def is_interrupted(self, study: Path) -> bool:
         """True if a transfer of a study broke off or lost a file, and no other has resumed that series."""
         with self._lock:
-            lost_file = any(transfer.refused for transfer in self._transfers.values() if transfer.study == study)
+            lost_file = any(transfer.unstored for transfer in self._transfers.values() if transfer.study == study)
             return lost_file or bool(self._broken_markers(study))
 
     def release(self, association: Association) -> None:
@@ -271,7 +271,7 @@ class ResultLog:
         """Return the latest record of each result.
 
         Records belong to one result if they share an object's UID. A later record may omit an object that the PACS
-        refused.
+        rejected.
         """
         latest = dict[str, ResultRecord]()
         first_uid = dict[str, str]()

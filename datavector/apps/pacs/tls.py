@@ -46,7 +46,7 @@ class _Socket(ssl.SSLSocket):
         """Receive data, and report TLS errors.
 
         Two handshake failures surface only here: a server's, because its handshake is deferred to the first read, and
-        that of a TLS 1.3 client whose certificate is refused.
+        that of a TLS 1.3 client whose certificate is rejected.
         """
         try:
             return super().recv(buflen, flags)

@@ -1,4 +1,4 @@
-"""The memory budget that requests share. A request waits for its share, and is refused if it can never fit."""
+"""The memory budget that requests share. A request waits for its share, and is rejected if it can never fit."""
 
 from __future__ import annotations
 

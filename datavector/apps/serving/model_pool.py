@@ -197,7 +197,7 @@ class ModelPool:
         has_gpu_failed_at_load: a required GPU could not load a release, and none has been loaded since.
 
     Args:
-        max_staleness: refuse requests once `confirmed` is older than this; by default never.
+        max_staleness: reject requests once `confirmed` is older than this; by default never.
     """
 
     def __init__(self, max_staleness: timedelta | None = None) -> None:
@@ -277,7 +277,7 @@ class ModelPool:
         self.ended.pop(served.name, None)
 
     def unload(self, name: str, reason: str) -> None:
-        """Stop serving a model immediately, and refuse its queued requests.
+        """Stop serving a model immediately, and reject its queued requests.
 
         Args:
             reason: what happened to its version, such as "was revoked".

@@ -90,7 +90,7 @@ class ReleaseWatcher:
         self._ca = ca
         self._frequencies = frequencies
         self._loaded: dict[str, tuple[ReleaseSnapshot, ServedModel]] = {}  # by link
-        self._refused: dict[str, tuple[ReleaseSnapshot, float]] = {}  # by link, with the time of the refusal
+        self._rejected: dict[str, tuple[ReleaseSnapshot, float]] = {}  # by link, with the time of the rejection
         self._last_messages: dict[str, str] = {}  # by link; empty until something is logged, which marks startup
 
     async def poll(self, models: ModelPool) -> None:
@@ -145,11 +145,11 @@ class ReleaseWatcher:
             return error.errno == errno.ESTALE
 
     def _needs_loading(self, link: str, release: ReleaseSnapshot) -> bool:
-        """Return whether a release is new, has changed, or is due for another attempt after a refusal."""
+        """Return whether a release is new, has changed, or is due for another attempt after a rejection."""
         if link in self._loaded and self._loaded[link][0] == release:
             return False
-        refused, refused_at = self._refused.get(link, (None, 0.0))
-        return refused != release or time.monotonic() > refused_at + RELOAD_RETRY_SECONDS
+        rejected, rejected_at = self._rejected.get(link, (None, 0.0))
+        return rejected != release or time.monotonic() > rejected_at + RELOAD_RETRY_SECONDS
 
     async def _load(self, link: str, release: ReleaseSnapshot, models: ModelPool) -> None:
         """Load a release. The previous version is served meanwhile, and stays if loading fails."""
@@ -158,7 +158,7 @@ class ReleaseWatcher:
         except DataVectorError as error:
             if not (link or self._last_messages):  # at startup, with `path` itself the release: nothing can replace it
                 raise
-            self._refused[link] = release, time.monotonic()
+            self._rejected[link] = release, time.monotonic()
             models.has_gpu_failed_at_load |= isinstance(error, GpuFailed)
             self._log_once(link, f"{release.folder.name} is not served: {error}", logging.ERROR)
             return

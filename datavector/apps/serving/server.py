@@ -65,7 +65,7 @@ class ServerOptions:
         tokens: a file with the valid bearer tokens; None disables authentication.
         certificate, key: PEM files for TLS.
         metrics_port: for Prometheus; 0 for none.
-        max_stale_days: refuse requests if the aggregator's last confirmation is older; 0 for no limit.
+        max_stale_days: reject requests if the aggregator's last confirmation is older; 0 for no limit.
         frequencies: a file with the local class prevalence; by default the one beside each release.
         client_certificate: the one with which releases are fetched. Its expiry is a metric.
     """
@@ -129,7 +129,7 @@ async def _serve(
     tokens = Tokens(options.tokens) if options.tokens else None
     certificate = _load_certificate(options)
     if options.frequencies:
-        Prevalence.read(options.frequencies)  # only to refuse an invalid file at startup
+        Prevalence.read(options.frequencies)  # only to reject an invalid file at startup
     watcher = ReleaseWatcher(source, options.ca, options.frequencies)
     models = ModelPool(timedelta(days=options.max_stale_days) if options.max_stale_days else None)
     app = make_app(models, max_request_mib=options.max_request_mib, tokens=tokens, pages=pages(models))
@@ -252,7 +252,7 @@ def _uvicorn_config(app: ASGIApp, certificate: Certificate | None) -> uvicorn.Co
 def _check_confirmation(source: Path, confirmed: datetime | None, max_stale_days: float) -> None:
     """Warn if nothing has recently confirmed the releases.
 
-    With `max_stale_days`, refuse a bare release folder: nothing confirms it, so every request would fail.
+    With `max_stale_days`, reject a bare release folder: nothing confirms it, so every request would fail.
     """
     if confirmed is None and max_stale_days and (source / MODEL_FILE).is_file():
         raise UsageError(
@@ -278,7 +278,7 @@ def _load_certificate(options: ServerOptions) -> Certificate | None:
 
 
 def _require_hosts(options: ServerOptions) -> None:
-    """Refuse an address without a host, which would silently listen on all interfaces."""
+    """Reject an address without a host, which would silently listen on all interfaces."""
     for address in (options.listen, options.grpc):
         if address and not address.rpartition(":")[0]:
             raise UsageError(

@@ -62,7 +62,7 @@ class VirtualAgent:
     trained: tuple[str, int] = ("", 0)
     is_running: bool = False
     training: RunningTraining | None = None
-    refusal: str = ""
+    obstacle: str = ""
     watch: ImageWatch = field(default_factory=lambda: ImageWatch(is_enabled=False, update=NextUpdate(), read_at=0))
     trainings: int = 0
     connections: int = 0
@@ -168,7 +168,7 @@ class VirtualConsortium(ABC):
         now = aggregator.now
         request = PollRequest(held=agent.held, only_looks=not agent.settings.accepts_retraining)
         if agent.knows_updates:
-            limits = describe_limits(agent.settings, "", VectorInfo(), agent.refusal)
+            limits = describe_limits(agent.settings, "", VectorInfo(), agent.obstacle)
             request.MergeFrom(PollRequest(limits=limits, images_read_for=agent.watch.read_for))
             agent.watch.observe(next_update(agent.name, state, now))
         answer = answer_poll(agent.name, request, state, aggregator.coordinator, now)
@@ -217,10 +217,10 @@ class VirtualConsortium(ABC):
             return False
         if self._count_today(agent.retrained_at) >= limits.max_retrains_per_day:
             return False
-        agent.refusal = (
+        agent.obstacle = (
             Cause.TOO_FAR if request.start_version and not self.accepts(agent, request.start_version) else ""
         )
-        return not agent.refusal
+        return not agent.obstacle
 
     def _count_today(self, times: Iterable[datetime]) -> int:
         since = self.aggregator.now - DAY

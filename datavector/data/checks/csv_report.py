@@ -145,7 +145,7 @@ def _unlabelled_cases(source: Path, classes: Classes) -> list[ImageRecord]:
 def _patient_cell(record: ImageRecord, ambiguous_patients: Set[str]) -> str:
     """Return the patient ID, with a question mark if it may stand for several people.
 
-    The strict manifest reader, which differential privacy requires, refuses such IDs until the user has corrected them.
+    The strict manifest reader, which differential privacy requires, rejects such IDs until the user has corrected them.
     """
     return f"{record.group}{AMBIGUOUS_PATIENT_SUFFIX}" if record.group in ambiguous_patients else record.group
 

@@ -278,7 +278,7 @@ def _check_duplicates(
 def _check_similar_with_other_label(
     records: Sequence[ImageRecord], signatures: ImageSignatures, non_constant: NDArray[np.intp]
 ) -> list[Remark]:
-    """Find near-duplicates with different labels. Similarity is a guess, so it never refuses a dataset."""
+    """Find near-duplicates with different labels. Similarity is a guess, so it never rejects a dataset."""
     labels = np.array([records[index].label for index in non_constant])
     similar_pairs = list[tuple[ImageRecord, ImageRecord]]()
     for label in np.unique(labels):

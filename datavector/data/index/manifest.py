@@ -503,7 +503,7 @@ def find_manifest_sheet(path: Path, options: ManifestOptions, add_note: AddNote)
 
 
 def _check_guessed_encoding(path: Path, manifest: ManifestSheet, options: ManifestOptions, add_note: AddNote) -> None:
-    """Refuse garbled labels that would become classes, and warn of other unknown labels that depend on the encoding."""
+    """Reject garbled labels that would become classes, and warn of other unknown labels that depend on the encoding."""
     column = manifest.columns["label"]
     labels = {row[column] for _, row in manifest.rows.accepted} if column else {*manifest.label_format.columns}
     known = {*map(normalize_label, (*options.classes, *options.labels))}

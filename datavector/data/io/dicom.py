@@ -631,7 +631,7 @@ def hash_identifier(text: str) -> str:
 def _element_numbers(header: Any, name: str) -> list[float]:
     """Parse a decimal string element, accepting decimal commas; [] if it is missing or empty."""
     value = getattr(header.get_item(name), "value", None)
-    if isinstance(value, bytes):  # pydicom has not parsed it yet, and would refuse a comma
+    if isinstance(value, bytes):  # pydicom has not parsed it yet, and would reject a comma
         value = [part for part in value.decode("ascii").strip("\0 ").replace(",", ".").split("\\") if part.strip()]
     return [] if value is None or value == "" else [float(number) for number in np.atleast_1d(value)]
 
