@@ -1,4 +1,7 @@
-"""`datavector release fetch --watch`: keeps a folder at the served release, and removes a revoked one."""
+"""`datavector release fetch --watch`: keeps a folder at the served release, and removes a revoked one.
+
+Tests: tests/agent/releases/test_releases.py.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Problems with manifest rows and with single files, each with its remedy. One error reports all of them."""
+"""Problems with manifest rows and with single files, each with its remedy. One error reports all of them.
+
+Tests: tests/datavector/data/index/test_manifest.py, tests/datavector/data/checks/test_pixels.py.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,8 @@ The keys are a released format, except those that `RELEASED_KEYS` translates whe
 is not validated against these types at run time.
 
 The key "site" is the reference set, and "rest" pools the patients of suppressed classes.
+
+Tests: tests/datavector/release/test_write.py, tests/datavector/release/pages/test_report.py.
 """
 
 from __future__ import annotations

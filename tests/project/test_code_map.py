@@ -14,6 +14,7 @@ MODULES = [
     for path in sorted((ROOT / package).rglob("*.py"))
     if ROOT / "datavector/wire/v1" not in path.parents
 ]
+LARGE_MODULE_LINES = 200
 
 
 def named_tests(module):
@@ -34,3 +35,9 @@ def test_test_files_that_headers_name_exist():
     named = [(module, test) for module in MODULES for test in named_tests(module)]
     assert named
     assert [(module, test) for module, test in named if not (ROOT / test).is_file()] == []
+
+
+def test_large_module_has_a_mirrored_test_file_or_names_its_tests():
+    large = [module for module in MODULES if (ROOT / module).read_bytes().count(b"\n") >= LARGE_MODULE_LINES]
+    unmirrored = [module for module in large if not (ROOT / "tests" / module.with_stem(f"test_{module.stem}")).exists()]
+    assert [module for module in unmirrored if not named_tests(module)] == []

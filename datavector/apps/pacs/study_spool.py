@@ -10,6 +10,8 @@
 Nothing else is kept. A file is flushed to disk before its C-STORE is acknowledged.
 
 A sender that has finished releases its association.
+
+Tests: tests/datavector/apps/pacs/test_listener.py, tests/datavector/apps/pacs/test_partial_studies.py.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Agents on a virtual clock, which the receiver's own code tells what to do.
 
 `simulate --schedule` adds real trainings and merges to it, and the planner's tests add none.
+
+Tests: tests/aggregator/control/planning/test_timing.py, tests/aggregator/control/planning/test_updates.py.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """The aggregator's planner and executor on a virtual clock, with resources, jobs and files in memory.
 
 `simulate` adds real merges to it, and the planner's tests add jobs that fail or find outliers.
+
+Tests: tests/aggregator/control/planning/test_simulation.py, tests/aggregator/store/test_histories.py.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@
 agent in place of the folder. The columns that are not read back are there for filtering in a spreadsheet.
 
 The column `found` holds the remarks.
+
+Tests: tests/datavector/data/checks/test_sample_datasets.py, tests/datavector/utils/test_csv_text.py.
 """
 
 from __future__ import annotations
