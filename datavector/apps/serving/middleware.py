@@ -20,7 +20,7 @@ from datavector.apps.serving.auth import TOKEN_REQUIRED_MESSAGE, Tokens
 from datavector.apps.serving.memory_budget import MEBIBYTE
 from datavector.apps.serving.metrics import RESPONSES
 
-MAX_DISCARDED_BYTES = 1024 * MEBIBYTE  # of a refused request's body, which is read before responding; see RequestGate
+MAX_DISCARDED_BYTES = 1024 * MEBIBYTE  # of a rejected request's body, which is read before responding; see RequestGate
 IDLE_TIMEOUT_SECONDS = 30  # an upload that is idle for so long is aborted
 IDLE_CHECKS = 6  # how often, within one idle timeout, a waiting upload is checked for blocking others
 HEALTH_PATHS = ("/v2/health/live", "/v2/health/ready")  # Kubernetes' probes need no token
