@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from datavector.pki.authority import issue_aggregator
+from datavector.pki.authority import issue_aggregator, server_names
 from devcluster.images import AGGREGATOR
 from devcluster.pages import blocks, not_printed, page, section
 from devcluster.ports import free_port
@@ -202,7 +202,8 @@ def test_lasting_clients_lose_no_request_to_a_scale_up_an_eviction_a_lapsed_cert
 
 
 def give_receiver_certificate(shell, space, *, days):
-    issue_aggregator(shell.folder / "certs", server_names=[f"aggregator-receiver.{NAMESPACE}.svc"], days=days)
+    folder = shell.folder / "certs"
+    issue_aggregator(folder, server_names=server_names(folder / "aggregator.crt"), days=days)
     shell.type(f"datavector certs secret --server --namespace {NAMESPACE} | kubectl apply -f -")
     # Any change to a Pod makes the kubelet refresh its Secrets at once.
     space.kubectl("annotate", "pods", *space.pods("receiver"), f"validity-days={days}", "--overwrite")
