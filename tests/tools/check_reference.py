@@ -40,7 +40,6 @@ Row = Sequence[str]
 DOCS = Path(__file__).parents[2] / "docs"
 GENERATED_PART = re.compile(r"(<!-- make reference: ([a-z ]+) -->\n).*?(<!-- end -->\n)", re.DOTALL)
 UNLISTED_STATUS_FIELDS = "`head.", "`evaluation."  # by prefix; the page refers to `kubectl explain` for them
-DERIVED_OLD_NAMES = "Argument of `simulate`", "Agent's chart value"  # the page says how they follow flags and settings
 
 
 def command_rows(command: Any, name: str = "") -> Iterator[Row]:
@@ -145,7 +144,6 @@ def format_old_names() -> str:
     return "\n".join(
         format_table((kind, "Current name"), sorted((f"`{old}`", f"`{new}`") for _, old, new in rows))
         for kind, rows in groupby(old_name_rows(), key=lambda row: row[0])
-        if kind not in DERIVED_OLD_NAMES
     )
 
 
