@@ -125,6 +125,7 @@ def _train_with_safe_seed(agent: Agent, inputs: TrainingInputs, previous: Vector
             return images, sha256
     # 2. Train with a new seed. Save the seed first, so that an interrupted training resumes with it.
     logger.info("the images or settings have changed: training a new vector, with a new seed")
+    history = TrainingHistory.read(state)  # a consent check during step 1 may have changed it
     history.model_copy(update={"seed": new_offset}).write(state)
     (state.training / RESULT_FILE).unlink()
     return train_and_subtract(agent, inputs, state, seed + new_offset)
