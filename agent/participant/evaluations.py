@@ -1,4 +1,4 @@
-"""The agent's two tasks that run a release on the hospital's images: evaluating it, and fitting a local head for it.
+"""Two tasks that run a release on the hospital's images: evaluating it, and refitting its last layer (a local head).
 
 Modules that need torchvision are imported inside the functions. That import takes seconds, and at the top of the module
 it would delay the error messages of the preflight checks.
@@ -48,8 +48,8 @@ def evaluate_release(agent: Agent, phase: Participating, poll: PollReply, guard:
         return False
     permit = guard.permit(ALL_SPLITS)
     evaluator = create_evaluator(agent, replace(phase.inputs, images=permit.images), phase.vector)
-    # Ask again: if the consent check has just found an exclusion, a guest may no longer send its earlier report a
-    # second time.
+    # Check again, because the consent check above may just have excluded an image. A guest (a hospital in differential
+    # privacy mode) must then not resend its earlier report on this release.
     if _must_skip(agent, evaluator, poll):
         return False
     with guard.sending(agent.client, permit):
@@ -58,9 +58,9 @@ def evaluate_release(agent: Agent, phase: Participating, poll: PollReply, guard:
 
 
 def _must_skip(agent: Agent, evaluator: ReleaseEvaluator | GuestEvaluator, poll: PollReply) -> bool:
-    """Whether the offered release must not be evaluated now, as when the daily limit is reached.
+    """Whether to skip the offered release for now, for example because the daily limit of evaluations is reached.
 
-    Log the reason once.
+    The reason is logged once, and not again at every poll.
     """
     if poll.version in Identity.read(agent.state).former_evaluations:
         reason = f"{poll.version} was evaluated under this hospital's earlier name"
@@ -71,7 +71,10 @@ def _must_skip(agent: Agent, evaluator: ReleaseEvaluator | GuestEvaluator, poll:
 
 
 def fit_missing_local_heads(agent: Agent, inputs: TrainingInputs, guard: ConsentGuard) -> None:
-    """Fit and export a local head for each fetched release that lacks one, if `export_local_head` is set."""
+    """Fit and export a local head for each downloaded release that lacks one, if `export_local_head` is set.
+
+    A local head is the release's last layer, refitted on this hospital's training images.
+    """
     from agent.local_head.fitting import LocalHeads
 
     if not agent.settings.export_local_head:

@@ -35,12 +35,16 @@ from datavector.wire.causes import Cause
 # The pause after the first, second, ... failure in a row. Further failures all get the last value.
 PAUSES_SECONDS = (1.0, 5.0, 15.0, *10 * [60.0], 600.0)
 MAX_BRIEF_ATTEMPTS = 5
-# In a container, the agent exits if its images stay unreadable this long, so that the restart mounts them again.
+# In a container, the agent exits if its images stay unreadable for this long. The container then restarts, which mounts
+# the image folder again.
 MAX_ABSENCE_SECONDS = 600.0
 
 
 class NotTrained(UsageError):
-    """The agent was told to evaluate without training, but has no vector of its own to compare releases with."""
+    """The agent may only evaluate, but it has never trained a vector for this base model, or has lost that vector.
+
+    An evaluation needs the vector, because it compares each release with the hospital's own model.
+    """
 
 
 class Activity(Enum):
@@ -52,7 +56,7 @@ class Activity(Enum):
     POLL = "the poll", "the aggregator could not be asked what is revoked"
     ERASURE = "the erasure", "the erasure will be retried"
     START = "the start", "the start will be retried"  # the first run of the preflight checks in this process
-    # A contribution is training and uploading a first vector, including any repeated preflight checks.
+    # Training a vector from the base model, and uploading it. This includes any later run of the preflight checks.
     CONTRIBUTION = "training", "the contribution will be retried"
     BASE_CHECK = "the check of the policy", "the policy's base model could not be checked"
     MOUNT_CHECK = "the check of the mounts", "the mounts could not be checked"
@@ -66,8 +70,8 @@ class Activity(Enum):
 class Task(NamedTuple):
     """One piece of work for the agent's loop. If it cannot proceed, it raises an error instead of waiting.
 
-    `subject` names what the aggregator has asked for, such as the version to evaluate. The pause after a failure
-    applies only to the same subject, so a request for another version is tried at once.
+    `subject` names what the aggregator has asked for, such as the version to evaluate. After a failure, the task pauses
+    before it tries the same subject again. A different subject is tried at once.
     """
 
     activity: Activity
@@ -81,8 +85,8 @@ class Reaction(Enum):
     RETRY = auto()  # after a pause, run the same task again from the step that failed
     START_OVER = auto()  # after a pause, go back to the preflight checks; work that is still valid is kept
     EXIT = auto()  # exit at once with the error
-    # Wait until `training.hours` begin. With --once, the agent waits only to train its first vector, and leaves a
-    # retraining to the next run.
+    # Wait until `training.hours` begin. With --once, the agent waits only if it has to train from the base model and
+    # upload before it can go on. A retraining that the aggregator has requested is left to the next run.
     PAUSE = auto()
     STAND_BY = auto()  # do no training or evaluation until the hospital runs `datavector rejoin`
     # The remaining reactions occur only with --once.
@@ -95,8 +99,8 @@ class Rule(NamedTuple):
     """One row of `RULES`: how the agent reacts when the task `activity` raises one of `errors`.
 
     Attributes:
-        member: the reaction of a continuously running agent that has delivered a vector or a report before.
-        newcomer: the reaction of a continuously running agent that has never delivered anything. Somebody is probably
+        member: the reaction without --once, if the agent has delivered a vector or an evaluation report before.
+        newcomer: the reaction without --once, if the agent has never delivered anything. Somebody is probably
             installing it, and should see the error at once.
         once: the reaction of an agent that runs with --once.
     """
@@ -131,10 +135,10 @@ RULES = (
     Rule(ANY,                   AlreadyWithdrawn,           STAND_BY,   STAND_BY,   EXIT),
     Rule(ANY,                   Interrupted,                PAUSE,      PAUSE,      PAUSE),  # training.hours have ended
     Rule(ANY,                   RosterOutdated,             START_OVER, START_OVER, START_OVER),
-    Rule(ANY,                   ImagesChanged,              RETRY,      RETRY,      RETRY),  # an export is running
+    Rule(ANY,                   ImagesChanged,              RETRY,      RETRY,      RETRY),  # files are being rewritten
 
-    # An established agent may restart unattended, as after a node drain, so it retries if its data or disk are not
-    # ready. Any other error at start-up points to wrong settings.
+    # An agent that has delivered before may restart unattended, for example after a node drain. So it retries if its
+    # data or disk are not ready. Any other error at start-up points to wrong settings.
     Rule(Activity.START,        DataError | DiskError,      RETRY,      EXIT,       EXIT),
     Rule(Activity.START,        Exception,                  EXIT,       EXIT,       EXIT),
 
@@ -159,8 +163,8 @@ RULES = (
 )
 # fmt: on
 
-# For each kind of error, the cause that the agent reports to the aggregator. The first match applies. Excluded or
-# changing images are not a failure, so their cause is empty.
+# For each kind of error, the cause of failure that the agent reports to the aggregator. The first matching row applies.
+# The errors in the first row only mean that images were excluded or changed. That is no failure, so the cause is "".
 CAUSES = (
     (WorkOutdated | RosterOutdated | ImagesChanged, ""),
     (DataError, Cause.IMAGES),
@@ -182,8 +186,8 @@ class Retry:
     Attributes:
         failures: the number of failures in a row.
         seconds_left: how much longer the agent must sleep before the next attempt.
-        absent_seconds: the sum of the pauses during the current series of ConsentUnknown errors, which is about how
-            long the data have been unreadable.
+        absent_seconds: about how long the hospital's data have been unreadable. It is the sum of the pauses after
+            consecutive ConsentUnknown errors.
         error: the last error, kept only if the agent must exit with it after its other tasks (Reaction.FAIL).
         was_gpu_idle: whether the last attempt failed although no other program was using the GPU.
     """
@@ -207,7 +211,8 @@ class Retry:
 
     def record(self, error: Exception, reaction: Reaction) -> None:
         cause = next(cause for kinds, cause in CAUSES if isinstance(error, kinds))
-        # A real failure was followed by a mere change of the images, so start again with the shortest pause.
+        # The previous error was a real failure, but this one only means that images were excluded or changed (its cause
+        # is empty). So restart the back-off at the shortest pause.
         if self.cause and not cause:
             self.failures = 0
         self.cause = cause

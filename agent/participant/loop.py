@@ -1,7 +1,8 @@
 """The agent's main loop: poll the aggregator, run the tasks that are due, sleep.
 
 A task never blocks to wait for the training hours, a free GPU or a retry. It returns to the loop instead, which keeps
-polling. So the agent learns of a revoked release within one polling interval, unless it is computing or transferring.
+polling. So the agent learns of a revoked release within one polling interval, unless a task is busy computing or
+transferring files.
 
 `agent.main` starts the loop. Next, `tasks` defines the tasks, and `failures` the reaction to each error.
 
@@ -59,12 +60,12 @@ class Loop:
     def is_ready(self) -> bool:
         """Answer the readiness probe: the agent is ready once its preflight checks have passed.
 
-        An agent that stands by after the hospital's withdrawal counts as ready too, because nothing is wrong with it.
+        An agent that is idle because its hospital has withdrawn also counts as ready, since nothing is wrong with it.
         """
         return not isinstance(self._participant.phase, Starting)
 
     def run(self) -> None:
-        """Run until the agent is stopped; with `once`, until one poll's tasks are done."""
+        """Run until the agent is stopped. With `once`, return as soon as the work that is due now is done."""
         participant = self._participant
         if self._once:
             self._agent.next_run_within = expect_next_run(self._agent.state)
@@ -73,8 +74,8 @@ class Loop:
         # poll does.
         polls = self.is_ready()
         while True:
-            # 1. Poll the aggregator and act on revoked releases. Then withdraw the uploads of any patient erasure that
-            # is due.
+            # 1. Poll the aggregator, and act on revoked releases. Then, if a patient's erasure is due, withdraw the
+            # uploads that used this patient's images.
             participant.outcome = "none"
             self._poll_and_erase(polls=polls)
             # 2. Run the tasks that are due.
@@ -83,8 +84,8 @@ class Loop:
             must_report_first = False
             for task in participant.tasks(self._reply):
                 if task.activity is Activity.CONTRIBUTION and not polls and is_starved(self._agent.state):
-                    # Exclusions keep restarting this training, so it may never end. Poll first, to tell the aggregator
-                    # not to wait for it.
+                    # This training has restarted several times in a row because images were excluded, so it may never
+                    # finish. Poll before training again, to tell the aggregator not to wait for it.
                     must_report_first = True
                     break
                 self._attempt(task)
@@ -94,8 +95,8 @@ class Loop:
                 self._agent.state.evaluation_weights.unlink(missing_ok=True)
             if was_participating:
                 self._agent.metrics.polls.labels(participant.outcome).inc()
-            # 3. Sleep until the next poll. After uploading a first vector, poll at once instead, because the aggregator
-            # may now have new work.
+            # 3. Sleep until the next poll. If the contribution (training and upload) has just finished, poll at once
+            # instead, because the aggregator may now have new work.
             if has_contributed:
                 self._retries.clear()
             elif self._once and not (must_report_first or self._has_unfinished_work()):
@@ -106,9 +107,9 @@ class Loop:
             polls = True
 
     def _poll_and_erase(self, *, polls: bool = True) -> None:
-        """Poll the aggregator if `polls` is set, and then withdraw the uploads of any patient erasure that is due.
+        """Poll the aggregator if `polls` is set. Then withdraw the uploads that used a patient whose erasure is due.
 
-        The second step runs even if the poll is skipped or fails, because an erasure's deadline must be met regardless.
+        The withdrawal runs even if the poll is skipped or fails, because an erasure has a deadline.
         """
         self._reply = None
         if polls:
@@ -122,14 +123,14 @@ class Loop:
         agent = self._agent
         participant = self._participant
         if agent.settings.offline_dir and not isinstance(participant.phase, Participating):
-            # In an offline bundle, the poll must come after the vector, so do not poll before the vector is in the
-            # spool.
+            # An offline agent queues its requests in a folder, to be carried to the aggregator. The poll must come
+            # after the vector's upload in that queue, so do not poll until the upload is queued.
             return
         causes = (retry.cause for activity, retry in reversed(self._retries.items()) if activity not in UNREPORTED)
         limits = participant.limits(failure=next(filter(None, causes), ""))
         agent.client.retries_while_busy = self._once
-        # In the other phases the agent can train without the aggregator, so it tries the poll only once instead of
-        # waiting for a connection.
+        # In these three phases, the poll waits for a connection. In the other phases the agent can train without the
+        # aggregator, so the poll gets a single attempt.
         needs_connection = isinstance(participant.phase, Uploading | Participating | StandingBy)
         with nullcontext() if needs_connection else agent.client.single_attempts():
             try:
@@ -137,7 +138,7 @@ class Loop:
                     agent, participant.policy_name, limits, participant.images_read_for, can_train=participant.can_train
                 )
             except RETRYABLE_ERRORS:
-                # The aggregator may accept the hospital's withdrawals although the poll has failed.
+                # The poll has failed, but the aggregator may still accept withdrawals. Send them if that is due.
                 repeat_withdrawals(agent)
                 raise
             repeat_withdrawals(agent)
@@ -174,8 +175,8 @@ class Loop:
         """End a run with --once: tell the aggregator what was left undone, and raise the first failed task's error."""
         phase = self._participant.phase
         settings = self._agent.settings
-        # An open erasure is a reason to poll once more: after this run's uploads, the aggregator may no longer need the
-        # vectors that are to be withdrawn.
+        # If a patient's erasure is still open, poll once more below. This run may have uploaded replacements for the
+        # vectors that used the patient. If the aggregator no longer needs those vectors, they can be withdrawn now.
         has_open_erasure = bool(open_erasures(self._agent.state.ledger))
         errors = [retry.error for retry in self._retries.values() if retry.error]
         if self._reply and isinstance(phase, Participating):
@@ -192,10 +193,10 @@ class Loop:
     # --- Failures
 
     def _attempt(self, task: Task) -> None:
-        """Run a task, unless its pause after an earlier failure has not ended yet. React to the error if it fails.
+        """Run a task, and react to the error if it fails. Skip the task if it is still pausing after a failure.
 
-        Only expected errors are caught. Any other, such as a CUDA fault, ends the agent, because only a new process can
-        recover from it.
+        A poll is never skipped. Only DataVectorError and OSError are caught. Any other error, such as a CUDA fault,
+        ends the agent, because recovery may need a new process.
         """
         retry = self._retries.get(task.activity)
         if retry is None or retry.subject != task.subject:
@@ -218,8 +219,9 @@ class Loop:
             error = self._diagnose_gpu(activity.value[0], retry, error)
         if isinstance(error, AlreadyWithdrawn):
             delete_retraining_files(self._agent)
-            # The upload may have been withdrawn by a patient's erasure, and not by the hospital leaving. Start over,
-            # and let the preflight checks find out which.
+            # AlreadyWithdrawn has two possible causes: the hospital has left, or a patient's erasure has withdrawn this
+            # upload. If there is a new erasure, start over. The preflight checks then find out whether the hospital has
+            # left too.
             if self._participant.has_new_erasure:
                 error = RosterOutdated("an erasure has withdrawn what was being sent", remedy="starting again")
         if retry.needs_new_mounts(error) and restart_renews_mounts():
@@ -253,13 +255,14 @@ class Loop:
         rule = find_rule(activity, error)
         if self._once:
             return rule.once
-        # The reaction is the same either way, so avoid reading the ledger, which may be the cause of the error.
+        # `has_ever_delivered` reads the ledger (the agent's log of uploads), which may itself have caused the error. So
+        # skip that call if both reactions are the same.
         if rule.member is rule.newcomer:
             return rule.member
         return rule.member if has_ever_delivered(self._agent.state) else rule.newcomer
 
     def _report(self, activity: Activity, retry: Retry, error: Exception) -> None:
-        """Log an error after which the agent keeps running, unless the task's previous message was the same.
+        """Log an error that does not end the agent. Skip the message if it repeats this task's previous message.
 
         A failed poll or evaluation is also counted in the metrics.
         """
@@ -284,10 +287,10 @@ class Loop:
         self._agent.status.update(activity.name, message, level)
 
     def _replace_withdrawn_model(self) -> None:
-        """Serve the plain release in place of the personalised model, which the hospital's withdrawal has erased.
+        """Serve the aggregator's release as it is, because the hospital's withdrawal has erased its personalised model.
 
-        An agent that keeps running does this while it stands by. This method does it for an agent that is about to
-        exit.
+        This method is for an agent that is about to exit. An agent that keeps running makes the same switch in its
+        loop.
         """
         self._participant.stand_by()
         with suppress(DataVectorError, OSError), self._agent.client.single_attempts():
@@ -295,10 +298,11 @@ class Loop:
                 task.run()
 
     def _diagnose_gpu(self, name: str, retry: Retry, error: GpuBusy) -> DataVectorError:
-        """Return the error to act on: `error` if the GPU may just be busy, or else one that waiting cannot fix.
+        """Tell a busy GPU from a task that does not fit on the GPU, and return the error to react to.
 
-        If no other program uses the GPU, the task itself does not fit on it. That is concluded only after two such
-        failures in a row, because at the first one another program may just have ended.
+        Return a new error if the task has failed twice in a row while no other program was using the GPU. Waiting
+        cannot fix that. Otherwise return `error`. One such failure is not enough, because another program may have
+        ended just after it.
         """
         from datavector.training.device import are_gpus_idle, release_gpu_memory
 

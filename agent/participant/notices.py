@@ -9,7 +9,8 @@ from agent.runtime import Agent
 from datavector.utils.log import printable
 from datavector.wire.v1.exchange_pb2 import Notice
 
-# For each kind of upload that the aggregator can leave out: the metric's label, what has happened, and the remedy.
+# The aggregator can leave a faulty upload out of its models. For each kind of upload, this table has the label for the
+# metric `left_out`, the text that says what happened, and the remedy.
 MESSAGES = {
     Notice.VECTOR: (
         "vector",
@@ -33,7 +34,10 @@ MESSAGES = {
 
 
 def report_notices(agent: Agent, notices: Sequence[Notice]) -> None:
-    """Log the aggregator's notices about uploads that it has left out, each only once, and count them in a metric."""
+    """Warn of each upload that the aggregator has left out of its models, and count those uploads in a metric.
+
+    Each warning is logged only once, even if later polls repeat the notice.
+    """
     for work, (label, event, remedy) in MESSAGES.items():
         of_kind = [notice for notice in notices if notice.work == work]
         agent.metrics.left_out.labels(label).set(len(of_kind))

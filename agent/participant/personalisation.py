@@ -1,6 +1,7 @@
 """The task that keeps the state folder's `personalised/` up to date with the release that the aggregator serves.
 
-The folder gets a model that is personalised for this hospital if one can be fitted, and otherwise the plain release.
+If possible, the folder gets a personalised model: the release, adapted to this hospital's images. Otherwise it gets the
+unchanged ("plain") release.
 """
 
 from __future__ import annotations
@@ -55,8 +56,10 @@ class LastFit(BaseModel):
     Attributes:
         version: the version of the personalised model, or of the plain release if the fit gave no model.
         reason: why the fit gave no model; "" if it gave one.
-        sources: a digest of the method, the release's thresholds, the vector and the signing key.
-        samples: digests of the labelled test images. New images cause a new fit, but excluded ones do not.
+        sources: one digest of the fit's other inputs: the version of the fitting method, the release with its
+            thresholds, the hospital's vector, and the certificate that signs the model.
+        samples: one digest for each test image with its labels. A new or relabelled image causes a new fit. A removed
+            image does not.
     """
 
     format: Literal["datavector-personalised/1"] = "datavector-personalised/1"
@@ -96,7 +99,8 @@ def follow_served_release(agent: Agent, phase: Phase, policy: str) -> None:
         end_models(state)  # if `datavector withdraw` has run during the fit, erase the model that was just installed
         if not agent.settings.offline_dir:
             write_confirmation(folder.root)
-    # An evaluation may have rewritten the local report since the last switch, so always refresh the report's header.
+    # Refresh the header of the hospital's evaluation report even if the served model is unchanged, because an
+    # evaluation may have rewritten that report.
     update_page_header(state)
     if reason:
         message = f"{folder.current}: the release {version} itself is served, because {reason}"
@@ -131,7 +135,8 @@ def _download(agent: Agent, policy: str) -> Path:
 def _is_still_served(agent: Agent, policy: str, release: str) -> bool:
     """Whether the aggregator still serves `release`. A fit takes minutes, during which the release may be revoked.
 
-    An offline agent cannot ask now. It acts on the revocations that it knows, and asks in its next bundle.
+    An offline agent cannot ask the aggregator now. It applies the revocations that it already knows, and checks whether
+    `release` is still in its folder.
     """
     if agent.settings.offline_dir:
         check_held_models(agent)
@@ -142,7 +147,8 @@ def _is_still_served(agent: Agent, policy: str, release: str) -> bool:
 def _choose_model(agent: Agent, phase: Phase, release: Path) -> tuple[str, str]:
     """Choose the model that the hospital serves, and fit a personalised one first if that is needed.
 
-    Return the model's version, and the reason why the plain release was chosen ("" for a personalised model).
+    Return (version, reason). `reason` says why the release is served without personalisation, and is "" for a
+    personalised model.
     """
     description = read_description(release)
     if not agent.settings.personalised_model:
@@ -155,8 +161,8 @@ def _choose_model(agent: Agent, phase: Phase, release: Path) -> tuple[str, str]:
         return release.name, "the agent has yet to read its images, or to deliver its vector"
     last = LastFit.read(agent.state)
     is_installed = last.version.startswith(release.name) and release.with_name(last.version).is_dir()
-    # The policy has moved to a new base model, which has no release yet. The old release cannot be personalised again,
-    # so keep any model that was fitted for it.
+    # The policy has moved to a new base model, but the served release still belongs to the old one. The agent can no
+    # longer personalise that release, so keep the result of an earlier fit if there is one.
     if description["base"]["digest"] != phase.inputs.base.digest:
         return (last.version, last.reason) if is_installed else (release.name, "it is of another base model")
     if reason := _why_unusable(agent.state, phase, phase.inputs.images):
@@ -182,9 +188,10 @@ def _why_unusable(state: StateFolder, phase: Participating, images: ImageDataset
 
 
 def _find_own_model(state: StateFolder, phase: Participating) -> OwnModel | None:
-    """Return the model that the hospital trained for its first vector.
+    """Return the hospital's own model: the base model, fine-tuned on this hospital's images alone.
 
-    Return None if that vector is withdrawn, was never delivered, or is no longer in the state folder.
+    That model is stored as a vector. Return None if the vector is withdrawn, was never delivered, or is no longer in
+    the state folder.
     """
     sha256 = phase.vector.sha256
     is_withdrawn = (phase.vector.base_digest, sha256) in state.ledger.vectors(withdrawn=True)
@@ -212,8 +219,8 @@ def _fit(agent: Agent, phase: Participating, release: Path, own_model: OwnModel 
 
     def require_valid() -> None:
         permit.require_valid(guard.check())
-        # The hospital has withdrawn or rejoined during the fit. A fit from before a withdrawal is discarded even after
-        # a rejoin.
+        # `decisions` lists the hospital's withdrawals and rejoins. Discard the fit if that list has changed meanwhile,
+        # even if the hospital has withdrawn and then rejoined.
         if ledger.decisions() != decisions:
             raise WorkOutdated("this hospital has withdrawn or rejoined during the fit", remedy="it is discarded")
 

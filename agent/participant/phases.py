@@ -4,8 +4,9 @@
                   ^    ^
     Preparing ----+    +--> Paused
 
-A hospital with no vector to send goes from TrainingDue straight to Participating. Starting over leads from any phase
-to Preparing. A withdrawal leads to StandingBy, and a rejoin from there to Preparing.
+The "first vector" is the one that the hospital trains from the base model. A hospital with no vector to send goes from
+TrainingDue straight to Participating. Starting over leads from any phase to Preparing. The hospital's withdrawal leads
+to StandingBy. If the hospital rejoins, the agent goes on to Preparing.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class Prepared:
 
 
 class TrainingDue(Prepared):
-    """The agent must train its first vector next, or reuse a finished one from the state folder."""
+    """The next step is to train a vector from the base model, or to reuse a finished one from the state folder."""
 
 
 class Paused(Prepared):
@@ -46,7 +47,8 @@ class Paused(Prepared):
 class Uploading(Prepared):
     """The first vector is trained, and must be uploaded next.
 
-    `permit` lists the images that it was trained on, whose consent is checked again before the upload.
+    `permit` is the result of the consent check before the training, and lists the images that passed. Their consent is
+    checked again before the upload.
     """
 
     vector: VectorInfo
@@ -58,9 +60,10 @@ class Participating(Prepared):
     """The agent has delivered its first vector, if it sends one. It now evaluates and retrains on request.
 
     Attributes:
-        vector: the announcement of the delivered first vector; empty if the hospital sends none.
-        declined_retraining: the name of a retraining request that the agent has declined, kept so that the agent
-            ignores the request when later polls repeat it; "" if there is none.
+        vector: the metadata of the delivered vector, such as its digest and image counts; empty if the hospital sends
+            no vector.
+        declined_retraining: the name of a retraining request that the agent has declined, or "". The agent ignores that
+            request when later polls repeat it.
     """
 
     vector: VectorInfo
@@ -72,8 +75,8 @@ class Participating(Prepared):
 class StandingBy:
     """The hospital has withdrawn, so the agent neither trains nor evaluates, but keeps polling.
 
-    It starts over when `time.monotonic()` passes `until`, or when the ledger's withdrawals and rejoins differ from
-    `decisions`.
+    `decisions` holds the hospital's withdrawals and rejoins so far. The agent runs the preflight checks again when the
+    ledger records another one, or when `time.monotonic()` passes `until`.
     """
 
     until: float

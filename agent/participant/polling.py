@@ -1,6 +1,6 @@
-"""Polls the aggregator once, and acts at once on the revocations and withdrawals in the reply.
+"""Polls the aggregator once, and immediately acts on the revoked releases and withdrawn vectors in the reply.
 
-That is done here, and not in a later task, so that it happens even while the other tasks fail.
+Acting on them is part of the poll, so that it happens even while the agent's other tasks fail.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ def poll_aggregator(
     *,
     can_train: bool = True,
 ) -> PollReply:
-    """Poll the aggregator once, and return its reply, which names the release to evaluate if there is a new one.
+    """Poll the aggregator once, and return its reply. The reply names the release to evaluate, if there is a new one.
 
-    Also act on revoked releases, record the vectors that the aggregator has withdrawn, and schedule a replay of
-    withdrawals that the aggregator lacks, as it may after a restore from backup.
+    Also act on revoked releases, and record the vectors that the aggregator has withdrawn. If the aggregator has lost a
+    withdrawal of this hospital, for example in a restore from backup, schedule sending it again.
     """
     settings = agent.settings
     agent.status.update("certificate", agent.client.expiry_warning(), logging.WARNING)
     trains = settings.accepts_retraining and can_train
-    # An offline bundle may reach the aggregator weeks later, so its poll leaves out everything that describes the
-    # agent's current state.
+    # An offline agent's poll travels on removable media, and may reach the aggregator weeks later. So it leaves out the
+    # fields that would be outdated by then.
     is_online = not settings.offline_dir
     message = agent.client.poll(
         policy,
@@ -50,7 +50,8 @@ def poll_aggregator(
         repeats_withdrawals=is_online,
         limits=limits if is_online else None,
         images_read_for=images_read_for if is_online else None,
-        # A guest sends no evaluation results, so it has none to correct.
+        # `corrected` lists the releases to evaluate again because labels were corrected. A guest (a hospital in
+        # differential privacy mode) sends no evaluation results, so its list is empty.
         corrected=() if settings.privacy.as_guest else Answers(agent.state).corrected_versions(),
         serves=release_of(PersonalisedFolder(agent.state.personalised).served) if is_online else None,
     )
@@ -63,8 +64,9 @@ def poll_aggregator(
         for sha256 in ledger.record_aggregator_withdrawals(poll.withdrawn_vectors):
             logger.warning("the aggregator has withdrawn vector %s of this hospital", sha256[:16])
             end_models(agent.state)  # erase any personalised model that contains the network of the withdrawn vector
-        # An aggregator that was restored from a backup may have lost withdrawals. Send them again if it does not list a
-        # vector that this hospital has withdrawn, or if it still holds withdrawn evaluation results.
+        # An aggregator that was restored from a backup may have lost this hospital's withdrawals. Send them again in
+        # two cases: the reply does not list a withdrawn vector as withdrawn, or the aggregator still holds withdrawn
+        # evaluation results.
         unconfirmed = set(ledger.vectors(withdrawn=True)) - poll.withdrawn_vectors
         unconfirmed -= Identity.read(agent.state).former_vectors
         has_withdrawn_results = not poll.evaluated.isdisjoint(ledger.withdrawn_results())

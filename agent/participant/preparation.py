@@ -68,7 +68,8 @@ def prepare(
 
     Args:
         find_policy: returns the policy to take part in, and the text of its check line.
-        check_data: checks the images. `adopt_images` also writes the roster, while `preview_images` does not.
+        check_data: chooses and checks the images. `adopt_images` also saves the choice in the state folder, while
+            `preview_images` does not.
         report: prints or logs a check line.
     """
     settings = agent.settings
@@ -106,25 +107,29 @@ def prepare(
 
 
 def preview_images(agent: Agent, base: BaseModelFolder, policy: PolicyInfo) -> tuple[TrainingInputs, str]:
-    """Check the images that the agent would work with, as `adopt_images` does, but without changing the roster."""
+    """Choose and check the images as `adopt_images` does, but do not save the choice."""
     review = ConsentGuard(agent.settings, base, agent.stop, policy.next_update.number).preview()
     choice = choose_images(agent.settings, base, policy, review)
     return choice.inputs, choice.summary
 
 
 def adopt_images(agent: Agent, base: BaseModelFolder, policy: PolicyInfo, *, scans: bool) -> tuple[TrainingInputs, str]:
-    """Check consent, choose the images to work with, and write a new roster if the old one cannot be kept.
+    """Check consent, and choose the images to work with.
+
+    The roster is the saved list of the images in use. Write a new roster if the old one is not kept.
 
     Args:
-        scans: whether the agent will look for new images again later. If so, and the new images are unusable, it logs a
-            warning and keeps the old roster instead of failing.
+        scans: whether the agent will look for new images again later. If so, unusable new images cause only a warning,
+            provided that the old roster can still be used.
     """
     settings = agent.settings
     guard = ConsentGuard(settings, base, agent.stop, policy.next_update.number)
     state = agent.state
-    # If the state folder was restored from a backup, note that the record of patients may lack some uploads. A vector
-    # that the folder does not know shows this. The aggregator does not list evaluation results in that way, so for a
-    # hospital without vectors, a missing roster is taken as the sign.
+    # The agent records which uploads used which patient. If the state folder was restored from a backup, that record
+    # may lack uploads, so mark it as incomplete. There are two signs of a restore:
+    # (a) The aggregator has a vector of this hospital that the folder does not know.
+    # (b) The hospital has delivered evaluation results but no vector, and its saved list of images (the roster) is
+    # missing. This sign is needed because (a) cannot reveal lost evaluation results.
     is_restored_evaluator = not state.roster.exists() and not state.ledger.vectors() and has_ever_delivered(state)
     if is_restored_evaluator or has_foreign_vector(state, policy):
         record_lost_uploads(state)
@@ -150,7 +155,8 @@ def adopt_images(agent: Agent, base: BaseModelFolder, policy: PolicyInfo, *, sca
 def require_decodable(agent: Agent, inputs: TrainingInputs) -> None:
     """Decode all images, and raise DataError if too many are damaged.
 
-    Call this before replacing a roster, so that a usable roster is not given up for images that cannot be used.
+    Call this before switching to a new set of images, so that the agent does not give up a usable set for a damaged
+    one.
     """
     for splits in (TRAINING_SPLITS, ("test",)):
         load_images(agent, inputs, splits)
@@ -160,9 +166,10 @@ def find_current_policy(agent: Agent) -> tuple[PolicyInfo, str]:
     """Return the aggregator's policy, and the text of its line in the preflight output.
 
     If the aggregator is unreachable, use the policy that was saved at the last start, since training needs no
-    connection. Two kinds of agent wait for the aggregator instead. A guest needs the aggregator's record of its earlier
-    differentially private queries. An agent whose state folder was restored from a backup needs the image counts of its
-    last vector.
+    connection. The agent waits for the aggregator instead if no policy was saved, and in two more cases:
+
+    - It is a guest (in differential privacy mode). It needs the aggregator's record of the privacy budget spent.
+    - Its state folder was restored from a backup. It needs the image counts of its last vector from the aggregator.
     """
     settings = agent.settings
     is_restored = agent.state.training_history.is_file() and not agent.state.training.is_dir()

@@ -1,7 +1,7 @@
 """Decides which tasks are due, from the agent's phase and the aggregator's reply to a poll, and implements them.
 
-`loop` runs the tasks. The main task is `Participant._contribute`, which lists the steps from images to upload. Those
-steps are implemented in `preparation`, and then in `agent.training.finetune`.
+`loop` runs the tasks. The main task is `Participant._contribute`, which trains the hospital's "first vector" from the
+base model and uploads it. Its steps are implemented in `preparation`, and then in `agent.training.finetune`.
 
 Tests: tests/agent/test_main.py, tests/agent/participant/test_recovery.py,
 tests/agent/histories/test_agent_histories.py.
@@ -90,11 +90,12 @@ class Participant:
     def tasks(self, poll: PollReply | None) -> Iterator[Task]:
         """Yield the tasks that are due. `poll` is the aggregator's reply, or None if there was no reply.
 
-        The caller must run each task before it asks for the next, because a task may change the phase, on which the
-        next task depends.
+        The caller must run each task before it asks for the next one. A task may change the phase, and the phase
+        decides which task comes next.
         """
         if self.has_new_erasure:
-            # The preflight checks then exclude the erased patients, and a vector that was trained on them is replaced.
+            # A patient was erased, so run the preflight checks again. They exclude the patient's images. If the
+            # hospital's vector was trained on those images, the agent then trains a new one.
             self.start_over()
         if isinstance(self.phase, Starting):
             yield Task(Activity.START, self._prepare)
@@ -111,8 +112,8 @@ class Participant:
             yield Task(Activity.SCAN, partial(self._scan, self.phase))
         if isinstance(self.phase, Paused) and not must_wait(self.agent, "training"):
             self.phase = TrainingDue(self.phase.inputs)
-        # Refresh the personalised model before a training, which may take hours. In the phase Participating,
-        # `_requested_tasks` does that instead, after the work that the aggregator has asked for.
+        # Refresh the personalised model first, because the training below may take hours. In the phase Participating,
+        # `_requested_tasks` refreshes it instead, after the work that the aggregator has asked for.
         if poll and not isinstance(self.phase, Participating):
             yield from self.personalisation()
         if isinstance(self.phase, Preparing | TrainingDue | Uploading):
@@ -121,7 +122,7 @@ class Participant:
             yield from self._requested_tasks(poll)
 
     def _requested_tasks(self, poll: PollReply) -> Iterator[Task]:
-        """Yield the work that the aggregator asks for (evaluation, retraining), and then the hospital's own fits.
+        """Yield the evaluation and retraining that the aggregator asks for, and then the tasks that fit local models.
 
         The agent must not poll between the evaluation and the retraining. The aggregator would take that poll to mean
         that the agent has postponed the retraining.
@@ -141,7 +142,8 @@ class Participant:
         """Yield the task that keeps the folder `personalised/` up to date, if the hospital uses that folder.
 
         The task still runs after the setting `personalised_model` is turned off, because an inference server may still
-        be serving from the folder. The signer's certificate shows that the folder was once in use.
+        be serving from the folder. The task creates `signer_certificate`, so that file shows that the folder was once
+        in use.
         """
         if self.agent.settings.personalised_model or self.agent.state.signer_certificate.is_file():
             # Imported late, because it loads ONNX Runtime.
@@ -158,15 +160,18 @@ class Participant:
         self.phase = Preparing()
 
     def pause(self) -> None:
-        """Make the training of the first vector wait until `training.hours` begin.
+        """Enter the phase Paused until `training.hours` begin, if a training from the base model is due.
 
-        A retraining needs no change of phase to wait, because the aggregator requests it again in each poll.
+        A retraining needs no such phase. The aggregator requests it again in each poll, so it resumes by itself.
         """
         if isinstance(self.phase, TrainingDue):
             self.phase = Paused(self.phase.inputs)
 
     def stand_by(self) -> None:
-        """Stop working after a withdrawal, until the ledger records a rejoin or another withdrawal, or a day passes."""
+        """Stop training and evaluating, because the hospital has withdrawn.
+
+        The agent runs its preflight checks again after a day, or as soon as the hospital rejoins or withdraws again.
+        """
         self.phase = StandingBy(time.monotonic() + DAY, self.agent.state.ledger.decisions())
         self.agent.withdrawal_replay.schedule_now()  # the aggregator may not have received the withdrawal
 
@@ -187,10 +192,10 @@ class Participant:
 
     @property
     def images_read_for(self) -> int | None:
-        """The number of the aggregator's update (its training cycle) for which this agent has sent all its images.
+        """The number of the update (the aggregator's training cycle) for which the agent has looked for new images.
 
-        The value is 0 while a vector is still to come, which makes the aggregator wait for that vector. It is None if
-        the agent will not look for new images.
+        The value is 0 if the agent still has to look, or to deliver its vector. The aggregator then waits for it. The
+        value is None if the agent will not look for new images.
         """
         if not self.trains or isinstance(self.phase, StandingBy):
             return None
@@ -208,11 +213,12 @@ class Participant:
         vector = phase.vector if isinstance(phase, Uploading | Participating) else VectorInfo()
         has_declined = isinstance(phase, Participating) and phase.declined_retraining
         limits = describe_limits(self.agent.settings, base_digest, vector, Cause.TOO_FAR if has_declined else "")
-        # A training that exclusions keep restarting raises no lasting error. Report it as a failure anyway, so that the
-        # aggregator does not wait for it.
+        # If excluded images keep restarting the training, it may never finish, yet `failure` stays empty. Report a
+        # failure anyway, so that the aggregator stops waiting for it.
         if not failure and self.trains and is_starved(self.agent.state):
             failure = Cause.OTHER
-        # A guest reports no failure: the cause may depend on its images, and differential privacy would not cover it.
+        # A guest (a hospital in differential privacy mode) reports no failure. The cause may depend on its images, and
+        # would be sent without noise.
         limits.failure = "" if self.agent.settings.privacy.as_guest else failure
         return limits
 
@@ -227,15 +233,15 @@ class Participant:
         if isinstance(phase, Participating):
             self.agent.status.update("cohort", AWAITING_COHORT if poll.awaits_cohort else "")
             phase.watch.observe(poll.next_update)
-        # No retraining is requested any more, so delete the files of earlier ones: the model that they started from may
-        # have been revoked.
+        # The agent is not in the phase Participating, so no retraining task runs to clean up. If no retraining is
+        # requested, delete the files of earlier ones here: the model that they started from may have been revoked.
         elif poll.retraining is None:
             delete_retraining_files(self.agent)
 
     # --- The first vector
 
     def _contribute(self, *, has_polled: bool) -> None:
-        """Train and upload the hospital's first vector. After a failure, the next call resumes at the failed step."""
+        """Train a vector from the base model, and upload it. If a step fails, the next call resumes at that step."""
         # 1. Run the preflight checks, download the base model, and choose the images.
         if isinstance(self.phase, Preparing):
             self._prepare()
@@ -248,8 +254,9 @@ class Participant:
         # 3. Check consent again, and upload. From then on, evaluate and retrain.
         if isinstance(phase := self.phase, Uploading):
             if has_polled:
-                # If a poll has asked for a top-up (a repeat of the last training), the aggregator could mistake this
-                # new vector for that top-up. A Describe call makes it forget the request.
+                # An earlier poll reply may have asked the agent to repeat its last training with a new seed. The
+                # aggregator could mistake this new vector for that repeat. Calling `describe` makes the aggregator
+                # forget its request.
                 self.agent.client.describe()
             with self._guard(phase).sending(self.agent.client, phase.permit):
                 deliver_first_vector(self.agent, phase.vector)
@@ -263,7 +270,7 @@ class Participant:
         self.phase = TrainingDue(inputs)
 
     def _permit_or_skip_training(self, phase: TrainingDue) -> Permit | None:
-        """Check consent, and return the permit for training the first vector.
+        """Check consent before training from the base model. Return the permit, which lists the images that passed.
 
         If there is nothing to train, move straight to the phase Participating, and return None.
         """
@@ -302,7 +309,7 @@ class Participant:
     def take_part(self, inputs: TrainingInputs, vector: VectorInfo) -> None:
         """Enter the phase Participating, in which the agent evaluates and retrains on the images of `inputs`.
 
-        `vector` is the announcement of the delivered first vector. It is empty if the hospital sends no vector.
+        `vector` is the metadata of the vector that the hospital has delivered. It is empty if the hospital sends none.
         """
         agent = self.agent
         settings = agent.settings
@@ -318,7 +325,8 @@ class Participant:
     # --- Helpers, and the tasks that follow the first vector
 
     def _guard(self, phase: Prepared) -> ConsentGuard:
-        # Until the first vector is delivered, it is unknown which of the aggregator's updates will use it, so pass 0.
+        # The guard takes the number of the aggregator's update (training cycle) that uses these images. That number is
+        # unknown until the vector is delivered, and 0 stands for unknown.
         update = phase.watch.update.number if isinstance(phase, Participating) else 0
         return ConsentGuard(self.agent.settings, phase.inputs.base, self.agent.stop, update)
 
@@ -340,9 +348,9 @@ class Participant:
         return self.scans and may_train_now and watch.is_due(time.monotonic())
 
     def _scan(self, phase: Participating) -> None:
-        """Read the hospital's data again.
+        """Look for new or changed images, and start over if they call for a new vector.
 
-        Start over if they have changed enough for a new vector, and can be decoded.
+        The images are decoded first. If too many are damaged, raise DataError and keep the current images.
         """
         phase.watch.record_scan(time.monotonic())
         phase.watch.is_scan_unfinished = True

@@ -1,11 +1,12 @@
 """Fine-tuning at a hospital, from the images to the uploaded data vector.
 
-`Participant._contribute` calls `build_first_vector`, and then `deliver_first_vector`. The module `retraining` makes the
-later vectors. Every vector is trained by `train_and_subtract`, whose next steps are `datavector.training.train` and
-`datavector.artifacts.vector`, and is sent by `deliver`, whose next step is `agent.transport.upload`.
+A "first vector" is trained from the base model. `Participant._contribute` calls `build_first_vector`, and then
+`deliver_first_vector`. The module `retraining` makes the later vectors. `train_and_subtract` trains every vector; next,
+read `datavector.training.train` and `datavector.artifacts.vector`. `deliver` sends every vector; next, read
+`agent.transport.upload`.
 
-A vector's announcement (`VectorInfo`) is the metadata that is sent first: digest, image counts, and a sequence number
-by which a hospital's newer vector replaces its older ones.
+A vector's announcement (`VectorInfo`) is the metadata that is sent before the file: digest, image counts and sequence
+number. A hospital's vector with a higher sequence number replaces its older ones.
 """
 
 from __future__ import annotations
@@ -65,7 +66,8 @@ class TrainingInputs:
     Attributes:
         has_waiting_images: whether the hospital has new or changed images that are left for a later vector.
         can_train: False if there are too few images to train on.
-        check_consent: called at the end of each epoch but the last. It raises to end the training.
+        check_consent: called after each epoch except the last. It raises an error if the training must not go on, for
+            example because a training image was excluded.
     """
 
     policy: PolicyInfo
@@ -77,9 +79,9 @@ class TrainingInputs:
 
 
 def build_first_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
-    """Fine-tune from the base model, resuming an interrupted training and reusing a finished one.
+    """Fine-tune from the base model. An interrupted training is resumed, and a finished one is reused.
 
-    Write the vector, its announcement and the training history to the state folder, and return the announcement.
+    Write the vector, its metadata and the training history to the state folder, and return the metadata.
 
     Raises:
         Interrupted: the agent is stopped, or there is something to train outside `training.hours`.
@@ -95,11 +97,12 @@ def build_first_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
 def _train_with_safe_seed(agent: Agent, inputs: TrainingInputs, previous: VectorInfo) -> tuple[DecodedImages, str]:
     """Run `train_and_subtract`, with a new seed if the result replaces a vector that was already sent.
 
-    After a small change, such as a few corrected labels, the old seed would give almost the old vector. Old and new
-    would then cancel in the difference of two releases, which would reveal the vector of the cohort's other hospital.
+    The new seed protects other hospitals. After a small change, such as a few corrected labels, the old seed would give
+    almost the old vector. Suppose that the next release replaces this vector and one other hospital's vector.
+    Subtracting the two releases would then cancel this hospital's part, and reveal the other hospital's.
 
     Args:
-        previous: the announcement that the state folder holds before this training; empty if there is none.
+        previous: the metadata of the vector that the state folder holds before this training; empty if there is none.
     """
     from datavector.training.train import OtherResult
 
@@ -115,12 +118,12 @@ def _train_with_safe_seed(agent: Agent, inputs: TrainingInputs, previous: Vector
     # was sent, and the images or settings have changed since, OtherResult is raised before anything is trained.
     with suppress(OtherResult):
         images, sha256 = train_and_subtract(agent, inputs, state, seed + history.seed, overwrite=not was_sent)
-        # A restored or empty state folder has no earlier training to compare the inputs with. There, a change shows
-        # only after training, as a vector that differs from all those that were sent.
+        # A restored or empty state folder holds no earlier training, so OtherResult cannot signal a change. Detect the
+        # change from the result instead: the new vector differs from every vector that was sent.
         replaces_sent_vector = not previous.sha256 and bool(sent) and sha256 not in sent
         needs_new_seed = replaces_sent_vector and history.seed != new_offset
-        # A vector that an erasure withdraws cannot be sent again. The training reproduces such a vector if the erased
-        # patient was only in the test split.
+        # `is_listed` means that a patient's erasure withdraws this very vector, so it cannot be sent again. The
+        # training gives that same vector if the erased patient was only in the test split.
         if not (needs_new_seed or is_listed(state.ledger, inputs.base.digest, sha256)):
             return images, sha256
     # 2. Train with a new seed. Save the seed first, so that an interrupted training resumes with it.
@@ -132,9 +135,10 @@ def _train_with_safe_seed(agent: Agent, inputs: TrainingInputs, previous: Vector
 
 
 def _record_first_vector(agent: Agent, inputs: TrainingInputs, vector: VectorInfo, previous: VectorInfo) -> None:
-    """Record a newly trained vector in the training history, the announcement file and the roster, in that order.
+    """Record a new vector in three files: the training history, the vector's metadata, and the list of images in use.
 
-    The history comes first, so that even after a crash it knows all patients of any vector that can be uploaded.
+    The history lists the patients that were trained on. It is written first, so that a crash cannot leave a vector
+    ready for upload whose patients are unrecorded.
     """
     history = TrainingHistory.read(agent.state).reconciled(agent.state, inputs.policy, vector, previous.sha256)
     history.after_training(inputs.images, agent.settings.require_data().folder, vector.sha256).write(agent.state)
@@ -184,7 +188,7 @@ def train_and_subtract(
     def on_epoch(report: EpochReport) -> None:
         nonlocal has_trained
         has_trained = True
-        # The loop does not run during a training, so erasure deadlines must be checked here.
+        # The agent's main loop does not run during a training, so check the deadlines of patient erasures here.
         withdraw_due_erasures(agent)
         # Raises if the hospital has withdrawn meanwhile, which ends the training.
         agent.state.ledger.require_consent(base.digest)
@@ -235,14 +239,14 @@ def _build_announcement(
     `previous` is the announcement that the state folder held before this training.
     """
     base = inputs.base
-    # An unchanged vector keeps its sequence number. If the state folder has lost the earlier announcement, take the
-    # number from the aggregator's copy.
+    # An unchanged vector keeps its sequence number. If the state folder has lost the vector's metadata, take the number
+    # from the aggregator's copy.
     is_only_at_aggregator = not previous.sha256 and inputs.policy.last_vector.sha256 == sha256
     earlier = inputs.policy.last_vector if is_only_at_aggregator else previous
     is_unchanged = (earlier.sha256, earlier.base_digest) == (sha256, base.digest)
     sample_count, class_counts = disclosable_counts(images, base, agent.settings.privacy.min_class_size)
-    # The aggregator keeps its first announcement of this vector, so a class count that was suppressed (0) there must
-    # stay 0.
+    # If a vector is sent again, the aggregator keeps the class counts that it got the first time. A count that was
+    # hidden then (sent as 0) must therefore stay 0.
     if is_unchanged:
         class_counts = [min(pair) for pair in zip(class_counts, announced_counts(earlier, base), strict=True)]
     last_sequence = max(inputs.policy.last_sequence, previous.sequence, agent.state.ledger.last_sequence(base.digest))
@@ -271,8 +275,9 @@ def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:
     """
     uploads = agent.metrics.uploads
     mark = erasure_mark(agent.state.ledger, info.base_digest)
-    # This first vector replaces vectors that a patient's erasure will withdraw, so tell the aggregator which. Set that
-    # field on a copy, because older agents could not read it in vector.json.
+    # A patient's erasure will withdraw this hospital's vectors up to the sequence number `mark`. If this vector is
+    # newer and trained from the base model (generation 0), it replaces them, so send `mark` with it. Set the field on a
+    # copy, to keep it out of vector.json, where older agents could not read it.
     if not info.generation and 0 < mark < info.sequence:
         info = copy(info)
         info.erases_through = mark
@@ -300,10 +305,11 @@ def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:
 
 
 def disclosable_counts(training: DecodedImages, base: BaseModelFolder, min_patients: int) -> tuple[int, list[int]]:
-    """Count the training images for the announcement, in total and per class, suppressing small counts.
+    """Return the numbers of training images that may be sent to the aggregator: the total, and one count per class.
 
-    A class with fewer than `min_patients` patients is reported as 0. If there is only one such class, the total omits
-    it too, since it could otherwise be recovered by subtraction. Multi-label counts do not sum to the total anyway.
+    A class with fewer than `min_patients` patients is hidden: its count is reported as 0. If exactly one class is
+    hidden, its images are left out of the total too, because subtraction would reveal their number. A multi-label total
+    is never reduced, because its class counts do not add up to the total.
     """
     labels = training.labels.numpy()
     class_count = len(base.classes)
@@ -334,9 +340,9 @@ def without_suppressed_labels(training: DecodedImages, base: BaseModelFolder, mi
 def _log_suppressed_classes(
     base: BaseModelFolder, training: DecodedImages, labelled: DecodedImages, min_patients: int
 ) -> None:
-    """Warn of each class that has enough images to train on, but is left out because it has too few patients.
+    """Warn about classes that are left out of training because they have too few patients.
 
-    Classes with too few images are not named here, because the data check already reports them.
+    A class that also has too few images is not named here, because the data check already reports it.
     """
     counts, remaining = (count_labels(images.labels.numpy(), len(base.classes)) for images in (training, labelled))
     names = list(compress(base.classes, (counts >= MIN_TRAINING_IMAGES) & (remaining == 0)))
@@ -368,8 +374,8 @@ def load_images(agent: Agent, inputs: TrainingInputs, splits: Sequence[str]) -> 
             images = subset.decode(
                 base.input,
                 cache=cache,
-                # No limit here. It is checked below over all splits together, because in a small split a single corrupt
-                # image could exceed it.
+                # Allow any fraction of corrupt images here. The limit is checked below, over all splits together,
+                # because one corrupt image could exceed it in a small split.
                 max_corrupt=1,
                 progress=partial(report_progress, agent, on_progress),
             )

@@ -1,7 +1,7 @@
 """The preflight check `data`, which decides which images the agent works with.
 
-The agent either keeps its roster (the images that it has worked with so far), or starts a new roster from the
-hospital's current images.
+The roster is the saved list of the images that the agent works with. The agent either keeps that list, or starts a new
+one from the hospital's current images.
 
 Tests: tests/agent/training/test_preflight.py, tests/agent/participant/test_objections.py,
 tests/integration/test_growing_hospitals.py.
@@ -46,7 +46,8 @@ class ImageChoice(NamedTuple):
     """The images that the agent has chosen, with their splits, and a summary for the preflight output.
 
     Attributes:
-        new_roster: the images to put on a new roster, before splits are assigned; None if the old roster is kept.
+        new_roster: the images for a new roster (the saved list of the images in use), before splits are assigned; None
+            if the old list is kept.
     """
 
     inputs: TrainingInputs
@@ -55,15 +56,15 @@ class ImageChoice(NamedTuple):
 
 
 def choose_images(settings: AgentSettings, base: BaseModelFolder, policy: PolicyInfo, review: Review) -> ImageChoice:
-    """Choose between the roster's images and the hospital's current images.
+    """Choose between the images that the agent has used so far (its roster) and the hospital's current images.
 
     Also check that the chosen images match the base model, and fit into the state folder once decoded.
     """
     if not can_keep_roster(settings, base, policy, review):
         return take_current_images(settings, base, policy, review)
     is_announced = (base.digest, review.roster.vector) in StateFolder(settings.state).ledger.vectors()
-    # The roster's vector has not been sent yet, so finish it first. If new images restarted it, a training that takes
-    # several nights would never end.
+    # Training on the images used so far has begun, but its vector has not been sent yet. Keep those images until it is
+    # sent. If every new image restarted the training, a training that takes several nights might never finish.
     if not is_announced:
         return keep_roster(settings, base, policy, review, until="the next vector, as a training has begun")
     if _must_wait(settings, policy) or not calls_for_new_vector(review, policy.next_update):
@@ -72,10 +73,11 @@ def choose_images(settings: AgentSettings, base: BaseModelFolder, policy: Policy
 
 
 def calls_for_new_vector(review: Review, update: NextUpdate) -> bool:
-    """Whether the hospital's images have changed enough to train a new first vector.
+    """Whether the hospital's images have changed enough to train a new vector from the base model.
 
-    New images, edited images and a large loss of images count at once. A few exclusions count only when the aggregator
-    has begun its next update (training cycle), so that an objection does not make all hospitals train again.
+    New images, edited images and a large loss of images are enough at once. A few excluded images are enough only once
+    the aggregator has begun its next update (training cycle). Otherwise, one patient's objection would make all
+    hospitals train again.
     """
     state = review.roster.state
     has_outdated_vector = isinstance(state, Outdated) and 0 < state.kept_for_update < update.number
@@ -83,7 +85,10 @@ def calls_for_new_vector(review: Review, update: NextUpdate) -> bool:
 
 
 def can_keep_roster(settings: AgentSettings, base: BaseModelFolder, policy: PolicyInfo, review: Review) -> bool:
-    """Whether the agent can go on with its roster, because a training or a vector on those images is still usable."""
+    """Whether the agent can keep the images that it has used so far (its roster).
+
+    It can if it has an unfinished training or a vector from those images, and that work is still usable.
+    """
     roster = review.roster
     state = StateFolder(settings.state)
     is_same_task = (roster.base, roster.settings) == (base.digest, vector_settings_digest(settings))
@@ -96,8 +101,8 @@ def can_keep_roster(settings: AgentSettings, base: BaseModelFolder, policy: Poli
             return settings.training.enabled
         case Trained(vector):
             return _is_current_vector(state, base, policy, vector)
-        # A vector with an excluded image must not be sent again, so it is usable only while the aggregator still has
-        # it.
+        # An image was excluded after this vector was trained on it. The agent must not send the vector again, so it is
+        # usable only while the aggregator still has it.
         case Outdated(vector):
             return _is_current_vector(state, base, policy, vector) and _aggregator_has_vector(state, policy)
 
@@ -109,7 +114,11 @@ def _is_current_vector(state: StateFolder, base: BaseModelFolder, policy: Policy
 
 
 def _aggregator_has_vector(state: StateFolder, policy: PolicyInfo) -> bool:
-    """Whether the aggregator received the first vector, and is not known to have lost or quarantined it since."""
+    """Whether the aggregator still has the hospital's vector, as far as the agent knows.
+
+    The vector must have been delivered. It counts as gone if `policy` lists only an older vector, or none. That happens
+    if the aggregator has lost the vector, or has quarantined it as faulty.
+    """
     announced = state.read_announcement()
     is_missing = names_last_vector(policy) and policy.last_vector.sequence < announced.sequence
     return announced.sha256 in delivered_vectors(state) and not is_missing
@@ -118,7 +127,7 @@ def _aggregator_has_vector(state: StateFolder, policy: PolicyInfo) -> bool:
 def keep_roster(
     settings: AgentSettings, base: BaseModelFolder, policy: PolicyInfo, review: Review, *, until: str
 ) -> ImageChoice:
-    """Choose the images that remain on the roster, in their existing splits.
+    """Keep the images used so far (the roster), in their existing splits. Excluded images are left out.
 
     `until` completes the summary's sentence "Left for ...", which tells the user when new images will be used.
     """
@@ -131,10 +140,10 @@ def keep_roster(
 def take_current_images(
     settings: AgentSettings, base: BaseModelFolder, policy: PolicyInfo, review: Review
 ) -> ImageChoice:
-    """Choose the hospital's current images for a new roster, and assign their splits.
+    """Choose the hospital's current images in place of those used so far, and assign their splits.
 
-    If the aggregator does not want new images yet, choose only the images of the last vector, provided that all of them
-    are still there.
+    If the aggregator does not want new images yet, choose only the images of the last vector. If any of those is gone
+    or relabelled, choose all current images after all.
     """
     state = StateFolder(settings.state)
     history = review.history
@@ -146,7 +155,8 @@ def take_current_images(
     except DataError:
         log_warnings(listed)  # the warnings from indexing may explain the error
         raise
-    # Without an earlier roster, the consent check could not log exclusions, so mention removed images in the summary.
+    # The consent check normally logs removed images, by comparing the data with the saved list of images (the roster).
+    # If no list has been saved yet, it cannot, so mention removed images in the summary.
     is_first_roster = not review.roster.base
     if is_first_roster and state.ledger.active_vectors() and history.has_removed_images(listed.records):
         summary += f" {REMOVED_IMAGES}"
@@ -160,7 +170,8 @@ def take_current_images(
 def _must_wait(settings: AgentSettings, policy: PolicyInfo) -> bool:
     """Whether the aggregator has asked the agent to leave new images for its next update (training cycle).
 
-    An offline agent never waits, because a bundle would tell it too late when that update begins.
+    An offline agent never waits. It gets its replies on removable media, so it would learn too late that the update has
+    begun.
     """
     return policy.next_update.new_images_wait and not settings.offline_dir
 
@@ -256,8 +267,9 @@ def _require_disk_space(state: StateFolder, base: BaseModelFolder, images: Image
 def _require_no_data_loss(state: StateFolder, base: BaseModelFolder, policy: PolicyInfo, images: ImageDataset) -> None:
     """Raise DataError if a class, or over a fifth of the images, is gone since the last vector was trained.
 
-    A drive may be unmounted. A vector trained on the remaining images would replace the better one, which the
-    aggregator then erases permanently. There is no check if the last vector was withdrawn.
+    Such a loss may just mean that a drive is not mounted. A vector trained on the remaining images would replace the
+    last vector, and the aggregator would permanently erase that better one. The check is skipped if the last vector was
+    withdrawn, or belongs to another base model.
     """
     last = read_stored(state.announcement, VectorInfo())
     is_foreign = policy.HasField("last_vector") and has_foreign_vector(state, policy)
@@ -267,8 +279,9 @@ def _require_no_data_loss(state: StateFolder, base: BaseModelFolder, policy: Pol
         return
     if (last.base_digest, last.sha256) in state.ledger.vectors(withdrawn=True):
         return
-    # After a software downgrade, an older agent may have trained the last vector. It held out no test split, so its
-    # image counts are compared with all images.
+    # If the training history names another vector, then an older release of the agent trained the last one, after a
+    # downgrade. That release held out no test split, so compare its counts with all images, not only the training
+    # split.
     is_in_history = is_foreign or TrainingHistory.read(state).trained in ("", last.sha256)
     training = images.subset("train") if is_in_history else images
     current_counts = training.class_counts

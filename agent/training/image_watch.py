@@ -12,17 +12,18 @@ from datavector.wire.v1.exchange_pb2 import NextUpdate
 class ImageWatch:
     """Schedules the searches for new images.
 
-    The agent searches once for each update (the aggregator's cycle of merging and retraining), and then daily for as
-    long as the aggregator accepts new images.
+    An update is one cycle of merging and retraining at the aggregator. The agent searches once for each update, and
+    then daily for as long as the aggregator accepts new images.
 
     Attributes:
-        is_enabled: the setting `data.watch`. The agent also searches if the policy has a minimum interval between
-            updates.
+        is_enabled: the setting `data.watch`. Even if it is off, the agent searches if the policy sets a minimum
+            interval between updates.
         update: the number of the latest update, and whether it accepts new images, from the aggregator's last reply.
         read_at: when the images were last read, in seconds.
-        has_waiting_images: whether that reading found new images which had to wait. They are trained on later, even if
-            `data.watch` is off.
-        is_scan_unfinished: whether the last search failed. A failed search is repeated even while new images must wait.
+        has_waiting_images: whether the agent found new images at `read_at`, but had to leave them for a later vector.
+            It searches again for those, even if `data.watch` is off.
+        is_scan_unfinished: whether the last search failed. A failed search is repeated even while the aggregator does
+            not accept new images.
     """
 
     is_enabled: bool
@@ -36,9 +37,9 @@ class ImageWatch:
 
     @property
     def read_for(self) -> int | None:
-        """The number of the update for which the agent has already looked for new images; 0 if it still has to look.
+        """The number of the update (the aggregator's training cycle) for which the agent has looked for new images.
 
-        The value is None if the agent does not look for new images at all.
+        The value is 0 if the agent still has to look, and None if it does not look for new images at all.
         """
         return self._read_for if self.is_enabled or self.update.is_paced or self.has_waiting_images else None
 

@@ -9,10 +9,11 @@ from datavector.wire.v1.exchange_pb2 import AgentLimits, VectorInfo
 
 
 def describe_limits(settings: AgentSettings, base_digest: str, vector: VectorInfo, obstacle: str = "") -> AgentLimits:
-    """Build the part of a poll that names the settings which make the agent decline retrainings or evaluations.
+    """Build the part of a poll that says which retrainings and evaluations the agent declines, and why.
 
     Args:
-        obstacle: why the agent declines to retrain although its settings allow retraining; "" if it does not decline.
+        obstacle: a reason to decline retraining that is not a setting, such as starting weights that are too far from
+            the base model; "" if there is none.
     """
     evaluation = settings.evaluation
     daily_limit = "" if evaluation.max_per_day else "evaluation.max_per_day"

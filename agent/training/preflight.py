@@ -62,7 +62,7 @@ CheckReporter = Callable[[str, bool], None]
 
 
 class AmbiguousPolicy(UsageError):
-    """The agent cannot tell which of the aggregator's policies to join, from its settings or from an earlier start."""
+    """The agent cannot tell which policy to join: neither its settings nor its last start select one."""
 
 
 def print_check(line: str, _passed: bool) -> None:
@@ -71,14 +71,17 @@ def print_check(line: str, _passed: bool) -> None:
 
 
 def log_check(line: str, passed: bool) -> None:
-    """Log a check's line of output, as a starting agent does. If the line is a `Note`, log only its short summary."""
+    """Log a check's line of output. A starting agent uses this reporter.
+
+    If the line is a `Note`, which has a short and a long form, only the short form is logged.
+    """
     logger.log(logging.INFO if passed else logging.ERROR, "%s", summary_of(line))
 
 
 class Preflight:
     """Runs checks, reports one line for each, and remembers the first error.
 
-    The remedy of a failed check is extended with the names of the settings that affect that check.
+    If a check fails, the names of the settings that affect it are appended to the error's remedy.
     """
 
     def __init__(self, report: CheckReporter) -> None:
@@ -195,7 +198,7 @@ def check_state(settings: AgentSettings) -> str:
 
 
 def check_consent(ledger: Ledger, base_digest: str) -> str:
-    """Check that the hospital has not withdrawn its data, and list the generations of its current vectors."""
+    """Check that the hospital has not withdrawn, and list the generations (training rounds) of its current vectors."""
     ledger.require_consent(base_digest)
     generations = sorted({announcement.get("generation", 0) for announcement in ledger.announcements(base_digest)})
     if not generations:
@@ -206,8 +209,9 @@ def check_consent(ledger: Ledger, base_digest: str) -> str:
 def was_guest(ledger: Ledger, policy: PolicyInfo) -> bool:
     """Whether the hospital has been a guest, and has not ended that with `datavector rejoin`.
 
-    A guest sends only differentially private statistics. If the ledger does not say, for example because it was lost,
-    the hospital counts as a guest if the aggregator lists such statistics from it (`policy.looks`).
+    A guest sends only differentially private statistics. The ledger (the agent's log of uploads) normally has the
+    answer. If it does not, for example because it was lost, use `policy.looks`: the aggregator's list of such
+    statistics from this hospital.
     """
     decision = last_guest_decision(ledger.entries())
     if decision is not None:
@@ -218,9 +222,11 @@ def was_guest(ledger: Ledger, policy: PolicyInfo) -> bool:
 def check_guarantee(settings: PrivacySettings, ledger: Ledger, policy: PolicyInfo) -> str:
     """Check that a guest's privacy budget covers everything sent so far, and state how many queries are left.
 
-    A query is one upload of differentially private statistics. Queries that only the aggregator remembers are first
-    added to the ledger. The check also fails if a guest has unset `privacy.dp_max_auroc`, or if the aggregator has a
-    vector from this hospital, since vectors have no noise.
+    A guest sends only differentially private statistics, and each such upload is one query. The aggregator may list
+    queries that the agent's ledger lacks. Those are added to the ledger first.
+
+    The check also fails if `privacy.dp_max_auroc` is no longer set. And it fails if the ledger shows a vector that was
+    sent and not withdrawn, because vectors have no noise.
     """
     ledger.record_missing_queries((query.base_digest, query.sha256, query.noise) for query in policy.looks)
     if not settings.as_guest:
@@ -261,8 +267,8 @@ def check_about(settings: AgentSettings) -> str:
 def check_disk(settings: AgentSettings, policy: PolicyInfo) -> str:
     """Check that the state folder has space for the base model, checkpoints and vector, and for retraining.
 
-    This runs before the base model is downloaded, so it assumes that all weights are trained. Space that these files
-    already occupy is not needed again.
+    This runs before the base model is downloaded, so it cannot know which layers are frozen, and assumes that none are.
+    Files that already exist are subtracted from the space needed.
     """
     model_bytes = sum(file.size for file in policy.base_files)
     needed = estimate_state_bytes(model_bytes)

@@ -1,9 +1,10 @@
 """Retraining at the aggregator's request, within the limits of the hospital's settings.
 
-A retraining normally starts from a merged model, and so belongs to the next generation. To complete a cohort of
-generation 0, the aggregator asks for a top-up: a retraining from the base model with another seed.
+A retraining normally starts from a merged model, and its vector belongs to the next generation (training round). The
+aggregator may also ask for a retraining from the base model, with another seed (a "top-up"). It does so when too few
+hospitals have sent a new vector: it merges vectors only in groups, so that none can be singled out.
 
-`Participant` calls `retrain` after a poll. The next steps are those of the first vector, in `finetune`.
+`Participant` calls `retrain` after a poll. Training and upload use the same code as the first vector, in `finetune`.
 """
 
 from __future__ import annotations
@@ -41,10 +42,10 @@ def retrain(
 
     Args:
         inputs: the policy and base model that passed the preflight checks.
-        start: the request, which names the merged model to start from, or no version for the base model. It is None if
-            no retraining is requested.
-        announced: the announcement of the hospital's first vector. The new vector repeats its image counts even after
-            an exclusion, because the change in the counts would reveal the excluded patient's class.
+        start: the aggregator's request, or None if there is none. `start.version` names the merged model to start from,
+            and is empty for the base model.
+        announced: the metadata that was sent with the hospital's first vector. The new vector reports the same image
+            counts, even if a patient was excluded since. A changed count would reveal that patient's class.
         guard: checks consent, and provides the images that may be trained on.
     Returns:
         Why the retraining is skipped or postponed; "" if there is nothing to report.
@@ -61,14 +62,14 @@ def retrain(
     # The folder's name is a hash, so that no text from the aggregator becomes a path.
     folder = agent.state.retrainings / hashlib.sha256(start.name.encode()).hexdigest()[:16]
     delete_retraining_files(agent, keep=folder)
-    # A retraining often starts from the release that was just evaluated, so reuse that download. `fetch` verifies the
-    # checksum, and downloads the file again if it is another one.
+    # A retraining often starts from the release that was just evaluated, so reuse the weights downloaded for that. If
+    # they are the wrong weights, `fetch` later notices from the checksum, and downloads the right ones.
     if agent.state.evaluation_weights.is_file():
         folder.mkdir(parents=True, exist_ok=True)
         agent.state.evaluation_weights.replace(folder / START_WEIGHTS_FILE)
     settings = agent.settings.training
     origin = describe_start(start)
-    # max_generation = 0 must forbid every retraining, so count one from the base model (generation 0) as 1 here.
+    # A retraining from the base model has generation 0. Count it as 1 here, so that max_generation = 0 forbids it too.
     if max(start.generation, 1) > settings.max_generation:
         return (
             f"not retrained {origin}, which would be generation {start.generation}: "
@@ -99,8 +100,8 @@ def _build_and_send(
         agent.client.fetch(start.weights, weights, weights_of=start.version)
         require_near_base(inputs.base, agent.state.vector, weights, agent.settings.privacy.max_update_norm_ratio)
         inputs = replace(inputs, base=inputs.base.starting_from(weights))
-    # After a patient's erasure, the aggregator may repeat an earlier request. The number of erasures is added to the
-    # seed, so that the result differs from the vector that the erasure has withdrawn.
+    # A patient's erasure withdraws vectors, and the aggregator may then repeat an earlier request. Add the number of
+    # erasures to the seed, so that the new vector differs from the withdrawn one.
     seed = retraining_seed(agent.settings.training.seed, start.name) + len(read_erasures(agent.state.ledger))
     _, sha256 = train_and_subtract(agent, inputs, files, seed)
     info = VectorInfo(
@@ -124,8 +125,8 @@ def describe_start(start: RetrainingRequest) -> str:
 def retraining_seed(seed: int, name: str) -> int:
     """Derive a retraining's seed from the hospital's seed and `RetrainingRequest.name`.
 
-    Two merged models may have identical weights. The same seed would then give the same vector, which the aggregator
-    does not accept twice.
+    Each request needs its own seed, because two merged models may have identical weights. With one seed, both would
+    give the same vector, and the aggregator does not accept a vector twice.
     """
     return seed ^ int(hashlib.sha256(name.encode()).hexdigest()[:7], 16)
 
@@ -133,8 +134,9 @@ def retraining_seed(seed: int, name: str) -> int:
 def _is_repeat(agent: Agent, start: RetrainingRequest) -> bool:
     """Whether the agent has already sent a vector for this same request to retrain from a merged model.
 
-    An aggregator that was restored from a backup may repeat a request, and the repeat is exempt from the daily limit. A
-    request to replace an earlier vector is not a repeat: its label has a suffix after the model's name.
+    An aggregator that was restored from a backup may repeat a request. Such a repeat is exempt from the daily limit. A
+    request to replace an earlier vector never counts as a repeat: its label is `<version>+<sequence>`, and the ledger
+    records only `<version>`.
     """
     entries = agent.state.ledger.entries()
     return bool(start.version) and any(

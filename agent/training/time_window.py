@@ -39,7 +39,10 @@ def must_wait(agent: Agent, activity: str) -> bool:
 
 
 def unknown_zone() -> str:
-    """Return the value of TZ if this machine lacks that zone and silently falls back on UTC; otherwise ""."""
+    """Return the time zone in the variable TZ if this machine does not know it; otherwise "".
+
+    With an unknown zone, the system silently uses UTC.
+    """
     zone = os.environ.get("TZ", "").removeprefix(":")
     # A POSIX rule such as CET-1CEST is valid without a time zone file.
     is_posix_rule = re.match(r"(<[^>]+>|[A-Za-z]{3,})[+-]?\d", zone)
