@@ -1,8 +1,8 @@
 """The digests by which agents up to version 0.19 identify an image in the training history, `taught.json`.
 
 Those agents did not hash pixels. They hashed an image's file name, its patient ID, and the last bytes of its file (the
-*tail*). The agent still writes these digests, so that the history survives a rollback. It reads them only for images
-that it cannot recognise by their pixels.
+*tail*). Today's agent still writes these digests, so that an older agent can use the history after a rollback. It reads
+them only for images that it cannot recognise by their pixels.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from datavector.data import ImageRecord
 from datavector.data.image_identity import short_digest
 
 TAIL_BYTES = 1 << 14
-# A file's tail with fewer distinct byte values than this is padding, and cannot identify the file.
+# If a file's last TAIL_BYTES hold fewer distinct byte values than this, they are padding, and cannot identify the file.
 MIN_DISTINCT_BYTES = 16
-SEPARATOR = "="  # separates the digest of a file's name from the digest of its tail in a stored entry
+SEPARATOR = "="  # a stored entry is "<digest of the file's name>=<digest of its last bytes>"
 
 
 @dataclass(frozen=True)
@@ -46,9 +46,10 @@ class LegacyDigests:
     def find(
         self, patients: Iterable[Sequence[ImageRecord]], trained: Set[str], held_out: Set[str]
     ) -> tuple[list[ImageRecord], list[ImageRecord]]:
-        """Return the records of the `patients` who were trained on, and the records of those who were held out.
+        """Return two lists: the records of patients who were trained on, and those of patients held out for testing.
 
-        `trained` and `held_out` are the older agent's digests, so no pixels are compared.
+        `trained` and `held_out` hold an older agent's digests of file names, patient IDs and file contents. No pixels
+        are compared.
         """
         by_role = defaultdict[Role, list[ImageRecord]](list)
         for patient in patients:
@@ -58,9 +59,9 @@ class LegacyDigests:
     def find_role(self, patient: Sequence[ImageRecord], trained: Set[str], held_out: Set[str]) -> Role:
         """Find out from an older agent's digests whether a patient was trained on, was held out, or is unknown.
 
-        The patient ID and the last bytes of the files (their tails) are tried first. File names come next, because a
-        new export can give a name to another image. Tails that occur in both splits come last, because they may be just
-        a banner that a device puts on every image.
+        Three kinds of evidence are tried in turn. First come the patient ID and each file's tail (its last bytes). File
+        names come second, because a new export can reuse a name for another image. Tails that occur in both `trained`
+        and `held_out` come last, because such a tail may be just a banner that a device puts on every image.
         """
         ids = {*_patients(patient)}
         if not ids.isdisjoint(trained):
@@ -77,8 +78,8 @@ class LegacyDigests:
     def lack_any(self, records: Sequence[ImageRecord], files: Set[str] | None, trained: Set[str]) -> bool:
         """Whether any file that an older agent has trained on is missing from `records`.
 
-        `files` holds the digests of those files. The oldest histories lack it, and are checked by the names and patient
-        IDs in `trained` instead.
+        `files` holds the digests of those files. It is None for the oldest histories, which did not store them. The
+        file names and patient IDs in `trained` are then checked instead.
         """
         if files is None:
             return not trained <= {*self._names(records), *_patients(records)}

@@ -21,19 +21,19 @@ if TYPE_CHECKING:  # not imported at run time, so that `datavector check` and `d
 
 
 def names_last_vector(policy: PolicyInfo) -> bool:
-    """Whether `policy.last_vector` is filled in, so that an empty field means that the aggregator has no vector.
+    """Whether `policy.last_vector` can be relied on to say which vector the aggregator has from this hospital.
 
-    Older aggregators omit that field, and so does the policy that the agent has saved in its state folder. Both also
-    omit `next_update`, which is therefore used as the test.
+    If so, an empty field means that the aggregator has none. But older aggregators never set the field, and the agent's
+    saved copy of the policy omits it. In both cases `next_update` is missing too, so that field serves as the test.
     """
     return policy.HasField("next_update")
 
 
 def require_withdraw_flags(connection: Connection) -> None:
-    """Raise OtherVersion if the aggregator is too old to honour `preview` and `only_sent` in a Withdraw request.
+    """Raise OtherVersion if the aggregator is too old to know the flags `preview` and `only_sent` of Withdraw.
 
-    The test is an empty poll. An aggregator that knows these flags sets `poll_seconds` in its reply. An older one does
-    not, or answers NotFound.
+    To find out, send an empty poll. An aggregator that knows these flags sets `poll_seconds` in its reply. An older one
+    does not, or answers NotFound.
     """
     with suppress(NotFound):
         if connection.unary(POLL, PollRequest(), PollResponse).poll_seconds:
@@ -62,11 +62,12 @@ def announced_counts(announcement: VectorInfo, base: BaseModelFolder) -> Sequenc
 
 
 def was_sent_whole(ledger: Ledger, base: BaseModelFolder, tuned: Mapping[str, FloatArray]) -> bool:
-    """Whether an older agent has already sent these weights as a vector that includes the hospital's local layers.
+    """Whether an older agent has already sent these weights as a vector, including the local layers.
 
-    Today's agent leaves those layers out, but must keep them in such a vector. Without them, the aggregator would take
-    the same training for a new vector, and merge it as the cohort partner of another hospital's new vector. The
-    difference between two releases would then reveal that other vector.
+    The local layers (the head, and DINOv2's last block) now stay at the hospital. But a vector that was sent with them
+    must keep them, or its SHA-256 would change. The aggregator would take it for a new vector, and merge it together
+    with another hospital's new vector, in order to hide each behind the other. The repeated vector would cancel in the
+    difference between two releases, and so reveal the other hospital's vector.
     """
     sent = ledger.vectors()
     return base.has_local_layers and bool(sent) and (base.digest, vector_sha256(base, tuned)) in sent

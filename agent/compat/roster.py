@@ -1,8 +1,10 @@
 """Reads what older agents have recorded about their images, so that an upgrade is not mistaken for an exclusion.
 
-The old digests cannot be converted to today's pixel digests. So each is computed once more from the current files, in
-the old way, to find its image. Version 0.19 kept a roster with digests of excerpts of each file. Earlier versions kept
-no roster, and only the file name of their image cache shows which images they used.
+The old digests cannot be converted to today's pixel digests. So the agent hashes the current files in the old way, and
+looks for the old digests among the results.
+
+Version 0.19 kept a roster (a list of the images in use), with digests of excerpts of each file. Earlier versions kept
+no such list. For them, only the file name of the image cache shows which images they used.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ EXCERPT_BYTES = 1 << 14  # version 0.19 hashed this many bytes from each of a fi
 
 
 class LegacySample(NamedTuple):
-    """An image or a case as version 0.19 stored it on its roster. `content` is "" if its files could not be read."""
+    """An image or a case as version 0.19 stored it in `roster.json`. `content` is "" if its files were unreadable."""
 
     name: str
     stamp: str
@@ -57,7 +59,7 @@ def upgrade_fields(content: bytes) -> dict[str, Any] | None:
 
 
 def upgrade_samples(samples: Sequence[LegacySample], listings: Sequence[Listing]) -> list[Sample]:
-    """Convert the samples of a 0.19 roster to today's form, by finding each among the current images, `listings`.
+    """Convert the samples that version 0.19 stored to today's form, by finding each in the current data, `listings`.
 
     A sample that is not found gets a pixel digest that matches no image, so that it counts as excluded.
     """
@@ -86,7 +88,7 @@ def upgrade_samples(samples: Sequence[LegacySample], listings: Sequence[Listing]
 
 
 def count_known_damage(samples: Sequence[LegacySample], matching: Matching, unreadable: Set[Path]) -> int:
-    """Count the `unreadable` files that the 0.19 roster already listed with the same name and content.
+    """Count the `unreadable` files that version 0.19 had already recorded with the same name and content.
 
     Those files have not changed since, so an image that is missing now cannot have been moved into them.
     """
@@ -102,8 +104,9 @@ def count_known_damage(samples: Sequence[LegacySample], matching: Matching, unre
 def with_legacy_filter(data: Data) -> Data:
     """Return data settings that treat `data.filter` as version 0.19 did, where it only selected rows.
 
-    A row that fails the filter then does not exclude images that other rows list. Columns that `data.consent` names too
-    keep today's meaning.
+    With these settings, a manifest row that fails the filter is just skipped. Its images are still used if other rows
+    list them. The exception is a filter column that is also in `data.consent`: it keeps today's meaning, so a failing
+    row excludes its images.
     """
     consent_columns = {*map(normalize_name, data.consent)}
     stated = {column: values for column, values in data.filter.items() if normalize_name(column) in consent_columns}
@@ -148,10 +151,10 @@ def _hash_excerpts(path: Path) -> str:
 
 
 def has_cached_only(records: Sequence[ImageRecord], input: Input, cache: Path) -> bool:
-    """Whether an image cache from an agent before 0.19 shows that all the images which it used are still there.
+    """Whether the image cache of an agent before 0.19 proves that all of that agent's images are still in `records`.
 
-    Such a cache is named by a hash over its images. The hash is computed again for all of `records`, and also for only
-    those files that are older than the cache, in case images were added since.
+    The cache's file name is a hash of its list of images, so compute that hash again and compare. Try all of `records`
+    first. Images may have been added since, so also try only the files that are older than the cache.
     """
     preprocessing = [input.size, input.values, input.window, input.percentiles, input.fit]
     with suppress(OSError):

@@ -1,4 +1,4 @@
-"""Enforces patients' consent: a vector or report is never sent if one of the images behind it has been excluded.
+"""Enforces patients' consent: the agent sends no vector or report that was computed from an excluded image.
 
 Start reading at `guard`, which explains the checks.
 """

@@ -1,7 +1,7 @@
 """Keeps the agent from evaluating the same model version both before and after a patient is excluded.
 
-The difference between the two reports would reveal that patient's data. So an exclusion *closes* all reports sent so
-far, and the agent declines to compute a closed report again.
+The difference between the two evaluation reports would reveal that patient's data. So an exclusion marks all reports
+sent so far as *closed*, which means that the agent declines to compute them again.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from agent.transport.disclosure_ledger import Entry, EntryKind
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.utils.fs import write_json
 
-# The most versions that one poll offers to evaluate again. The limit is generous, because the served version may be
-# older than many others that the release gate holds back.
+# After labels are corrected, the agent offers to evaluate at most this many model versions again in one poll. The limit
+# is generous, so that it covers the served version even if many newer versions have failed the release gate.
 MAX_CORRECTED_VERSIONS = 32
 
 
@@ -26,9 +26,10 @@ class _Record(pydantic.BaseModel):
     """The content of `answers.json`.
 
     Attributes:
-        closed_entries: the number of ledger entries at the last exclusion. The reports among those entries are closed.
-        corrected_entries: the number of ledger entries when the hospital last corrected labels.
-        labels: a digest of those corrections, which shows whether there have been further ones since.
+        closed_entries: the length of the ledger (the log of uploads) when an image was last excluded. The reports up to
+            that point are *closed*: they must never be computed again.
+        corrected_entries: the length of the ledger when the hospital last corrected labels.
+        labels: a digest of the label corrections. It changes when the hospital corrects more labels.
         backbones: for each version, a digest of its backbone weights. Versions with the same backbone give the same
             feature statistics.
     """
@@ -51,13 +52,17 @@ class Answers:
         self._state = state
 
     def close(self) -> None:
-        """Mark all reports sent so far as closed, so that none is repeated. Call this when images are excluded."""
+        """Forbid repeating any evaluation report that has been sent so far. Call this when images are excluded."""
         record = self._read()
         record.closed_entries = len(self._state.ledger.entries())
         self._write(record)
 
     def note_corrected_labels(self, labels: str) -> None:
-        """Record that the hospital has corrected labels, unless the digest `labels` shows no new corrections."""
+        """Record that the hospital has corrected labels, so that earlier reports count as out of date.
+
+        `labels` is a digest of the corrections. If it equals the stored digest, nothing is new, and nothing is
+        recorded.
+        """
         record = self._read()
         if record.labels != labels:
             record.labels = labels
@@ -65,7 +70,7 @@ class Answers:
             self._write(record)
 
     def corrected_versions(self) -> list[str]:
-        """Return the versions whose reports used labels that the hospital has corrected since.
+        """Return the model versions that were last evaluated before the hospital's latest correction of labels.
 
         The agent offers to evaluate these versions again. A version that was evaluated before the last exclusion is
         left out, because a second report could reveal the excluded patient.
@@ -75,8 +80,9 @@ class Answers:
             return []
         entries = self._state.ledger.entries()
         reports = [(index, entry) for index, entry in enumerate(entries) if entry.what == EntryKind.EVALUATION]
-        # The ledger has two entries for an offline report: "written" when it goes into a bundle, and "sent" when the
-        # reply arrives. Labels may be corrected between the two, so the first entry dates the report.
+        # A report that travels in an offline bundle has two ledger entries: "written" when it goes into the bundle, and
+        # "sent" when the reply arrives. Labels may be corrected between the two. So use the "written" entry to tell
+        # whether the report is older than the correction.
         written = {entry.sha256 for _, entry in reports if entry.state == "written"}
         positions = {
             entry.version: index
@@ -90,9 +96,10 @@ class Answers:
         return any(entry.version == version for entry in self._closed_with("validation", "sums", "guest"))
 
     def are_statistics_closed(self, version: str) -> bool:
-        """Whether feature statistics for this version's backbone were sent before the last exclusion.
+        """Whether feature statistics for this version's backbone were sent before an image was last excluded.
 
-        Versions with the same backbone give the same statistics, so a report on any of those versions counts.
+        If so, they must not be sent again: the difference would reveal the excluded patient. Versions with the same
+        backbone give the same statistics, so a report on any of those versions counts.
         """
         backbones = self._read().backbones
         closed = {backbones.get(entry.version, entry.version) for entry in self._closed_with("sums", "guest")}
@@ -113,9 +120,10 @@ class Answers:
         self._write(record)
 
     def _closed_with(self, *fields: str) -> list[Entry]:
-        """Return the reports from before the last exclusion that contain any of these `EvaluationReport` fields.
+        """Return the ledger entries of the evaluation reports that were sent before an image was last excluded.
 
-        A report counts even if the aggregator never confirmed it, because it may still have arrived.
+        Only reports with at least one of the `EvaluationReport` fields in `fields` are returned. A report counts even
+        if the aggregator never confirmed it, because it may still have arrived.
         """
         entries = self._state.ledger.entries()[: self._read().closed_entries]
         return [
@@ -127,7 +135,7 @@ class Answers:
             return _Record.model_validate_json(self._state.answers.read_bytes())
         except FileNotFoundError:
             return _Record()
-        except pydantic.ValidationError:  # the file is damaged, so be safe and treat every report as closed
+        except pydantic.ValidationError:  # the file is damaged, so be safe and forbid repeating any earlier report
             return _Record(closed_entries=len(self._state.ledger.entries()))
 
     def _write(self, record: _Record) -> None:

@@ -1,4 +1,4 @@
-"""Counts the images that are excluded or admitted because the hospital changed a setting such as `data.consent`.
+"""Counts the images that become excluded, or become usable, when a setting such as `data.consent` changes.
 
 The preflight checks show these counts before the agent acts on the new settings.
 """
@@ -19,9 +19,10 @@ ROW_SETTINGS = ("consent", "select", "filter", "columns", "labels")
 
 
 def describe_changed_settings(settings: AgentSettings, classes: Classes) -> str:
-    """Return a sentence that says how many images the changed settings exclude and admit, or "" if none changed.
+    """Return a sentence that says how many images the changed data settings exclude, and how many they add.
 
-    The current data are indexed twice: with the settings of the last consent check, and with the current settings.
+    Return "" if no such setting has changed. To get the counts, the current data are indexed twice: with the settings
+    of the last consent check, and with the current settings.
     """
     data = settings.require_data()
     state = StateFolder(settings.state)

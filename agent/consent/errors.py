@@ -4,13 +4,13 @@ from datavector.errors import DataVectorError, UnreadableData
 
 
 class WorkOutdated(DataVectorError):
-    """An image that a task has read was excluded or edited afterwards, so the task must be done again."""
+    """A task has read an image, and that image was then excluded or edited. The task must be done again."""
 
 
 class RosterOutdated(DataVectorError):
-    """The images on the roster can no longer be used, for example because too few are left.
+    """The agent cannot go on with its roster (the list of images that it works with).
 
-    The agent must choose a new roster from the hospital's current images.
+    For example, too few of those images are left. The agent must make a new list from the hospital's current images.
     """
 
 

@@ -1,6 +1,6 @@
 """The consent checks, which ensure that no vector or report is sent if one of its images has been excluded.
 
-An image is *excluded* if its rows are gone from the manifest, or if the settings no longer admit it, for example
+An image is *excluded* if its rows are gone from the manifest, or if the settings no longer allow its use, for example
 because its patient objects in any row. Without a manifest, an image is excluded if its file is gone. The *roster* is
 the list of images that the agent works with. It is compared with the hospital's data at three points:
 
@@ -74,8 +74,8 @@ UNRECOGNISED_IMAGES = (
     "another format; from now on, evaluation results are marked as possibly overlapping training"
 )
 SECOND_LOOK_SECONDS = 60.0
-# If the data grow by more than this fraction between the two readings of a check, an export is probably still running.
-# A hospital's routine work adds fewer images, and must not delay an exclusion.
+# If images are missing, a consent check reads the data a second time. If the data have grown by more than this fraction
+# by then, the hospital is probably still exporting them. Smaller growth is routine, and must not delay an exclusion.
 MAX_USUAL_GROWTH = 0.001
 TRAINING_CHECK_SECONDS = 600.0
 
@@ -84,8 +84,9 @@ TRAINING_CHECK_SECONDS = 600.0
 class Permit:
     """The result of a passed consent check, which allows one task to read the hospital's images.
 
-    `images` are the images that passed, `roster` is the roster after the check, and `splits` names the splits that the
-    task reads. Before the task's result is sent, `require_valid` compares the permit with a new check.
+    `images` are the images that passed. `roster` is the agent's stored list of images, as of that check. `splits` names
+    the splits that the task reads. Before the task's result is sent, `require_valid` compares these images with a new
+    check.
     """
 
     images: ImageDataset
@@ -93,9 +94,9 @@ class Permit:
     splits: tuple[str, ...]
 
     def require_valid(self, review: Review) -> None:
-        """Raise WorkOutdated if a later check, `review`, finds that an image of this permit was excluded or edited.
+        """Raise WorkOutdated if one of the task's images was excluded or edited. `review` is a later consent check.
 
-        New file names or patient IDs do not matter. Changed labels matter only if the task reads the test split: a
+        New file names or patient IDs do not matter. Changed labels matter only if the task reads the test split. A
         training may finish with its old labels, because the hospital's next vector corrects them.
         """
         is_valid = review.roster.images(self.splits) == self.roster.images(self.splits)
@@ -126,9 +127,10 @@ class ConsentGuard:
         self._update = update
 
     def permit(self, splits: tuple[str, ...]) -> Permit:
-        """Check consent, and return a permit with the images that a task may read now.
+        """Check consent, and return a `Permit`, which holds the images that a task may read now.
 
-        Raise RosterOutdated if the agent cannot go on with the remaining images, and must choose a new roster.
+        Raise RosterOutdated if the agent cannot go on with the remaining images, for example because too few are left.
+        It must then choose its images anew.
         """
         review = self.check()
         if reason := review.why_unusable(self._settings.privacy.min_class_size):
@@ -142,8 +144,9 @@ class ConsentGuard:
     def sending(self, client: Client, permit: Permit) -> Iterator[None]:
         """Make `client` check consent again before each attempt to send something within the `with` block.
 
-        If an image of the permit has been excluded or edited, the client raises WorkOutdated and sends nothing.
-        Otherwise the patients behind each vector or report are recorded first, for `datavector patient show`.
+        `permit` holds the images that the task has read. If one of them has been excluded or edited since, the client
+        raises WorkOutdated and sends nothing. Otherwise, the agent records which patients each vector or report has
+        used, and then sends it. `datavector patient show` reads that record.
         """
 
         def check_and_record(message: Message | None) -> None:
@@ -161,8 +164,9 @@ class ConsentGuard:
         Call this twice: before the fit begins, and again before the fitted model is installed.
 
         Args:
-            name: in the first call, the version of the release; in the second, the version of the fitted model.
-            vector: the SHA-256 of the hospital's vector, if the model may contain that vector's network; otherwise "".
+            name: the release's version in the first call, and the fitted model's version in the second call.
+            vector: the SHA-256 of the hospital's vector, if the fit may use the network that was trained for that
+                vector; otherwise "".
         """
         record = PatientRecord.read(self._state)
         record.add_work(name, permit.images, {"train": Use.TRAINING, "test": Use.TEST}, vector)
@@ -172,8 +176,8 @@ class ConsentGuard:
     def training(self, permit: Permit) -> Iterator[Callable[[], None]]:
         """Yield a callback that the trainer calls after each epoch, to check consent during a long training.
 
-        The callback checks at most every TRAINING_CHECK_SECONDS. It raises WorkOutdated if an image of the permit was
-        excluded or edited, so that no more time goes into a vector that could never be sent.
+        The callback checks at most once in TRAINING_CHECK_SECONDS. It raises WorkOutdated if one of the training's
+        images was excluded or edited. That stops the training early, since its vector could never be sent.
         """
         checked_at = time.monotonic()
         review: Review | None = None  # the result of the latest check, until `_apply` has acted on it
@@ -198,14 +202,14 @@ class ConsentGuard:
         try:
             yield check_if_due
         except WorkOutdated:
-            # Erase only now that the training has stopped, so that none of its processes can write another checkpoint
-            # afterwards.
+            # Erase the checkpoints here, after the training has stopped. If they were erased earlier, a training
+            # process could still write a new checkpoint from the excluded images.
             if review:
                 self._apply(review, Roster.read(self._state))
             raise
 
     def check(self) -> Review:
-        """Find the images that are excluded now, erase what was computed from them, and take them off the roster.
+        """Find the newly excluded images, erase what was computed from them, and stop using them.
 
         Raises:
             ImagesChanged: the data keep changing, probably because the hospital is exporting its images right now.
@@ -219,7 +223,7 @@ class ConsentGuard:
         return review
 
     def preview(self) -> Review:
-        """Compare the roster with the data, as `check` does, but read the data only once and change no file.
+        """Find the excluded images, as `check` does, but read the data only once and change no file.
 
         That makes it safe to call while another agent process is using the state folder.
         """
@@ -229,7 +233,9 @@ class ConsentGuard:
         return review
 
     def draw_up_roster(self, review: Review, listed: ImageDataset, assigned: ImageDataset) -> None:
-        """Write a new roster, which replaces the old one. `review` is the result of the preceding consent check.
+        """Write a new roster (the list of images that the agent works with), which replaces the old one.
+
+        `review` is the result of the preceding consent check.
 
         Args:
             listed: the images that the agent works with from now on, a subset of `review.current`.
@@ -242,8 +248,8 @@ class ConsentGuard:
         if not review.roster.base:
             self._adopt_state_folder(review, assigned)
         elif earlier - Counter(sample.pixels for sample in samples):
-            # Some images of the old roster are not on the new one. Later checks would not notice if those were
-            # excluded, so treat them as excluded now.
+            # The agent has used some images that are not on the new list. Later checks look only at the new list, so
+            # they would not notice if those images lost consent. Treat them as excluded now.
             self._stop_repeats()
             self._erase_all_but(assigned)
         self._save_history(review.history)
@@ -263,10 +269,11 @@ class ConsentGuard:
     # --- Reading the hospital's data
 
     def _look_twice(self, stored: Roster) -> Review:
-        """Compare the roster with the data. If images are missing, wait and compare again before believing it.
+        """Check that the images in use are still in the data. If some are missing, wait and check a second time.
 
-        An export may have emptied the folder, and be filling it again. So raise ImagesChanged if the second comparison
-        misses other images than the first, or if it misses some while the data are still growing.
+        The hospital may be in the middle of an export, which empties the folder and fills it again. So if images are
+        still missing the second time, raise ImagesChanged in two cases: they are not the same images as the first time,
+        or the data are still growing.
         """
         review = self._look(stored)
         if not (removals := review.removals):
@@ -306,8 +313,8 @@ class ConsentGuard:
         is_withdrawn = (roster.base, roster.vector) in state.ledger.vectors(withdrawn=True)
         has_work_to_lose = settings.training.enabled and roster.base == self._base.digest and not is_withdrawn
         is_suspicious = has_work_to_lose and not self._data.allow_fewer_images and review.loss(review.remaining)
-        # Many training images are gone, so a drive may be unmounted. But accept the loss if new images make up for it,
-        # as when each export covers the last twelve months.
+        # Many training images, or a whole class, are gone, so a drive may be unmounted. But accept the loss if new
+        # images make up for it. That is normal, for example, if the hospital always exports its last twelve months.
         if is_suspicious:
             readable = replace(review.current, records=[record for record in review.current if record.pixels])
             if loss := review.loss(assign_splits(readable, settings, self._base.recipe)):
@@ -315,10 +322,11 @@ class ConsentGuard:
         return review
 
     def _require_erased_patients_gone(self, review: Review) -> None:
-        """Raise DataError if the data again contain a patient whose erasure is still in progress.
+        """Raise DataError if a patient is back in the data while that patient's erasure is still in progress.
 
-        A new export may bring such a patient back by mistake. So the patient's return counts as new consent only after
-        the uploads that used the patient have been withdrawn and replaced.
+        A new export of the data may bring the patient back by mistake. An erasure is in progress until the uploads that
+        used the patient have been withdrawn and replaced. Only after that does the patient's return count as new
+        consent.
         """
         for request in read_erasures(self._state.ledger):
             if request.withdrawn and request.replaced:
@@ -333,7 +341,11 @@ class ConsentGuard:
     # --- Acting on the result of a check
 
     def _apply(self, review: Review, stored: Roster) -> None:
-        """Act on a check: erase outdated work first, and then save the patient record, the history and the roster."""
+        """Act on the result of a consent check.
+
+        First erase the work that used excluded or edited images. Then save the patient record, the training history and
+        the roster (the list of images in use).
+        """
         state = self._state
         if review.outdates_work:
             self._stop_repeats()
@@ -374,7 +386,7 @@ class ConsentGuard:
             logger.warning(UNRECOGNISED_IMAGES)
 
     def _stop_repeats(self) -> None:
-        """Discard the uploads that wait for an offline bundle, and forbid repeating any earlier evaluation report."""
+        """Discard the uploads that are queued for an offline bundle, and forbid repeating any earlier report."""
         discard_spooled_work(self._state.root)
         Answers(self._state).close()
 
@@ -388,8 +400,8 @@ class ConsentGuard:
         log_warnings(review.current)
         ledger = self._state.ledger
         has_uploads = ledger.active_vectors() or any(entry.what == EntryKind.EVALUATION for entry in ledger.entries())
-        # Skip the warning while an erasure awaits its replacement vector, because that erasure already covers the
-        # earlier uploads.
+        # Warn that earlier uploads still contain the excluded patients. Skip the warning while a patient's erasure is
+        # waiting for its replacement vector, because that erasure already deals with the earlier uploads.
         if has_uploads and all(request.replaced for request in read_erasures(ledger)):
             may_be_a_selection = any(isinstance(note, OverrideWarning) for note in review.current.notes)
             logger.warning(UPLOADS_AFTER_OVERRIDE if may_be_a_selection else EARLIER_UPLOADS)
@@ -397,11 +409,12 @@ class ConsentGuard:
             logger.warning(MODEL_IN_USE)
 
     def _adopt_state_folder(self, review: Review, assigned: ImageDataset) -> None:
-        """Decide whether earlier results may be kept in a state folder that has no roster, as after an upgrade.
+        """Erase earlier results if the state folder has no roster (list of images in use), and images may be gone.
 
-        A restored backup has no roster either. Without a roster, the agent cannot see what was excluded, so it assumes
-        an exclusion unless it can show that all earlier images are still there. Checkpoints are kept in either case,
-        because the trainer resumes a checkpoint only if the images are the same.
+        The roster is missing, for example, after an upgrade or after restoring a backup. Without it, the agent cannot
+        see which images were excluded. So it assumes that some were, unless it can show that all earlier images are
+        still there. Checkpoints are always kept, because the trainer resumes a checkpoint only if the images are the
+        same.
         """
         state = self._state
         records = review.current.records
@@ -417,11 +430,13 @@ class ConsentGuard:
 
 
 def may_write_spooled_work(settings: AgentSettings) -> bool:
-    """Whether the vectors and reports that wait in the spool may be written into an offline bundle.
+    """Whether the queued vectors and reports may be written into an offline bundle.
 
-    They may only if none of the roster's images has been excluded or edited. Otherwise the reason is logged, and they
-    stay in the spool. Other commands than `datavector agent` write bundles too, perhaps with other data settings. So
-    the data are checked with the agent's last settings, and also with `settings`.
+    They may be written only if none of the images in use has been excluded or edited. Otherwise the reason is logged,
+    and they stay queued.
+
+    The caller may be another command than `datavector agent`, with other data settings. So the data are checked with
+    the settings that the agent used last, and also with `settings`.
     """
     state = StateFolder(settings.state)
     roster = Roster.read(state)
@@ -453,7 +468,7 @@ def vector_settings_digest(settings: AgentSettings) -> str:
 
 
 def _keep_training_order(samples: Sequence[Sample], earlier: Sequence[Sample]) -> tuple[Sample, ...]:
-    """Return `samples`, in the training order of the `earlier` roster if both rosters train on the same images.
+    """Return `samples`. If `earlier` has the same training images, put them in the order that they have there.
 
     A new export may rename the files, and so sort them differently. Training in another order would give a different
     vector although the data are unchanged.
@@ -488,7 +503,7 @@ def _large_classes(images: ImageDataset, min_patients: int) -> tuple[str, ...]:
 
 
 def log_warnings(images: ImageDataset) -> None:
-    """Log the warnings from indexing the data, such as that one row refuses consent for an image of another row."""
+    """Log the warnings from indexing the data, for example that two manifest rows disagree on an image's consent."""
     for note in images.notes:
         if isinstance(note, WarningNote):
             logger.warning("images: %s", note)

@@ -1,8 +1,9 @@
 """Detects that the host has replaced a folder or file that is mounted into the agent's container.
 
-A bind mount stays attached to the folder that had the name when the container started. If a new export takes that name,
-the agent would go on reading the old export, and miss new objections. Linux shows the current host path of each mount
-in /proc/self/mountinfo, so a rename or deletion can be seen there; see proc_pid_mountinfo(5).
+A bind mount follows the folder, not its name. Suppose the hospital renames the mounted folder, and exports new data
+under the old name. The agent would go on reading the old data, and miss patients who have objected since. Linux shows
+the current host path of each mount in /proc/self/mountinfo, so a rename or deletion can be seen there; see
+proc_pid_mountinfo(5).
 """
 
 from __future__ import annotations
@@ -81,9 +82,10 @@ def _read_mounts() -> dict[Path, Mount]:
 
 
 def warn_of_network_mount(data: Data) -> None:
-    """Warn if the data folder, or the manifest or its folder, is itself the mount point of a network share.
+    """Warn if the data folder, the manifest or the manifest's folder is itself the mount point of a network share.
 
-    If a new export replaces that folder on the file server, the agent has no way to detect it.
+    The hospital may replace that folder or file on the file server when it exports new data. The agent cannot detect
+    that, and would go on reading the old data.
     """
     path = Path(os.path.realpath(data.path))
     exports = (path, path.parent) if os.path.isfile(path) else (path,)  # noqa: PTH113  Path.is_file can raise

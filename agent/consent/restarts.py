@@ -1,7 +1,7 @@
 """Counts how many times in a row a training had to start again because one of its images was excluded.
 
-If patients are excluded more often than a training takes, no training ever finishes. The count lets the agent warn the
-hospital, and tell the aggregator not to wait.
+If the time between exclusions is shorter than a training, no training ever finishes. The count lets the agent warn the
+hospital, and tell the aggregator not to wait for this hospital's vector.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Compares the roster with the hospital's current data, to find the images that were excluded, edited or added.
+"""Finds the images that were excluded, edited or added since the agent chose the images that it works with.
 
-The result is a `Review`. This module erases nothing: `guard` calls it, and acts on the result.
+The list of the chosen images is the *roster*. This module compares it with the hospital's current data, and returns a
+`Review`. It erases nothing: `guard` calls it, and acts on the result.
 
 Tests: tests/agent/participant/test_objections.py, tests/agent/participant/test_exports.py.
 """
@@ -50,12 +51,12 @@ MIN_REMAINING_FRACTION = 0.8
 
 
 class Pair(NamedTuple):
-    """A sample (an image or a case) that stays on the roster, together with its match in the current data.
+    """A sample (an image or a case) that the agent goes on using, together with its match in the current data.
 
     Attributes:
-        before, after: the roster's entry for the sample before this check, and after it.
+        before, after: what the agent has stored about the sample, before this consent check and after it.
         listing: the sample as the hospital's data list it now.
-        record: the record through which tasks read the sample, with its current paths and its split on the roster.
+        record: what tasks use to read the sample. It has the current paths, and the split that the agent assigned.
     """
 
     before: Sample
@@ -74,21 +75,21 @@ class Pair(NamedTuple):
 
     @property
     def has_recovered_images(self) -> bool:
-        """Whether some of the sample's files are readable now, but are left out because they were unreadable before."""
+        """Whether a file of this sample has become readable, but is still skipped because it was unreadable earlier."""
         return len(self.record.pixels) < len(self.listing.record.pixels)
 
 
 @dataclass(frozen=True)
 class Review:
-    """The result of comparing the roster with the hospital's current data.
+    """The result of comparing the roster (the list of images that the agent works with) with the current data.
 
     Attributes:
         roster: the roster without the samples that are now excluded.
         history: the training history, with each patient's ID changed to the one in the current data.
         files: the cached digests and headers of the hospital's files.
-        current: all images that the data list now, and that the settings admit.
+        current: all images that the data list now, and that the settings allow the agent to use.
         pairs: the samples that stay on the roster, in its order.
-        excluded: the samples that have left the data since the roster was written.
+        excluded: the samples that were on the roster before this check, and are missing from the usable data now.
         unpaired_count: the number of current images that are not on the roster.
         read_error: the error to raise if more of the roster's images have become unreadable than `data.max_corrupt`
             allows; otherwise None.
@@ -105,12 +106,12 @@ class Review:
 
     @property
     def remaining(self) -> ImageDataset:
-        """The images that are still on the roster, in its order and splits, with their current paths and labels."""
+        """The images that the agent goes on using. They keep their order and splits, with current paths and labels."""
         return replace(self.current, records=[pair.record for pair in self.pairs if pair.record.split])
 
     @property
     def copies(self) -> Set[ImageRef]:
-        """Images whose own rows give consent, but which are excluded as duplicates of an objecting patient's image."""
+        """The images that are excluded only because they are duplicates of an objecting patient's image."""
         return {image for note in self.current.notes if isinstance(note, CopyWarning) for image in note.images}
 
     @property
@@ -120,24 +121,24 @@ class Review:
 
     @property
     def added(self) -> int:
-        """The number of samples that are new, or newly readable. The agent uses them only once it has a new roster."""
+        """The number of new or newly readable samples. They stay unused until the agent chooses its images anew."""
         return self.unpaired_count + sum(pair.has_recovered_images for pair in self.pairs)
 
     @property
     def relabelled(self) -> int:
-        """The number of training and validation samples whose labels have changed since the roster was written."""
+        """The number of training and validation samples whose labels have changed since the agent chose its images."""
         return sum(pair.is_relabelled for pair in self.pairs if pair.before.split in TRAINING_SPLITS)
 
     @property
     def corrected_labels(self) -> str:
-        """A digest of all label changes since the roster was written, in any split; "" if no label has changed."""
+        """A digest of all label changes since the agent chose its images, in any split; "" if there are none."""
         pairs = [pair for pair in self.pairs if pair.is_relabelled]
         digests = [digest for pair in pairs for digest in (*pair.before.pixels, pair.listing.sample.labels)]
         return short_digest(*digests) if pairs else ""
 
     @property
     def is_edited(self) -> bool:
-        """Whether the hospital has edited any sample since the roster was written.
+        """Whether the hospital has edited any sample since the agent chose its images.
 
         A sample is edited if its image decodes differently, or if the data give it another label or split.
         """
@@ -149,14 +150,15 @@ class Review:
 
     @property
     def outdates_work(self) -> bool:
-        """Whether this check has removed a sample or found a newly edited image, which invalidates earlier results."""
+        """Whether earlier results are invalid, because this check removed a sample or found a newly edited image."""
         has_new_edits = any(pair.before.images != pair.after.images for pair in self.pairs)
         return bool(self.removals) or has_new_edits
 
     def loss(self, images: ImageDataset) -> ConsentUnknown | None:
-        """Return an error if `images` lack a whole class, or over a fifth of the roster's original training images.
+        """Return an error if `images` have lost a whole class, or over a fifth of the training images.
 
-        Such a loss more likely means an unmounted drive than objections. Return None if there is no such loss, or if no
+        The loss is measured against the training split at the time when the agent chose its images. An unmounted drive
+        is a more likely cause of such a loss than patients' objections. Return None if there is no such loss, or if no
         training has begun.
         """
         if isinstance(self.roster.state, Untrained):
@@ -167,7 +169,7 @@ class Review:
         return find_loss(self.roster.training_size, len(training), lost_classes, images.classes.unit)
 
     def why_unusable(self, min_patients: int) -> str:
-        """Return the reason why the agent cannot go on with the roster's remaining images, or "" if it can."""
+        """Return the reason why the agent cannot go on with the remaining images, or "" if it can."""
         if not len(self.remaining):
             return "none of the earlier images is left"
         if isinstance(self.roster.state, Untrained):
@@ -189,15 +191,16 @@ def review_images(
     read_only: bool = False,
     on_batch: Callable[[], None] = lambda: None,
 ) -> Review:
-    """Index the hospital's data again, and compare the result with the roster.
+    """Index the hospital's data again, and compare them with `roster`, the list of images that the agent works with.
 
     Args:
         update: the number of the aggregator's latest update (a cycle of merging and retraining); 0 if it is unknown.
         read_only: do not save the digests of new files.
         on_batch: called after each batch of files is hashed. It may raise to stop the check.
     Raises:
-        ConsentUnknown: the data cannot be indexed, their manifest is gone, their mount is stale, the missing images
-            may be in unreadable files, or an upgrade has changed what a filter means.
+        ConsentUnknown: the agent cannot tell which images are excluded. The causes are: the data cannot be indexed; the
+            manifest is gone; the host has replaced the mounted folder; missing images may be in unreadable files; or an
+            upgrade has changed the meaning of `data.filter`.
     """
     history = TrainingHistory.read(state)
     files = KnownFiles.load(state.known_files, read_only=read_only)
@@ -213,11 +216,11 @@ def review_images(
 
 
 def _require_no_override(state: StateFolder, roster: Roster, data: Data, base: BaseModelFolder, review: Review) -> None:
-    """Raise ConsentUnknown if an upgrade from version 0.19 would by itself exclude images from the roster.
+    """Raise ConsentUnknown if images would be excluded only because `data.filter` has changed meaning since 0.19.
 
-    In 0.19, a row that failed `data.filter` was merely ignored. Now it also excludes its images if other rows list
-    them. Such a row may record an objection, or just another examination. Only the hospital knows which, and erased
-    work cannot be restored, so the agent stops and asks.
+    In version 0.19, a manifest row that failed `data.filter` was merely ignored. Now such a row excludes its images,
+    even if other rows list them too. The row may record an objection, or just another examination. Only the hospital
+    knows which, and erased work cannot be restored. So the agent stops and asks.
     """
     warning = next((note for note in review.current.notes if isinstance(note, OverrideWarning)), None)
     if warning is None:
@@ -235,15 +238,15 @@ def _require_no_override(state: StateFolder, roster: Roster, data: Data, base: B
 def _compare(
     roster: Roster, history: TrainingHistory, current: ImageDataset, files: KnownFiles, data: Data, update: int
 ) -> Review:
-    # 1. Match each sample of the roster to a record of the current data.
+    # 1. Find each sample that the agent works with in the current data.
     listings = _list_existing(current, files) if roster.base else []
     matching = _match(roster, listings)
     read_error = find_read_error(matching, files, data.max_corrupt)
-    if not read_error:  # after a read error nothing is sent, so there is no need to exclude doubtful images
+    if not read_error:  # with a read error nothing is sent, so images in unreadable files need not be excluded
         matching = without_doubtful_stand_ins(matching, files, roster)
     stray_files = find_stray_files(matching, files)
-    # A missing image may not be excluded at all: a new export may have moved it into one of the files that cannot be
-    # read.
+    # An image that seems to be missing may still have consent: a new export may have moved it into one of the files
+    # that cannot be read.
     if stray_files and matching.missing:
         if roster.legacy_samples:
             known_count = count_known_damage(roster.legacy_samples, matching, stray_files)
@@ -258,7 +261,7 @@ def _compare(
     if files.unknown:
         current = _with_stand_ins(current, [pair.record for pair in pairs])
 
-    # 3. Build the roster without the excluded samples.
+    # 3. Remove the excluded samples from the roster (the list of images in use).
     excluded = matching.missing
     current = _warn_of_kept_copies(current, excluded)
     has_lost_training_image = any(sample.split in TRAINING_SPLITS for sample in excluded)
@@ -294,9 +297,10 @@ def _match(roster: Roster, listings: Sequence[Listing]) -> Matching:
 
 
 def _with_stand_ins(current: ImageDataset, on_roster: Sequence[ImageRecord]) -> ImageDataset:
-    """Return `current`, with the digests that the roster remembers filled in for files that cannot be read now.
+    """Return `current`, with the remembered pixel digests filled in for files that cannot be read now.
 
-    Without digests, the images of those files would be missing from the next roster.
+    The digests come from `on_roster`, the records that the agent works with. Without a digest, an image would be left
+    out the next time that the agent chooses its images.
     """
     known = {
         image_ref: image
@@ -319,11 +323,11 @@ def _exists(record: ImageRecord, files: KnownFiles) -> bool:
 
 
 def _follow_samples(matching: Matching, trained: Set[str], unread: Set[str]) -> list[Pair]:
-    """Bring the roster's remaining samples up to date, and keep trained patients out of the test split.
+    """Update each remaining sample from the current data, and keep patients who were trained on out of the test split.
 
-    A test sample loses its split if its patient now has a training sample too, or is in `trained`, the patients of
-    earlier trainings. The exception is a patient whom the hospital itself put into both splits from the start: that
-    patient stays, and the data check and the reports warn of the overlap.
+    A sample leaves the test split if its patient now has a training sample too. It also leaves if its patient is in
+    `trained`, the patients of earlier trainings. There is one exception: if the hospital itself put the patient into
+    both splits from the start, the sample stays. The data check and the reports warn of that overlap.
     """
     kept = matching.kept
     training_before = {sample.patient for sample in matching.samples if sample.split in TRAINING_SPLITS}
@@ -342,7 +346,7 @@ def _follow_samples(matching: Matching, trained: Set[str], unread: Set[str]) -> 
 def find_loss(before: int, now: int, lost_classes: Sequence[str], unit: str) -> ConsentUnknown | None:
     """Return an error if a whole class, or over a fifth of the training images, is gone; otherwise None.
 
-    `before` and `now` are the numbers of training images for the last vector, and in the current data.
+    `before` is the number of training images of the last vector. `now` is their number in the current data.
     """
     if not lost_classes and now >= MIN_REMAINING_FRACTION * before:
         return None
@@ -357,10 +361,10 @@ def find_loss(before: int, now: int, lost_classes: Sequence[str], unit: str) -> 
 def read_index(
     state: StateFolder, data: Data, classes: Classes, *, is_guest: bool, digest_files: DigestFiles | None = None
 ) -> ImageDataset:
-    """Index the images that the settings `data` admit. Raise ConsentUnknown if the data cannot be indexed.
+    """Index the images that the settings in `data` allow. Raise ConsentUnknown if the data cannot be indexed.
 
     Args:
-        digest_files: computes the pixel digests by which duplicates of objecting patients' images are found. The
+        digest_files: computes pixel digests, which are needed to find duplicates of objecting patients' images. The
             default uses the digests cached in the state folder, and saves no new ones.
     """
     if data.consent and not digest_files:

@@ -1,6 +1,7 @@
-"""The roster: the list of images that the agent works with, from training one first vector until training the next.
+"""The roster: the list of images that the agent works with.
 
-Excluded images are removed from the roster, but none is ever added. New images wait for the next roster.
+The agent makes a roster before it trains a first vector (a vector that starts from the base model). Excluded images are
+removed from the roster, but no image is ever added. New images wait for the next roster.
 
 Tests: tests/agent/participant/test_objections.py, tests/released/test_state_folders.py.
 """
@@ -34,13 +35,13 @@ class Roster(BaseModel):
             `samples`.
         base: the digest of the base model; "" if there is no roster yet.
         settings: a digest of the settings that affect the vector.
-        data, is_guest: the data settings and the guest mode with which the agent last read its images. Other commands
-            need them to check consent before they write an offline bundle.
+        data, is_guest: the values of the `data` settings and of `privacy.as_guest` when the agent last read its images.
+            Other commands need them to check consent before they write an offline bundle.
         training_size, training_classes: the size and the classes of the training split when the roster was written.
             Classes with too few patients to train on are left out.
-        unread: the pixel digests of the images that the first training had to skip because of a read error. Like new
-            images, they are not used until the next roster.
-        unknown_files: digests of the files that were unreadable, and new or rewritten, at the last check.
+        unread: the pixel digests of the images that the first training had to skip because of a read error. They stay
+            unused until the agent makes a new roster.
+        unknown_files: a digest of each new or rewritten file that the last consent check could not read.
         stray_file_count: how many of those files matched no image; see `agent.consent.unreadable_files`.
     """
 
@@ -62,10 +63,11 @@ class Roster(BaseModel):
 
     @classmethod
     def read(cls, state: StateFolder) -> Roster:
-        """Read the roster from the state folder.
+        """Read the roster (the list of images that the agent works with) from the state folder.
 
-        Return an empty roster if the file is missing or damaged. Do so too if the roster belongs to another vector than
-        the state folder's current one, which happens when an older version of the agent has trained since.
+        Return an empty roster if the file is missing or damaged. Also return an empty roster if the stored one names a
+        different vector than the state folder's announcement. That happens after a rollback, when an older agent trains
+        a new vector without updating the roster.
         """
         try:
             content = state.roster.read_bytes()
@@ -85,7 +87,7 @@ class Roster(BaseModel):
 
     @property
     def vector(self) -> str:
-        """The SHA-256 of the first vector that was trained on this roster; "" if there is none yet."""
+        """The SHA-256 of the vector that was trained from the base model on these images; "" if there is none yet."""
         return self.state.vector if isinstance(self.state, Trained | Outdated) else ""
 
     def images(self, splits: tuple[str, ...]) -> list[object]:
@@ -97,7 +99,7 @@ class Roster(BaseModel):
 
 
 def record_training(state: StateFolder, unread: Set[str]) -> None:
-    """Record in the roster that its first training has begun.
+    """Record in `roster.json` that the first training on its images has begun.
 
     `unread` holds the pixel digests of the images that the training has to skip because of read errors.
     """
@@ -108,7 +110,7 @@ def record_training(state: StateFolder, unread: Set[str]) -> None:
 
 
 def record_vector(state: StateFolder, sha256: str) -> None:
-    """Record in the roster that its first training has finished, and produced the vector with this SHA-256."""
+    """Record in `roster.json` that the first training on its images has finished, and produced the vector `sha256`."""
     roster = Roster.read(state)
     if roster.base and roster.vector != sha256:
         roster.model_copy(update={"state": Trained(sha256)}).write(state)

@@ -1,7 +1,7 @@
-"""Matches the samples on the roster to the hospital's current data, even if files were renamed or patient IDs changed.
+"""Finds the agent's images again in the hospital's current data, even if file names or patient IDs have changed.
 
-A *sample* is an image or a case as the roster remembers it. A *listing* is an image or a case as the data list it now.
-A sample that matches no listing counts as excluded.
+A *sample* is an image or a case as the agent has stored it in its roster (the list of images that it works with). A
+*listing* is an image or a case as the data list it now. A sample that matches no listing counts as excluded.
 """
 
 from __future__ import annotations
@@ -19,16 +19,17 @@ NO_PATIENT = short_digest("")
 
 
 class Sample(NamedTuple):
-    """An image or a case, as the roster stores it. File names, patient IDs and labels are stored only as digests.
+    """An image or a case, as stored in `roster.json`. File names, patient IDs and labels are stored only as digests.
 
     Attributes:
-        images: for each image, in training order, the digests of its pixels and of the metadata that affect decoding.
+        images: two digests for each image, in training order. One is of the pixels, and the other is of the metadata
+            that affect decoding.
         files, patient: the file paths and the patient ID at the last check. They tell identical images apart, and
             identify an image whose file cannot be read.
-        labels, listed_split: the labels and the split that the hospital's data stated when the roster was written.
+        labels, listed_split: the labels and the split that the hospital's data stated when the agent chose its images.
         split: the split that the agent has assigned; "" if the sample is in no split.
         copies: how many records in the data had exactly these pixels at the last check.
-        is_edited: whether an image now decodes differently than when the roster was written.
+        is_edited: whether an image now decodes differently than when the agent chose its images.
     """
 
     images: tuple[tuple[str, str], ...]
@@ -58,8 +59,8 @@ class Sample(NamedTuple):
 class Listing(NamedTuple):
     """An image or a case as the hospital's data list it now.
 
-    `record` is its entry in the index, with pixel digests. `sample` is the same entry in the roster's form, so that the
-    two can be compared.
+    `record` is its entry in the dataset's index, with pixel digests. `sample` is the same entry converted to a
+    `Sample`, so that it can be compared with the stored samples.
     """
 
     record: ImageRecord
@@ -84,7 +85,7 @@ def _describe(record: ImageRecord, copies: int) -> Sample:
 
 @dataclass(frozen=True)
 class Matching:
-    """The result of `match_samples`: which entry of the current data (a listing) belongs to each roster sample.
+    """The result of `match_samples`: for each stored sample, its entry in the current data (its listing).
 
     Attributes:
         listings: for each of `samples`, in the same order, its listing, or None if it has no match.
@@ -104,15 +105,15 @@ class Matching:
 
     @property
     def missing(self) -> list[Sample]:
-        """Roster samples that are no longer in the hospital's data. Samples that were never readable are left out."""
+        """Stored samples that are no longer in the hospital's data. Samples that were never readable are left out."""
         pairs = zip(self.samples, self.listings, strict=True)
         return [sample for sample, listing in pairs if listing is None and sample.pixels]
 
     def count_missing_files(self) -> int:
         """Return the smallest number of files that would have to reappear for no sample to be missing.
 
-        That can be fewer than the missing samples. If one of several identical images is gone, the agent may be unable
-        to tell which, so all count as missing, although one file would bring them all back.
+        That can be fewer than the missing samples. For example, one of three identical images is gone, and the agent
+        cannot tell which. All three then count as missing, but one file would bring them all back.
         """
         copies = {listing.sample.content: listing.sample.copies for listing in self.unmatched}
         missing = self.missing
@@ -128,10 +129,10 @@ class Matching:
 
 
 class _Rule(NamedTuple):
-    """One way to match roster samples to entries of the current data (listings).
+    """One rule for matching stored samples to entries of the current data (listings).
 
-    A sample that has no match yet gets the first free listing with the same `key`, provided that `accepts` returns True
-    for the pair. With `needs_pixels`, listings whose files cannot be read are not considered.
+    For each sample that has no match yet, the rule finds the first unmatched listing with the same `key`. The two are
+    matched if `accepts` returns True for them. With `needs_pixels`, listings whose files cannot be read are skipped.
     """
 
     key: Callable[[Sample], object]
@@ -160,10 +161,11 @@ class _Rule(NamedTuple):
 
 
 def match_samples(samples: Sequence[Sample], listings: Sequence[Listing]) -> Matching:
-    """Match each roster sample to at most one entry of the current data. An ambiguous sample gets no match.
+    """Match each stored sample to at most one entry of the current data. An ambiguous sample gets no match.
 
-    Pixels are trusted more than file names and patient IDs. An export may number its files and patients consecutively,
-    so when one patient objects, the next patient inherits that patient's file names and ID.
+    Pixels are trusted more than file names and patient IDs, because a hospital may number its files and patients
+    consecutively. If one patient then objects, the next export gives that patient's ID and file names to another
+    patient.
     """
     # 1. Match the images whose pixels are unique. These matches show whether files were renamed, and how the patient
     # IDs have changed.
@@ -174,7 +176,7 @@ def match_samples(samples: Sequence[Sample], listings: Sequence[Listing]) -> Mat
     pseudonyms = Pseudonyms.of((old.patient, new.patient) for old, new in unique if old.patient != NO_PATIENT)
 
     def is_same_patient(old: Sample, new: Sample) -> bool:
-        """Whether `new`, which has the file names of `old`, can be trusted to be of the same patient."""
+        """Whether `old` and `new`, which have the same file names, can be trusted to belong to the same patient."""
         return not has_moved_files if new.patient == NO_PATIENT else new.patient == old.patient
 
     def can_stand_in(old: Sample, new: Sample) -> bool:
@@ -194,9 +196,9 @@ def match_samples(samples: Sequence[Sample], listings: Sequence[Listing]) -> Mat
 
 
 def _differs_only_in_unread_files(old: Sample, new: Sample) -> bool:
-    """Whether `old` and `new` have the same pixels except in files that one of the two could not read.
+    """Whether `old` and `new` have the same pixels in every file that was readable both times.
 
-    The result is False if all files could be read both times.
+    At least one file must have been unreadable, then or now. Otherwise the result is False.
     """
     then, now = (
         {(file, pixels) for file, (pixels, _) in zip(version.files, version.images, strict=True)}
@@ -212,10 +214,10 @@ def _has_all_copies(old: Sample, new: Sample) -> bool:
 
 
 def follow(sample: Sample, listing: Listing, unread: Set[str]) -> tuple[Sample, ImageRecord]:
-    """Bring a roster sample up to date with its match in the current data, `listing`.
+    """Update a stored sample from `listing`, its match in the current data.
 
-    Return the new sample, and the record through which tasks read it. That record has the current paths and labels, but
-    keeps the sample's split and the order of its images.
+    Return the updated sample, and the record that tasks use to read it. That record has the current paths and labels,
+    but keeps the sample's split and the order of its images.
 
     Args:
         unread: the pixel digests of the images that tasks must skip, because the first training could not read them.

@@ -1,9 +1,11 @@
 """How a consent check treats files that cannot be read. A read error alone does not exclude an image.
 
-`KnownFiles` assumes that an unreadable file still holds the image that it held before. It cannot assume that of a file
-which is new or was rewritten, and calls such a file *unknown*. An unknown file is a *stand-in* if the check matches it
-by name to an image on the roster, and *stray* if it matches no image. Matching by name is allowed only while nothing
-suggests that an export has renumbered the files.
+`KnownFiles` assumes that an unreadable file still holds the same image as before. But if the file is new or was
+rewritten, its content is *unknown*. The check then compares the file's name with the roster (the list of images that
+the agent works with). If the name matches an image, the file is a *stand-in* for that image. Otherwise the file is
+*stray*.
+
+Names are trusted only while there is no sign that a new export of the data has renumbered the files.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from datavector.utils.names import display_name
 
 
 def find_read_error(matching: Matching, files: KnownFiles, max_corrupt: float) -> ConsentUnknown | None:
-    """Return an error if more than the fraction `max_corrupt` of the roster's images have become unreadable.
+    """Return an error if more than the fraction `max_corrupt` of the images in use have become unreadable.
 
     Images that were never readable do not count here. They are counted later, when the images are decoded.
     """
@@ -34,11 +36,13 @@ def find_read_error(matching: Matching, files: KnownFiles, max_corrupt: float) -
 
 
 def without_doubtful_stand_ins(matching: Matching, files: KnownFiles, roster: Roster) -> Matching:
-    """If an image is missing, also exclude the images that were matched only by name to newly unreadable files.
+    """If any image is missing from the data, also exclude the images whose files were rewritten and are unreadable.
 
-    An export may have renumbered the files. The unreadable file may then hold the image that seems to be missing, while
-    the image that used to have its name is the one that lost consent. The agent cannot tell, so it excludes both. That
-    is unnecessary if the missing images' files are still on disk, unchanged.
+    Those images were matched by file name alone, and a new export may have renumbered the files. For example, A was in
+    `1.dcm` and B in `2.dcm`. Now `2.dcm` is gone, and `1.dcm` is unreadable. B seems to be missing, but perhaps A lost
+    consent and B moved into `1.dcm`. The agent cannot tell, so it excludes both A and B.
+
+    Nothing more is excluded if the missing images' files are still on disk, unchanged.
     """
     newly_unknown = {path for path, version in files.unknown.items() if version not in roster.unknown_files}
     stand_ins = {position for position, _ in _once_read(matching, newly_unknown)}
@@ -48,15 +52,15 @@ def without_doubtful_stand_ins(matching: Matching, files: KnownFiles, roster: Ro
 
 
 def find_stray_files(matching: Matching, files: KnownFiles) -> set[Path]:
-    """Return the unreadable files of unknown content that were not matched to any image on the roster."""
+    """Return the unreadable files that are new or rewritten, and that match none of the images in use."""
     return files.unknown.keys() - {path for _, path in _once_read(matching, files.unknown.keys())}
 
 
 def require_certain_exclusions(matching: Matching, stray_files: Set[Path], known_count: int) -> None:
-    """Raise ConsentUnknown if all missing images could be inside unreadable files, and so may not be excluded.
+    """Raise ConsentUnknown if the images that seem to be missing could all be inside unreadable files.
 
-    `stray_files` are the unreadable files that match no image. `known_count` of them were there before the images went
-    missing, and so cannot hold them.
+    The agent then cannot tell whether those images were excluded. `stray_files` are the unreadable files that match no
+    known image. `known_count` of these files existed before the images went missing, so they cannot hold the images.
     """
     if matching.count_missing_files() <= len(stray_files) - known_count:
         count = format_count(len(stray_files), "file")
@@ -64,9 +68,9 @@ def require_certain_exclusions(matching: Matching, stray_files: Set[Path], known
 
 
 def _once_read(matching: Matching, paths: Set[Path]) -> Iterator[tuple[int, Path]]:
-    """Yield the roster's images that were readable earlier, and are now matched to one of the files in `paths`.
+    """Yield the images that were readable earlier, and whose current file is one of `paths`.
 
-    Each item is the position of the image's sample on the roster, and the file's path.
+    Each item is a pair: the index of the image's sample in `matching.samples`, and the file's path.
     """
     for position, listing in enumerate(matching.listings) if paths else ():
         if listing:

@@ -66,14 +66,14 @@ def run_check(
     """Check the images, print the results, and optionally write the HTML and CSV reports.
 
     Args:
-        classes: text file with one class per line. Without it and without a base model, any label is accepted.
+        classes: a text file with one class per line. If neither this nor `base` is given, any label is accepted.
         base: folder of the base model, which overrides `classes`, `is_multilabel`, `max_images` and `preprocessing`.
         is_multilabel: whether an image can have several labels; `classes` then lists the findings.
         max_images: maximum number of images per case; 1 if every image has its own label.
         page: the HTML report to write.
         table: the CSV report to write.
-        summary_file: where to save the summary for the coordinator, which is then printed too. Without `page`, the
-            cost of training is then not estimated.
+        summary_file: where to save a summary that the hospital can send to the consortium's coordinator. The summary is
+            printed too. If this is given without `page`, the cost of training is not estimated.
         state: the agent's state folder. Its training history keeps patients who were trained on out of the test split.
         min_patients: the setting `privacy.min_class_size`.
         preprocessing: pixel value type, window and percentiles.
@@ -137,8 +137,8 @@ def run_check(
 
 def _write_table(table: Path, result: CheckResult, source: Path, classes: Classes) -> None:
     has_manifest = not is_image_folder(source)
-    # Without the manifest, the table would list every file in the folder, including those of patients who refused
-    # consent.
+    # If the manifest could not be read, write no table. It would list every file in the folder, including those of
+    # patients who refused consent.
     if has_manifest and not result.records:
         print(f"{table} is not written, because the manifest cannot be read")
         return
@@ -177,7 +177,8 @@ def estimate_training_cost(
 ) -> str:
     """Train for a few steps, and extrapolate the time, memory and disk space of a full training on this machine.
 
-    Without a base model, the default backbone is measured with random weights, which does not affect the speed.
+    Without a base model, the default backbone is measured. It gets random weights, because the weights do not affect
+    the speed.
     """
     train_set = images.subset("train")
     device = choose_device(training.device)
@@ -191,7 +192,7 @@ def estimate_training_cost(
         # Two batches, so that the time between two steps can be measured.
         records = _sample_records(train_set.records, 2 * max(training.batch_size, inference_batch_size(device)))
         if model.classes.is_multilabel:
-            # Treat the outputs as one softmax, so that one label per image is enough for the timing run.
+            # Time a multi-label model as if it were single-label, so that each image needs only one label.
             model = replace(model, classes=Classes(model.classes, is_multilabel=False))
         # Labels do not affect the step time. Alternate between two classes, so that each has enough images to be
         # trained on.
@@ -222,10 +223,10 @@ def estimate_training_cost(
 
 
 def _count_forward_batches(base: BaseModelFolder, images: ImageDataset, epochs: int, device: torch.device) -> int:
-    """Count the batches of a training that run only the forward pass, but still add noticeable time.
+    """Count the forward-only batches in a training. They update no weights, but still take noticeable time.
 
-    Such batches fill the cache of the frozen layers' outputs. If the recipe fits a ridge head instead, they compute the
-    features for that fit, and for the validation after each epoch.
+    If the frozen layers' outputs are cached, these batches fill that cache. Otherwise, if the head is fitted by ridge
+    regression, they compute the features for that fit and for each validation.
     """
     if base.caches_activations:
         return count_batches(len(images.image_refs), device)
@@ -240,7 +241,8 @@ def _count_forward_batches(base: BaseModelFolder, images: ImageDataset, epochs: 
 def _sample_records(records: Sequence[ImageRecord], image_count: int) -> Sequence[ImageRecord]:
     """Pick records with about `image_count` images in total, for the timing run.
 
-    If the records are cases with several images, pick at least two, and pick the largest, which determine peak memory.
+    If the records are cases with several images, pick the largest cases, because they determine peak memory. Pick at
+    least two.
     """
     if not any(record.extra_images for record in records):
         return records[:image_count]

@@ -1,4 +1,4 @@
-"""A disk cache that keeps only the most recent array, such as a model's outputs that the next evaluation can reuse."""
+"""A disk cache that keeps only the most recent array, for example a model's outputs for the next evaluation."""
 
 from __future__ import annotations
 

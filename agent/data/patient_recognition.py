@@ -14,8 +14,8 @@ from datavector.data.image_identity import short_digest
 # An image that two patients share may belong to one person who was exported under two IDs. If more patients share it,
 # it is a blank or a placeholder, and identifies nobody.
 MAX_OWNERS = 2
-# At least this fraction of the current patients must be recognised by their images before the IDs of the other patients
-# are trusted to be unchanged.
+# The hospital may have given its patients new IDs. The agent assumes that earlier IDs are still valid only if it
+# recognises at least this fraction of the current patients by their images.
 MIN_RECOGNISED_FRACTION = 0.2
 
 
@@ -33,7 +33,8 @@ class Role(Enum):
     """How a current patient was used in earlier trainings: trained on, held out for testing, or not seen."""
 
     TRAINED = auto()
-    # All of the patient's images were trained on, but they are duplicates that may have belonged to another patient.
+    # Every image of this patient is identical to an image that was trained on. But those images are not unique, so the
+    # training may have used another patient's copies.
     TWIN = auto()
     HELD_OUT = auto()
     UNKNOWN = auto()
@@ -60,7 +61,8 @@ class Recognition:
         trained, held_out: the images that were trained on, and those that were held out, each with its patient's
             current ID.
         patients: for each role, the current patients who have it. Each patient is a list of records.
-        vanished_fraction: the fraction of the trained images that are gone, and whose patients cannot be traced either.
+        vanished_fraction: the fraction of the earlier training images that are gone from the data. An image counts only
+            if its patient's current ID is unknown too.
     """
 
     def __init__(self, trained: Set[Use], held_out: Set[Use], records: Iterable[ImageRecord]) -> None:
@@ -74,8 +76,8 @@ class Recognition:
         self._shared = {pixels for pixels, owners in self._owners.items() if len(owners) > MAX_OWNERS}
         self._shared |= self._trained_pixels & self._held_out_pixels
 
-        # An earlier patient's images may now appear under different IDs. The ID of the images that were trained on then
-        # wins, which is why those come last here.
+        # One earlier patient's images may now be spread over several IDs. Prefer the ID that has the training images.
+        # `Pseudonyms.of` lets the last pair win, so the training images come last here.
         owners = self._find_owners(held_out) | self._find_owners(trained)
         pseudonyms = Pseudonyms.of((use.patient, owner) for use, owner in owners.items() if use.patient)
         self.trained = _with_current_ids(trained, owners, pseudonyms)
@@ -101,7 +103,10 @@ class Recognition:
         return Role.UNKNOWN
 
     def _find_owners(self, uses: Set[Use]) -> dict[Use, str]:
-        """Map each earlier image to the patient who has it now. Skip images that are gone, or that identify nobody."""
+        """Map each earlier image to the ID of the patient who has it now.
+
+        Skip images that are gone. Also skip images that cannot identify a patient, such as a blank that many share.
+        """
         owners = dict[Use, str]()
         for use in sorted(uses):
             if use.pixels in self._owners and use.pixels not in self._shared:
@@ -110,11 +115,11 @@ class Recognition:
         return owners
 
     def _find_vanished_fraction(self) -> float:
-        """Return the fraction of the trained images that are gone, and whose patients cannot be traced.
+        """Return the fraction of the earlier training images that are gone, and whose patient's current ID is unknown.
 
-        A missing image does not count if its patient's ID is still valid, because the patient would be recognised on
-        returning. That is normal when each export covers the last twelve months. If the hospital has assigned new IDs,
-        a patient can be traced only through an image that is still there.
+        A missing image does not count if its patient's ID is still valid: if that patient returns, the agent recognises
+        the ID. Such losses are normal, for example, if the hospital always exports its last twelve months. But if the
+        hospital has assigned new IDs, a patient can be recognised only by an image that is still there.
         """
         distinctive = self._owners.keys() - self._shared
         recognised = {use.patient for use in self.trained if use.pixels in distinctive} - {""}
@@ -127,7 +132,8 @@ class Recognition:
 def _with_current_ids(uses: Set[Use], owners: Mapping[Use, str], pseudonyms: Pseudonyms) -> set[Use]:
     """Return `uses` with each patient ID replaced by the current one.
 
-    An image that is gone, or that identifies nobody, gets the ID under which its patient's other images are now.
+    `owners` gives the current ID for most images. It lacks an image that is gone, or that many patients share. Such an
+    image gets the current ID of its patient's other images, from `pseudonyms`.
     """
     return {Use(use.pixels, owners.get(use, pseudonyms.current(use.patient))) for use in uses}
 

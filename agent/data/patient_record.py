@@ -1,8 +1,8 @@
 """Records which patients were used for each upload, and for each fit of a personalised model.
 
-`datavector patient show` reads the record. `ConsentGuard` writes it, always before the upload enters the ledger or the
-fit begins. So if the ledger has an upload that the record lacks, as it does for uploads of older agents, that upload's
-patients are unknown.
+`datavector patient show` reads the record. `ConsentGuard` writes it before an upload enters the ledger (the log of
+uploads), and before a fit begins. The ledger may still have uploads that the record lacks, for example from an older
+agent. The patients of such an upload are unknown.
 
 Tests: tests/agent/participant/test_patient_show.py, tests/agent/participant/test_erasure.py.
 """
@@ -47,7 +47,7 @@ class Use(StrEnum):
 
 
 class Gap(StrEnum):
-    """A reason why the record may be incomplete, so that it cannot prove that a patient was never used."""
+    """A reason why the patient record may be incomplete. It then cannot prove that a patient was never used."""
 
     LOST_UPLOADS = "lost uploads"
     NEW_IDS = "new IDs"
@@ -57,7 +57,7 @@ class Patient(NamedTuple):
     """What the record stores about one patient ID.
 
     Attributes:
-        spellings: digests of the ID's normalised forms, by which it is found in another spelling (`0012`, `12`).
+        spellings: digests of the ID's normalised forms. They let a search for `12` find the ID `0012`.
         images: digests of the pixels of all images that have ever had this ID.
         sets: a bit mask. Bit i is set if the patient belongs to `PatientRecord.sets[i]`.
     """
@@ -74,7 +74,8 @@ class Work(NamedTuple):
         name: for an upload, its SHA-256. For a fit, the personalised model's version, or the release's version if the
             fit gave no model.
         patients: the index of the set of patients in `PatientRecord.sets`.
-        vector: None for an upload. For a fit, the SHA-256 of the vector whose network the model contains, or "".
+        vector: None for an upload. For a fit, the SHA-256 of the hospital's vector, if the personalised model contains
+            the network that was trained for that vector; otherwise "".
     """
 
     name: str
@@ -91,13 +92,14 @@ class Work(NamedTuple):
 class PatientRecord(BaseModel):
     """Which patients each upload and each personalised fit has used, as stored in `patients.json`.
 
-    The record keeps a patient who has been excluded. Its digests are computed with a random key of its own, so they
-    differ from the digests in every other file.
+    A patient stays in the record after being excluded. The record's digests are computed with its own random key, so
+    they differ from the digests in every other file.
 
     Attributes:
-        ledger_entries: the number of ledger entries when the record was written. A shorter ledger has lost uploads.
+        ledger_entries: the length of the ledger (the log of uploads) when the record was written. If the ledger is
+            shorter now, it has lost entries.
         patients: each patient, keyed by the digest of the ID. The digest of "" stands for all images without an ID.
-        excluded: for each patient who is no longer in the admitted data, the time when the agent first noticed that.
+        excluded: for each patient who is no longer in the usable data, the time when the agent first noticed that.
         sets: a digest of each distinct set of patients that was used. Most uploads use the same set as an earlier one,
             so storing each set once keeps the file small.
     """
@@ -149,25 +151,26 @@ class PatientRecord(BaseModel):
         return reduce(or_, (self.patients[digest].sets for digest in digests if digest in self.patients), 0)
 
     def uses_by_work(self, sets: int) -> dict[str, list[Use]]:
-        """Find the uploads and fits that used any patient set in the bit mask `sets`.
+        """Find the uploads and personalised-model fits that used certain sets of patients.
 
-        Return the name of each, with what it used the patients for.
+        `sets` is a bit mask over `self.sets`. Return a map from the name of each such upload or fit to what it used the
+        patients for.
         """
         uses = defaultdict[str, set[Use]](set)
         for work in self.works:
             if sets >> work.patients & 1:
                 uses[work.name].add(work.use)
         for work in self.works:
-            # A personalised model that contains a vector's network counts as trained on that vector's patients, even on
-            # those who were excluded before the fit.
+            # A personalised model may contain the network that was trained for one of the hospital's vectors. The model
+            # then counts as trained on all of that vector's patients, even those who were excluded before the fit.
             if work.vector in uses:
                 uses[work.name].add(Use.TRAINING)
         return {name: sorted(uses[name]) for name in uses}
 
     def add_patients(self, records: Sequence[ImageRecord]) -> bool:
-        """Add the patient IDs and pixel digests of `records`, which are all current records.
+        """Add the patient IDs and pixel digests of `records`, which must be all of the hospital's current records.
 
-        Return whether any is new.
+        Return whether any ID or image was new.
         """
         images = defaultdict[str, set[str]](set)
         for record in records:
@@ -181,11 +184,11 @@ class PatientRecord(BaseModel):
         owners = self.owners()
         recognised = [(owners[image], digests[name]) for name in images for image in images[name] if image in owners]
         moved = sorted((earlier[0], now) for earlier, now in recognised if now not in earlier)
-        # Recognised images that still have their earlier ID. They override `moved` below, because an image under
-        # another ID may be just a duplicate.
+        # One (earlier ID, current ID) pair for each known image whose patient ID is unchanged. These pairs come last
+        # below, so they override `moved`: an image that also appears under another ID may be just a duplicate.
         kept = [(now, now) for earlier, now in recognised if now in earlier]
         if Pseudonyms.of(moved + kept).are_new or (owners and not any(known.values())):
-            if not self.works:  # nothing has used the earlier IDs yet, so they can simply be forgotten
+            if not self.works:  # no upload or fit has used the earlier IDs, so they can be forgotten
                 self.patients.clear()
                 return self.add_patients(records)
             self.add_gap(Gap.NEW_IDS)
@@ -197,9 +200,9 @@ class PatientRecord(BaseModel):
         return True
 
     def note_exclusions(self, records: Sequence[ImageRecord]) -> bool:
-        """Record the time at which each known patient was first missing from `records`, which are all current records.
+        """Record when each known patient was first found to be missing from the data.
 
-        Return whether the set of missing patients has changed.
+        `records` must be all of the hospital's current records. Return whether the set of missing patients has changed.
         """
         absent = self.patients.keys() - {self.digest(record.group) for record in records}
         has_changed = absent != self.excluded.keys()
@@ -207,7 +210,9 @@ class PatientRecord(BaseModel):
         return has_changed
 
     def count_images_of(self, digests: Set[str], records: Sequence[ImageRecord], pixels: Collection[str] = ()) -> int:
-        """Count the records that belong to the patients with these ID digests, or that duplicate one of their images.
+        """Count the records that belong to certain patients, or that contain a copy of one of their images.
+
+        `digests` are the digests of those patients' IDs.
 
         Args:
             pixels: the digests of further images that are known to belong to these patients.
@@ -224,11 +229,11 @@ class PatientRecord(BaseModel):
     def add_work(self, name: str, images: ImageDataset, uses: Mapping[str, Use], vector: str | None = None) -> None:
         """Record that the upload or fit called `name` uses the patients of `images`.
 
-        A fit is first recorded under its release's version. Recording it under the fitted model's version replaces that
-        first entry.
+        A personalised model's fit is recorded twice. Before the fit, `name` is the version of the release that it
+        starts from. Afterwards, `name` is the fitted model's version, and that entry replaces the first.
 
         Args:
-            uses: for each split that the work reads, what it uses the split for.
+            uses: maps each split that is read to its purpose, for example `{"train": Use.TRAINING}`.
         """
         for split, use in uses.items():
             if not (members := {self.digest(record.group) for record in images.subset(split) if record.pixels}):
@@ -240,15 +245,16 @@ class PatientRecord(BaseModel):
                     self.patients[member] = patient._replace(sets=patient.sets | 1 << len(self.sets))
                 self.sets.append(digest)
             work = Work(name, use, self.sets.index(digest), vector, timestamp())
-            # The earlier entries that this one replaces. The slice drops the time, which must not be compared.
+            # The new entry replaces an identical earlier entry, and a fit's preliminary entry under the release's
+            # version. `[:-1]` leaves the timestamp out of the comparison.
             repeated = (work[:-1], work._replace(name=release_of(name))[:-1])
             self.works = [*(earlier for earlier in self.works if earlier[:-1] not in repeated), work]
 
 
 def record_upload(state: StateFolder, message: Message, images: ImageDataset) -> None:
-    """Record the patients behind a vector's announcement or an evaluation report, before `message` is sent.
+    """Record which patients were used for `message`, before it is sent.
 
-    `images` are the roster's images, with their splits.
+    `message` announces a vector, or is an evaluation report. `images` are the images in use, with their splits.
     """
     record = PatientRecord.read(state)
     if isinstance(message, VectorInfo):
@@ -256,7 +262,8 @@ def record_upload(state: StateFolder, message: Message, images: ImageDataset) ->
     elif isinstance(message, EvaluationReport) and not message.refusal:
         sha256 = hashlib.sha256(message.SerializeToString(deterministic=True)).hexdigest()
         is_guest = message.HasField("guest")
-        # A guest is sending a stored report again. It was computed earlier, so the current patients are not in it.
+        # The ledger already has this differentially private report, so it is only being sent again. It was computed
+        # from the patients of that time, so do not record the current patients for it.
         if is_guest and sha256 in noise_scales(state.ledger.entries()):
             return
         uses = {"test" if len(images.subset("test")) else "val": Use.TEST}

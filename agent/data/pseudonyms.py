@@ -1,6 +1,6 @@
 """Tracks how patient IDs change when the hospital exports its data again, perhaps with new pseudonyms.
 
-The roster and the training history share this code, so that they agree on who is who.
+The consent checks and the training history both use this code, so that they agree on each patient's current ID.
 """
 
 from __future__ import annotations
@@ -23,14 +23,16 @@ class Pseudonyms(NamedTuple):
 
     @classmethod
     def of(cls, images: Iterable[tuple[str, str]]) -> Pseudonyms:
-        """Build the map from one pair (earlier ID, current ID) for each recognised image.
+        """Build the map of earlier to current patient IDs.
 
-        If the pairs of one earlier ID disagree, the last pair wins.
+        `images` has one (earlier ID, current ID) pair per recognised image. If an earlier ID has several current IDs,
+        the last one wins.
         """
         followed = dict(images)
         changed = {old: new for old, new in followed.items() if old != new}
         have_most_changed = 2 * len(changed) > len(followed)
-        # One patient's old ID now belongs to another patient, as happens when patients are numbered consecutively.
+        # Whether one patient's old ID now belongs to another patient. That happens, for example, if patients are
+        # numbered consecutively and one is removed.
         has_passed_on = not changed.keys().isdisjoint(changed.values())
         return cls(followed, are_new=have_most_changed or has_passed_on)
 

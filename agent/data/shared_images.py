@@ -26,7 +26,8 @@ def join_patients(images: ImageDataset) -> ImageDataset:
             for patient in patients - held_out:
                 partners[patient] |= patients - held_out
 
-    # Maps each patient to the lowest ID among all patients linked to it by shared images, directly or not.
+    # Patients who are linked by shared images form a group, even if the link runs through other patients. This maps
+    # each patient to the lowest ID in the group.
     joint_ids = dict[str, str]()
     for first in sorted(partners):
         pending = [first]

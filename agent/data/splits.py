@@ -33,12 +33,12 @@ def is_test_split_independent(records: Sequence[ImageRecord]) -> bool:
 
 
 def identify_for_history(images: ImageDataset, input: Input, state: StateFolder | None) -> ImageDataset:
-    """Return the images with their pixel digests, which splitting needs. Use the state folder's cache read-only."""
+    """Return the images with their pixel digests, which splitting needs. Cached digests are read, but none is saved."""
     return images.identified(input, KnownFiles.load(state.known_files, read_only=True) if state else None)
 
 
 def assign_splits(images: ImageDataset, settings: AgentSettings, recipe: Recipe | None) -> ImageDataset:
-    """Assign each image to a split, by the agent's settings. A hospital that only evaluates tests on all images."""
+    """Assign each image to a split, by the agent's settings. If the hospital only evaluates, all are test images."""
     if is_evaluation_only(settings):
         return all_for_testing(images)
     return split_for_training(
@@ -64,13 +64,14 @@ def split_for_training(
     def was_trained_on(record: ImageRecord) -> bool:
         return record.image_refs[0] in trained
 
-    # If the data now mark a patient as "test" who was trained on before, use that patient in no split. The exception is
-    # a patient whom the data also list for training or validation: that patient stays, and the data check and the
-    # reports warn of the overlap. A record without a patient ID counts as a patient of its own.
+    # The data may mark a patient as "test" although an earlier training used that patient. Leave such a patient out of
+    # all splits. The exception is a patient who is also listed for training or validation: that patient stays, and the
+    # data check and the reports warn of the overlap. A record without a patient ID counts as a patient of its own.
     moved = {record.group or record for record in images.subset("test") if was_trained_on(record)}
     moved -= {record.group for record in images.subset("train", "val")}
     usable = replace(images, records=[record for record in images if (record.group or record) not in moved])
-    # A hospital that first trained before 0.21 split without joining patients, and its split must not change.
+    # Keep patients who share an identical image in one split. Skip this if the hospital first trained before version
+    # 0.21, which lacked this rule: an existing split must not change.
     joined = join_patients(usable) if history.joins_patients else usable
     assigned = joined.with_splits(
         validation=data.validation,
@@ -103,10 +104,12 @@ def _with_twins_in_training(records: Sequence[ImageRecord]) -> Iterator[ImageRec
 def choose_test_fraction(images: ImageDataset, data: Data, recipe: Recipe | None, state: StateFolder | None) -> float:
     """Return the fraction of patients to hold out for testing.
 
-    That is `data.test`, or less if the recipe allows it and fewer patients suffice for the evaluation report. It is not
-    reduced below the fraction of the first training, or test patients would move into training as the data grow. A
-    hospital that first trained with an older DataVector, without a test split, gets 0: holding patients out would force
-    it to train again.
+    The default is `data.test`. The fraction is lower if fewer patients suffice for the evaluation report, unless the
+    recipe sets `trains_on_validation` to False. It is not lowered below the fraction of the first training, because
+    test patients would then move into training as the data grow.
+
+    The result is 0 if the hospital first trained with an older DataVector that had no test split. Holding patients out
+    now would force that hospital to train again.
     """
     first_fraction = 0.0
     if state is not None and state.has_trained:

@@ -1,4 +1,4 @@
-"""The record of which patients and images were used in training, which keeps them out of the test split."""
+"""Records which patients and images were used in training, so that they can be kept out of the test split."""
 
 from __future__ import annotations
 
@@ -22,35 +22,37 @@ from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
 logger = logging.getLogger(__name__)
 
-# If more than this fraction of the trained images is gone, patients who seem new may be the same people, exported in
-# another format with different pixels.
+# If more than this fraction of the earlier training images is gone, the hospital may have exported them again in
+# another format, which changes their pixels. Patients who seem new may then have been trained on.
 MAX_VANISHED_FRACTION = 0.2
 USE_SEPARATOR = ":"
-# A placeholder digest for trained images that were already gone when an older agent's history was converted. It matches
-# no image, so `has_removed_images` stays true.
+# A placeholder digest. When an older agent's history is converted, some training images may be gone already, so their
+# pixels cannot be hashed. This value stands for them. It matches no image, so `has_removed_images` stays true.
 REMOVED_EARLIER = "removed"
 
 
 class TrainingHistory(BaseModel):
     """The images and patients of this hospital's trainings. The attribute names are the keys of `taught.json`.
 
-    Records that are passed to its methods must have their pixel digests. Call `follow` first, and compare records only
-    with the history that it returns, which has the current patient IDs.
+    The methods need records that already have their pixel digests. Patient IDs may have changed since the history was
+    written. So call `follow` first, which returns a history with the current IDs, and compare records only with that
+    history.
 
     Attributes:
         images: each image that was used for training or validation, as "PIXELS:PATIENT" (two digests). The set also
-            holds the older digests of `compat.history`. The two kinds share one key, because after a rollback an older
-            agent keeps unknown values, but drops unknown keys.
+            holds digests in the format of older agents; see `compat.history`. Both kinds are stored under this key so
+            that they survive a rollback: an older agent would drop an unknown key.
         held_out: the images of the test split, in the same form.
-        unrevoked_pixels: the pixel digests of the images trained on since all vectors were last withdrawn; None if an
-            older agent wrote the file.
-        labelled_pixels: a digest of the pixels and labels of each sample, in any split, at the newest training.
+        unrevoked_pixels: the pixel digests of the training images. The set is emptied when the hospital withdraws all
+            its vectors. It is None if an older agent wrote the file.
+        labelled_pixels: one digest for each sample that the hospital had at its newest training, in any split. It
+            covers the sample's pixels and labels.
         unrevoked, samples: the counterparts of `unrevoked_pixels` and `labelled_pixels` that older agents read.
         whole: whether the history is complete. It is False if the file was damaged, if a vector was trained in another
             state folder or by an agent that kept no history, or if the trained images can no longer be recognised.
         trained: SHA-256 of the newest vector.
-        replaced: SHA-256 of the vector before it. `vector.json` still names that vector if the agent was killed just
-            after writing the history.
+        replaced: SHA-256 of the vector before the newest. If the agent was killed just after writing the history,
+            `vector.json` still names this older vector.
         delivered: SHA-256 of the newest vector that the aggregator accepted.
         seed: an offset that is added to `training.seed`. It changes when a sent vector must be replaced.
         joins_patients: whether patients who share an image are kept in one split. It is False for a history that began
@@ -97,7 +99,8 @@ class TrainingHistory(BaseModel):
     def follow(self, records: Sequence[ImageRecord], folder: Path) -> tuple[TrainingHistory, Recognition]:
         """Recognise the patients of earlier trainings among `records`, which are all of the hospital's current records.
 
-        Return a copy of the history with those patients' current IDs, and the `Recognition` with each patient's role.
+        Return a copy of the history with those patients' current IDs. Also return the `Recognition`, which says for
+        each patient whether an earlier training used them, or held them out for testing.
 
         Args:
             folder: the dataset's root.
@@ -114,7 +117,7 @@ class TrainingHistory(BaseModel):
         return history.model_copy(update=changes), recognition
 
     def find_splits(self, records: Sequence[ImageRecord], folder: Path) -> tuple[set[ImageRef], set[ImageRef]]:
-        """Return two sets: the records whose patients may have been trained on, and those whose patients were held out.
+        """Return two sets of records: of patients who may have been trained on, and of earlier test patients.
 
         Each record is represented by its first image.
         """
@@ -127,9 +130,10 @@ class TrainingHistory(BaseModel):
         return {record.image_refs[0] for record in trained}, {record.image_refs[0] for record in held_out}
 
     def trained_patients(self) -> set[str]:
-        """Return a set in which to look up a patient's `history_digests`, to learn whether the patient was trained on.
+        """Return the digests of the IDs of all patients who were trained on.
 
-        The set also contains older agents' digests of files, which match no patient.
+        To test a patient, look up the result of `history_digests` in this set. The set also contains older agents'
+        digests of files. Those do no harm, because they match no patient.
         """
         return {digest.rpartition(USE_SEPARATOR)[2] for digest in self.images}
 
@@ -143,29 +147,32 @@ class TrainingHistory(BaseModel):
         return [record for digest, record in digests.items() if digest in self.labelled_pixels] if is_complete else []
 
     def has_removed_images(self, records: Iterable[ImageRecord]) -> bool:
-        """Whether `records` lack an image that was used to train a vector that has not been withdrawn."""
+        """Whether an earlier training image is missing from `records`.
+
+        Trainings are ignored if the hospital has withdrawn all its vectors since.
+        """
         return not (self.unrevoked_pixels or frozenset()) <= _pixels(records)
 
     def reconciled(self, state: StateFolder, policy: PolicyInfo, vector: VectorInfo, previous: str) -> TrainingHistory:
         """Return the history, corrected for earlier vectors that only the ledger or the aggregator knows about.
 
-        Call this after training `vector`. If the patients of an earlier vector are unknown, the result is marked as
-        incomplete.
+        Call this after training `vector`. If the patients of an earlier vector are unknown, the result has `whole` set
+        to False, which means that the history is incomplete.
 
         Args:
-            previous: SHA-256 of the vector in the state folder's announcement before this training; "" if there is
-                none.
+            previous: SHA-256 of the vector that the state folder had before this training; "" if it had none.
         """
         history = self
         # The previous vector was trained by an older agent, which kept no history.
         if previous not in ("", self.trained, self.replaced):
             announcements = state.ledger.announcements(vector.base_digest)
-            # If every earlier vector had as many images as this one, assume that they were the same images, so that the
-            # history still counts as complete.
+            # That agent's images are unknown. If every earlier vector was trained on as many images as this one, assume
+            # that they were the same images. The history then still counts as complete.
             has_same_size = all(int(earlier.get("sampleCount", 0)) == vector.sample_count for earlier in announcements)
             history = history.model_copy(update={"delivered": previous, "whole": self.whole and has_same_size})
-        # If the aggregator has a vector from another state folder, that vector's patients are unknown. The exception is
-        # when it was the hospital's only vector, and this training has reproduced it exactly.
+        # The aggregator may have a vector that this hospital trained in another state folder. That vector's patients
+        # are unknown, so the history is incomplete. The exception: it was the hospital's only vector, and this training
+        # has reproduced it exactly.
         repeats_only_vector = (policy.last_vector.sha256, policy.last_vector.sequence) == (vector.sha256, 1)
         if has_foreign_vector(state, policy) and not repeats_only_vector:
             history = history.model_copy(update={"whole": False})
@@ -174,7 +181,7 @@ class TrainingHistory(BaseModel):
         return history if previous == vector.sha256 else history.model_copy(update={"replaced": previous})
 
     def after_training(self, images: ImageDataset, folder: Path, sha256: str) -> TrainingHistory:
-        """Return the history extended by a training with these splits, which produced the vector `sha256`."""
+        """Return the history with one more training, which used `images` and produced the vector `sha256`."""
         training = images.subset("train", "val").records
         test = images.subset("test").records
         pixels = _pixels(training)
@@ -187,8 +194,8 @@ class TrainingHistory(BaseModel):
             "labelled_pixels": frozenset(_label_pixels(images)),
             "samples": frozenset(map(legacy.sample, images)),
         }
-        # Older agents need the following digests after a rollback. Computing them opens every image, so keep the stored
-        # ones if the vector and the samples are unchanged.
+        # Also store digests in the format of older agents, which need them after a rollback. Computing them opens every
+        # image, so keep the stored ones if the vector and the samples are unchanged.
         if sha256 != self.trained or changes["samples"] != self.samples or not self.unrevoked:
             changes["images"] |= legacy.of(training)
             changes["held_out"] |= legacy.of(test)
@@ -246,16 +253,16 @@ def has_ever_delivered(state: StateFolder) -> bool:
 def has_complete_history(state: StateFolder, policy: PolicyInfo, vector: VectorInfo) -> bool:
     """Whether the agent knows every patient that this hospital has ever trained on.
 
-    `vector` is the announcement of the hospital's first vector, which is empty if it sends none.
+    `vector` describes the vector that this agent has trained from the base model. It is empty if the agent sends none.
     """
-    # The aggregator has a vector of this hospital, but this agent sends none, so it cannot vouch for that vector's
-    # patients. An agent that trains records such a gap in `whole`.
+    # If the aggregator has a vector of this hospital but this agent sends none, that vector's patients are unknown. An
+    # agent that does train needs no such test: it sets `whole` to False when it learns of an unknown vector.
     is_lost = not vector.sha256 and policy.HasField("last_vector")
     return TrainingHistory.read(state).whole and not is_lost
 
 
 def has_foreign_vector(state: StateFolder, policy: PolicyInfo) -> bool:
-    """Whether the aggregator has a vector of this hospital that this state folder has no record of."""
+    """Whether the aggregator has a vector from this hospital that is unknown to this state folder."""
     if not names_last_vector(policy):  # an older aggregator does not say which vector it has, only whether it has any
         return bool(policy.last_sequence) and not (state.training_history.is_file() or state.announcement.is_file())
     if not policy.HasField("last_vector"):
