@@ -33,7 +33,7 @@ class CreateVersion(Action):
 
 @dataclass(frozen=True)
 class SaveStatus(Action):
-    """Save a resource's status, and emit an event if the resource is a version or is not Ready.
+    """Save a resource's status, and emit an event: always for a ModelVersion, and for others only if not Ready.
 
     Attributes:
         is_silent: Suppress the event, because it would repeat an earlier one.
@@ -49,8 +49,8 @@ class SaveUpdate(Action):
 
     Attributes:
         previous: The record as it was saved before this action; None if the policy had none.
-        changes: The states that the record has passed through since `previous`. Only the last state is saved. The
-            earlier states are needed for the events that announce an update's start and end.
+        changes: Each state of the record since `previous`, in order. Only the last state is saved. The earlier states
+            are needed to emit the events for an update's start and end.
     """
 
     policy: MergePolicy
@@ -60,9 +60,9 @@ class SaveUpdate(Action):
 
 @dataclass(frozen=True)
 class RecordReleases(Action):
-    """Add versions to the store's release history, because the older DataVector that released them did not.
+    """Add missing versions to the store's release history. An older DataVector released them without recording that.
 
-    The cohort rule needs to know every past release, even after the version's resource has been deleted.
+    The anonymity check (`anonymity_cohorts`) needs every past release, even after its ModelVersion has been deleted.
     """
 
     versions: tuple[ModelVersion, ...]

@@ -1,12 +1,13 @@
 """Anonymity cohorts, which protect single hospitals against differencing attacks across releases.
 
 Anyone who has two releases can subtract one from the other. If only one hospital joined or left in between, the
-difference *reveals* that hospital's vector. Therefore vectors enter and leave releases in *cohorts* (anonymity sets of
-hospitals, not groups of patients), so that no linear combination of releases isolates a smaller group.
+difference *reveals* that hospital's vector. Therefore vectors enter and leave releases only in groups of several
+hospitals, called *cohorts*. No linear combination of releases may isolate a smaller group. This is the *cohort rule*.
 
-Every generation counts as a separate release here, because hospitals download the parent models in order to retrain.
+The merged model of each training round (generation) counts as a release here, because hospitals download that model to
+retrain from it.
 
-The API calls this "company": see the policy's condition `Company` and its field `trigger.together`.
+The API's word for a cohort is "company": see the policy's condition `Company` and its field `trigger.together`.
 """
 
 from __future__ import annotations
@@ -27,18 +28,19 @@ MAX_COSINE = 0.9
 
 
 def select_releasable(candidates: Cohort, current: Cohort, history: Sequence[Cohort], min_size: int) -> frozenset[str]:
-    """Select a generation's vectors for the next release: at most one per hospital, without revealing any hospital.
+    """Select the vectors that the next release may add without revealing any hospital; at most one per hospital.
 
     If at least `min_size` hospitals have a vector that was never released, every hospital's newest vector is selected.
-    That is safe, because no other release contains the new vectors, so subtracting releases cannot separate them. With
-    fewer new vectors, the result is the largest safe selection that was found among the already released vectors.
+    That is safe: no other release contains the new vectors, so subtracting releases cannot separate them. With fewer
+    new vectors, only already released vectors are considered. Several subsets are tried, and the largest safe one wins.
 
     Args:
-        candidates: Each hospital's newest vector, in order of arrival. The latest arrivals are left out first.
-        current: The vectors of the latest release that can still be merged. Each of them stays selected until a newer
-            vector of its hospital replaces it.
+        candidates: Each hospital's newest vector of one generation (training round), in order of arrival. If vectors
+            must be left out, the latest arrivals go first.
+        current: The latest release's vectors, as far as they can still be merged. Each is used until a newer vector of
+            the same hospital replaces it.
         history: The vectors that each past release added. Revoked releases count too, because copies may survive.
-        min_size: The minimum number of hospitals in a cohort.
+        min_size: The anonymity threshold: an attacker must not be able to isolate fewer hospitals than this.
     """
     released_names = {vector for added in history for vector in added}
     released = {vector: hospital for vector, hospital in candidates.items() if vector in released_names}
@@ -57,12 +59,15 @@ def select_releasable(candidates: Cohort, current: Cohort, history: Sequence[Coh
 
 
 def reveals_nothing_new(added: Cohort, history: Sequence[Cohort]) -> bool:
-    """Whether releasing the vectors `added` would reveal no hospital that past releases have not already revealed."""
+    """Whether the vectors `added` can be released without letting an attacker isolate a further hospital's vector.
+
+    `history` has the vectors of each past release. A hospital does not count if those releases already reveal it.
+    """
     unreleased = set(added).difference(*history)
     # New vectors of two or more hospitals hide each other, because no other release contains any of them.
     if len({added[vector] for vector in unreleased}) > 1:
         return True
-    # The same vectors were released before, so only the head is new. Returning here avoids an SVD of all releases.
+    # A past release added exactly these vectors, so an attacker learns nothing new. Skip the costly SVD.
     if added in history:
         return True
     revealed = revealed_hospitals([*_related_releases(added, history), added])
@@ -70,9 +75,9 @@ def reveals_nothing_new(added: Cohort, history: Sequence[Cohort]) -> bool:
 
 
 def find_cohorts(history: Iterable[Cohort]) -> list[Cohort]:
-    """Group the released vectors by the releases that contain them.
+    """Split the released vectors into cohorts: groups of vectors that occur in exactly the same releases.
 
-    The vectors of one group occur in exactly the same releases, so no combination of releases can separate them.
+    No combination of releases can separate the vectors of one group.
     """
     releases_by_vector = defaultdict[str, set[int]](set)
     hospitals: dict[str, str] = {}
@@ -93,8 +98,8 @@ def revealed_hospitals(history: Sequence[Cohort]) -> set[str]:
         return set()
     row_space = _row_space(history)
     column_hospitals = np.array([*hospitals.values()])
-    # The rows are orthonormal, so the spectral norm of a hospital's columns is 1 if and only if some combination in
-    # the row space is zero in all other hospitals' columns.
+    # A hospital can be isolated if some combination of the rows is zero in all other hospitals' columns. The rows are
+    # orthonormal, so that is the case exactly if the hospital's own columns have a spectral norm of 1.
     return {
         str(name)
         for name in {*column_hospitals}
@@ -103,7 +108,7 @@ def revealed_hospitals(history: Sequence[Cohort]) -> set[str]:
 
 
 def estimable_hospitals(history: Sequence[Cohort]) -> set[str]:
-    """Return the hospitals with a vector that an attacker can closely approximate by combining releases.
+    """Return the hospitals whose vector an attacker can closely approximate by combining releases.
 
     "Closely" means a cosine similarity above MAX_COSINE. The computation assumes that all vectors are orthogonal and of
     equal length. Real vectors are correlated; docs/privacy.md describes the effect.
@@ -149,9 +154,12 @@ def _replace(current: Cohort, newer: Cohort) -> Cohort:
 def _smaller_selections(available: Cohort, cohorts: Iterable[Cohort], min_size: int) -> Iterator[Cohort]:
     """Yield subsets of `available` to try, in case releasing all of it would reveal a hospital.
 
-    That happens when a released vector is gone, as after a withdrawal: the difference to the earlier release would be
-    that vector. The first proposal therefore also drops other members of the missing vector's cohort. Each further
-    proposal drops a single vector, starting with the latest arrival.
+    For example, a hospital has withdrawn a released vector. If all other vectors were released again, the difference
+    between the two releases would be the withdrawn vector.
+
+    The first subset therefore also drops other vectors of the same cohort (the vectors that were always released
+    together), so that at least `min_size` are missing. Each further subset is `available` minus one vector, starting
+    with the latest arrival.
     """
     remaining: dict[str, str] = {}
     for cohort in cohorts:
@@ -168,12 +176,13 @@ def _smaller_selections(available: Cohort, cohorts: Iterable[Cohort], min_size: 
 def _is_safe(selection: Cohort, history: Sequence[Cohort], cohorts: Iterable[Cohort], min_size: int) -> bool:
     """Whether a selection of already released vectors can be released together.
 
-    It can if the new release lets an attacker isolate no further group of fewer than `min_size` hospitals.
+    The new release must not help an attacker to isolate a group of fewer than `min_size` hospitals.
     """
     if len(selection) < min_size:
         return False
-    # The selection is safe if it splits a cohort into two parts that are both large enough. In any combination that
-    # uses the new release, the two parts have different coefficients, so at least one whole part remains in the result.
+    # A cohort is a group of vectors that were always released together. The selection is safe if it includes at least
+    # `min_size` hospitals of one cohort, and excludes at least as many. An attacker who uses the new release can then
+    # cancel the included part or the excluded part, but never both.
     for cohort in cohorts:
         included = {hospital for vector, hospital in cohort.items() if vector in selection}
         excluded = {hospital for vector, hospital in cohort.items() if vector not in selection}
@@ -181,6 +190,6 @@ def _is_safe(selection: Cohort, history: Sequence[Cohort], cohorts: Iterable[Coh
             return True
     if min_size == 2:
         return reveals_nothing_new(selection, history)
-    # For a minimum size above 2, the exact test takes exponential time. To be safe, accept the selection only if its
-    # sum can already be computed from past releases, which means that it does not raise their rank.
+    # For a minimum size above 2, the exact test takes exponential time, so use a stricter test. Accept the selection
+    # only if its sum can already be computed from past releases. In that case, adding it does not raise the rank.
     return len(_row_space([*history, selection])) == len(_row_space(history))

@@ -23,10 +23,12 @@ def merge_due_at(state: PolicyState, now: datetime) -> datetime | None:
 
     - New vectors or feature statistics are merged once no further upload has arrived for quietPeriodSeconds.
     - If uploads keep coming, the merge starts maxWaitSeconds after enough hospitals had uploaded.
-    - New vectors also wait for the last expected members, if those members are too few to form a cohort later.
-    - A merge without any new upload does not wait, as after a withdrawal or a change of the policy. Nor does a merge
-      wait if a withdrawal has left the policy without a model.
-    - No merge is due during the grace period in which hospitals resend their withdrawals.
+    - New vectors may also wait for hospitals in `expectedMembers` that have not uploaded yet. They do so if those
+      hospitals are too few to be merged anonymously on their own later.
+    - A merge without any new upload does not wait. That happens, for example, after a change of the policy.
+    - A merge does not wait if the policy has no Ready or Pending version, and minHospitals is met even without the new
+      vectors. That can happen after a withdrawal. This rule does not apply if all the policy's versions are Failed.
+    - After a restore or a long outage, every merge waits until hospitals have had time to resend their withdrawals.
     """
     due_at = _debounced_time(state, now)
     if now < state.replay_grace_until:
@@ -47,9 +49,9 @@ def _debounced_time(state: PolicyState, now: datetime) -> datetime | None:
         return None
 
     if arrival_count:
-        # New vectors are merged only in cohorts (groups of several hospitals), for anonymity. Count the maximum wait
-        # from the upload that completed the cohort. Its first member may have waited for weeks, and counting from that
-        # upload would leave no quiet period at all.
+        # For anonymity, a merge needs new vectors from at least `min_cohort_size` hospitals. Count the maximum wait
+        # from the upload that reached this number. The first of those uploads may be weeks old. Counting from it would
+        # start the merge at once, without any quiet period.
         cohort_size = min(state.min_cohort_size, arrival_count)
         wait_start = _nth_time(state.arrival_wait_starts, cohort_size - 1, now)
         if not state.start:
@@ -59,8 +61,8 @@ def _debounced_time(state: PolicyState, now: datetime) -> datetime | None:
         held_until = state.training_plan.merge_held_until(state.arrivals[0].spec.generation, now)
         return max(due_at, held_until or due_at)
 
-    # No vector is new, so the merge would only refit the head. Debounce the new feature statistics of hospitals and
-    # guests in the same way.
+    # No vector is new, so the merge would only refit the classification head on new feature statistics. Debounce those
+    # uploads in the same way. They come from hospitals and from guests (participants that send no vectors).
     used_digests = {
         upload.digest
         for version in state.versions

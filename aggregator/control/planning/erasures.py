@@ -1,12 +1,15 @@
-"""Erases a patient without interrupting service: a hospital first replaces its vectors, and only then withdraws them.
+"""Removes a patient from the models without interrupting service. This is called an *erasure*.
 
-The hospital trains a new first vector without the patient, and sends it with a *mark*. The mark is a sequence number,
-and means "I will withdraw all my vectors up to this number". Those old vectors are called *listed*. The erasure is
-*open* until the hospital has withdrawn them. The deadline for the withdrawal is known only to the hospital's agent.
+The hospital first replaces its vectors, and only then withdraws them:
 
-`update_start` begins an update for the marked vector. `slot_table` then leaves out every vector that was retrained from
-a model with a listed vector. Each poll tells the agent which of its vectors are still in use, and the agent withdraws
-the listed vectors once none of them is.
+1. The hospital trains a new vector from the base model, without the patient.
+2. It uploads that vector with a *mark*: a sequence number that means "I will withdraw all my vectors up to this one".
+3. `update_start` begins an update (a training cycle) that merges the new vector.
+4. `slot_table` leaves out every vector that was retrained from a model with one of the old vectors.
+5. Each poll tells the hospital's agent whether its old vectors are still in use. Once none is, it withdraws them.
+
+The code calls the old vectors *listed*. The erasure is *open* until the hospital has withdrawn them. Only the
+hospital's agent knows the deadline for that withdrawal.
 """
 
 from __future__ import annotations
@@ -24,14 +27,15 @@ from aggregator.store.updates import AgentStatus
 def listed_by(
     marked: Iterable[DataVector], vectors: Collection[DataVector], marks: Mapping[str, int]
 ) -> dict[str, set[str]]:
-    """Return the old vectors that hospitals have announced to withdraw, as {hospital: vector names}.
+    """Return the old vectors that hospitals have announced they will withdraw, as {hospital: vector names}.
 
-    Vectors that are already withdrawn are left out.
+    To erase a patient, a hospital uploads a replacement vector together with such an announcement. Vectors that are
+    already withdrawn are left out.
 
     Args:
-        marked: The possible replacement vectors. Any of them without an entry in `marks` is ignored.
+        marked: The vectors that may be replacements. A vector without an entry in `marks` is ignored.
         vectors: The vectors among which the old ones are looked up.
-        marks: By the name of a replacement, the highest sequence number that its hospital will withdraw.
+        marks: {name of a replacement vector: the highest sequence number that its hospital will withdraw}.
     """
     listed: dict[str, set[str]] = {}
     for replacement in (vector for vector in marked if vector.name in marks):
@@ -52,8 +56,9 @@ def needed_vectors(
 ) -> Iterator[tuple[str, str]]:
     """Yield (base model digest, SHA-256) for each vector of a hospital that is still in use under one policy.
 
-    A vector is in use if the served version contains it, or if a hospital may still be serving an older version that
-    contains it (see `awaited_followers`). An agent delays an erasure's withdrawal while its old vectors are in use.
+    A vector is in use if the served version contains it. It is also in use if some hospital may still be serving
+    another version with that vector (see `awaited_followers`). When an agent erases a patient, it uses this list to
+    delay the withdrawal of its old vectors.
     """
     served = newest_served(versions)
     held_names = {name for agent in agents.values() for name in agent.releases}
@@ -72,9 +77,9 @@ def awaited_followers(
 ) -> set[str]:
     """Return the hospitals that may still be serving a model that contains one of the named vectors.
 
-    Such a *follower* serves a release, or a personalised model built from it, and would lose that model if the vectors
-    were withdrawn now. Followers get the policy's `waitSeconds` to switch. So the result is empty once a model without
-    the vectors has been served for that long.
+    Such a hospital (a *follower*) serves a release, or a personalised model built from a release. It would lose that
+    model if the vectors were withdrawn now. Followers get the policy's `waitSeconds` to switch to a newer model. So the
+    result is empty once a model without the vectors has been served for that long.
     """
     unrevoked = [version for version in versions if version.status.phase is not Phase.REVOKED]
     ready_at = {version.name: version.status.ready_at for version in unrevoked if version.status.ready_at}
@@ -94,7 +99,8 @@ def awaited_followers(
 def _was_served(version: ModelVersion) -> bool:
     """Whether clients get a version now, or probably got it in the past.
 
-    A Superseded version's status no longer says whether it was served, so it counts as served if it has a final head.
-    Otherwise each new update would retire the version from which the followers' wait is counted, and restart that wait.
+    The status of a Superseded version no longer says whether it was served. Assume that it was if it has a final head
+    (one fitted on hospitals' feature statistics). `awaited_followers` counts its wait from the time a version was
+    served. If Superseded versions did not count, retiring that version would restart the wait.
     """
     return version.is_served or (version.status.phase is Phase.SUPERSEDED and version.has_final_head)

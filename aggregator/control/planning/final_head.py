@@ -1,4 +1,7 @@
-"""Checks whether a consortium is large enough for a final head, which is fitted on hospitals' feature statistics."""
+"""Checks whether the hospitals have enough images for a *final head*.
+
+A final head is a classification layer that is fitted on the feature statistics that hospitals upload.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +23,9 @@ def degrees_of_freedom(classes: Classes) -> int:
 def missing_statistics_reason(base: BaseModelFolder, image_counts: Collection[int]) -> str:
     """Explain why the hospitals are too small to be asked for feature statistics; return "" if they are large enough.
 
-    For privacy, a hospital with few images may send statistics of only a few dimensions. If the base model has no
-    reference set, at least one hospital must be allowed enough dimensions to separate all classes.
+    For privacy, a hospital with few images may send statistics of only a few feature dimensions. At least one hospital
+    must be allowed enough dimensions to separate all classes. That requirement is dropped if the base model has a
+    reference set (the aggregator's own labelled images).
 
     Args:
         image_counts: The number of training images at each hospital.

@@ -41,13 +41,16 @@ def with_vector_status(
     *,
     is_awaiting_cohort: bool = False,
 ) -> DataVector:
-    """Return a copy of the vector whose status reflects its consent, its file, its quarantine and its merges.
+    """Return a copy of the vector with an up-to-date status.
+
+    The status says whether the vector is withdrawn, stored or quarantined, and which versions contain it.
 
     Args:
         base: The vector's base model; None if it is missing from the store.
         file_size: The size in bytes of the vector's file; None if there is no file.
-        merged_in: The Ready versions that contain the vector; None if there are none.
-        is_awaiting_cohort: Whether the vector is waiting for new vectors from other hospitals.
+        merged_in: The names of the Ready versions that contain the vector; None if there are none.
+        is_awaiting_cohort: Whether the vector must wait for new vectors from other hospitals. Merging it without them
+            would let an attacker isolate it.
     """
     status = vector.status
     changes: dict[str, Any] = {"merged_in": merged_in}
@@ -120,7 +123,7 @@ def is_erased_as_replaced(vector: DataVector) -> bool:
 
 
 def mark_restored(vector: DataVector, now: datetime) -> DataVector:
-    """Return a copy of an erased vector that is marked as stored again, because a restore has brought its file back.
+    """Return a copy of an erased vector, marked as stored again. Use this when a restore has brought its file back.
 
     A vector that was quarantined before stays quarantined.
     """
@@ -144,7 +147,7 @@ def _terminal_conditions(vector: DataVector) -> ConditionChanges:
 
 
 def awaits_cohort(vector: DataVector) -> bool:
-    """Whether a vector's status says that it is waiting for a cohort."""
+    """Whether a vector's status says that, for anonymity, it must wait for new vectors from other hospitals."""
     return vector.condition("Ready").reason == AWAITING_COHORT
 
 

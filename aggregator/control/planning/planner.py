@@ -6,8 +6,9 @@ step of `plan_round`, under the conditions that `versions._start_merge_when_due`
 Actions are grouped by *scope*, so that one error does not stop unrelated work. A scope is a policy's name, or a label
 such as "the files of VERSION".
 
-An error stops only the remaining actions of its own scope, with two exceptions. If the store is unusable, only
-revocations are planned. If a policy has failed, no job is stopped and no file is erased.
+An error stops only the remaining actions of its own scope. There are two exceptions. If the store is unusable, only
+revocations are planned. If a policy's scope has failed, the cleanup is skipped: no job is stopped and no file is
+erased.
 """
 
 from __future__ import annotations
@@ -25,13 +26,14 @@ from aggregator.control.planning.versions import abandon_versions, plan_versions
 from aggregator.control.planning.withdrawn_results import plan_result_erasure
 from aggregator.resources.version import Phase
 
-# Scopes that belong to no single policy or resource. These names contain spaces, so no policy can have the same name.
-# The store's scope has no actions. The reconciler marks it as failed if the store is missing or resources are lost.
+# Scopes (keys that group actions) for work that belongs to no single policy or resource. The names contain spaces, so
+# they cannot clash with a policy's name.
+# STORE_SCOPE has no actions. The reconciler marks it as failed if the store is missing or resources are lost.
 STORE_SCOPE = "the store"
 STATUS_SCOPE = "status updates"
-ORPHANS_SCOPE = "versions without a policy"  # not the orphaned files that `garbage_collection` deletes
+ORPHANS_SCOPE = "versions without a policy"  # unrelated to the orphaned files in `garbage_collection`
 
-MAX_PASSES_PER_ROUND = 100  # a round that needs more passes of planning and executing has hit a bug
+MAX_PASSES_PER_ROUND = 100  # plan-and-execute passes; needing more in one reconciliation indicates a bug
 
 
 def update_scope(policy: str) -> str:
@@ -39,9 +41,11 @@ def update_scope(policy: str) -> str:
 
 
 def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[str] = ()) -> dict[str, list[Action]]:
-    """Return the actions of the first step below that has work to do, grouped by scope.
+    """Return the actions of the first step below that has work to do.
 
-    The caller executes the actions, takes a new snapshot, and calls this again. One such call is a *pass*.
+    The actions are grouped by *scope*: a policy's name, or a label such as "the files of VERSION". The caller executes
+    the actions, takes a new snapshot, and calls this again. One such call is a *pass*, and all passes of one
+    reconciliation are a *round*.
 
     Args:
         failed_scopes: The scopes that have already failed in this round. Their actions are left out.
@@ -63,11 +67,11 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
         if status_changes:
             return {STATUS_SCOPE: status_changes}
 
-    # 3. Erase withdrawn evaluation results. This runs even while merging is paused after a restore, so that results
-    # from the backup are never served again.
+    # 3. Erase the evaluation results that hospitals have withdrawn. Do so even while merging is paused after a restore,
+    # because the backup may have brought such results back.
     erasures: dict[str, list[Action]] = {}
     for scope, action in _plan_result_erasures(snapshot, now):
-        # Results that were withdrawn from two versions can lead to the same action on one version. Plan it only once.
+        # Withdrawals from two different versions can produce an identical action. Plan that action only once.
         if scope not in failed_scopes and [action] not in erasures.values():
             erasures[scope] = [action]
     if erasures:
@@ -77,7 +81,8 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
     # time to send them again.
     states = {} if snapshot.restore.on_hold else snapshot.policy_states
 
-    # 4. Begin, advance or end each policy's update. The update's stage decides which uploads step 6 may merge.
+    # 4. Begin, advance or end each policy's update (its training cycle). This comes before step 6, because the update's
+    # stage decides which uploads may be merged.
     updates = {}
     for name, state in states.items():
         if update_scope(name) in failed_scopes:
@@ -87,14 +92,15 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
     if updates:
         return updates
 
-    # 5. Erase unneeded files to free space for step 6, even during the pause after a restore. Skip this if a policy has
-    # failed in this round, because that policy may still need the files.
+    # 5. Erase unneeded files, to free space for step 6. Do so even while merging is paused after a restore. Skip the
+    # cleanup if a policy's actions have failed in this round, because that policy may still need the files.
     policy_names = {policy.name for policy in snapshot.policies}
     plan = _plan_cleanup(snapshot, now) if policy_names.isdisjoint(failed_scopes) else {}
     policyless_versions = (version for version in snapshot.versions if version.spec.policy_ref not in policy_names)
     plan[ORPHANS_SCOPE] = abandon_versions(policyless_versions, now)
 
-    # 6. Together with step 5: start each policy's next merge if it is due, and serve or retire its versions.
+    # 6. Start each policy's next merge if it is due, and serve or retire its versions. These actions are returned
+    # together with those of step 5.
     plan |= {name: _plan_safely(plan_versions, state, now) for name, state in states.items()}
     return {scope: actions for scope, actions in plan.items() if scope not in failed_scopes}
 
@@ -107,23 +113,24 @@ def _plan_safely(
         actions = plan(state, now)
     except Exception as error:
         return [Fail(error)]
-    # Start no job while the base model is missing, as on an empty volume. The job would fail, and a Failed version is
-    # not retried.
+    # Start no job while the base model is missing from the store, for example because the volume is empty. The job
+    # would fail, and a Failed version is not retried.
     return [action for action in actions if state.base or not isinstance(action, RunJob)]
 
 
 def _plan_status_changes(snapshot: Snapshot, now: datetime) -> Iterator[Action]:
     """Yield the actions that bring the release history and the status of vectors and base models up to date.
 
-    The status of versions is left to `plan_versions`, with one exception: a built version whose release is missing from
-    the store is marked Superseded here. That stops it from being served, and it is built again if it is still needed.
+    `plan_versions` handles the status of versions, with one exception. If a built version's release files are missing
+    from the store, the version is marked Superseded here. It is then no longer served, and is built again if it is
+    still needed.
     """
     if snapshot.unrecorded_releases:
         yield RecordReleases(snapshot.unrecorded_releases)
     unrecorded = {vector.name for vector in snapshot.unrecorded_withdrawals}
     for vector in snapshot.vectors_to_refresh:
-        # Wait until the store has recorded the withdrawal. Once the status shows it, somebody may delete the resource,
-        # and the withdrawal would be lost with it.
+        # Do not show a withdrawal in the status until the store has recorded it. Somebody who sees that status may
+        # delete the resource, and an unrecorded withdrawal would be lost with it.
         if vector.name in unrecorded:
             continue
         refreshed_vector = with_vector_status(

@@ -1,11 +1,11 @@
 """The observed state of one policy, and what follows from it: which vectors to merge, and which version to build.
 
-A policy's model is built one generation at a time. Each generation is a version that adds that generation's vectors
-(see `slot_table`) to the version of the generation before. The *desired version* is the first of these versions that is
-not built yet, or the last if all are built.
+A policy's model is built in training rounds, called *generations*. The version of generation 0 adds hospitals' vectors
+to the base model. Each later version adds its generation's vectors to the previous version. `slot_table` chooses those
+vectors. The *desired version* is the first of these versions that is not built yet, or the last if all are built.
 
-A version's name is a hash of the dicts that are built here. Do not change their keys, or which keys are omitted: stored
-versions would no longer be recognised, and would be built again.
+A version's name contains a hash of dicts that this module builds. Do not change their keys, or which keys are omitted.
+The names would change, so stored versions would no longer be recognised, and would be built again.
 """
 
 from __future__ import annotations
@@ -66,16 +66,18 @@ class PolicyState:
         released: The release history of all policies, as {backbone_id: {name of an added vector: hospital}}.
         replay_grace_until: End of the grace period after a restore or a long outage, in which hospitals resend their
             withdrawals of consent. No version is built earlier.
-        preceding_versions: The Pending versions of other policies with the same base model and an earlier name.
-            The cohort rule treats them as released, so that two simultaneous merges cannot reveal a hospital.
+        preceding_versions: The Pending versions of other policies that use the same base model, and whose policy name
+            sorts before this one. The anonymity check treats these versions as already released. Otherwise two
+            simultaneous merges could together reveal a hospital's vector.
         reports: The reports of finished jobs, by version.
         feature_statistics: Hospitals' feature statistics, by backbone_id and hospital.
-        guests: Guests' feature statistics that are not withdrawn, by backbone_id and guest.
+        guests: The feature statistics of guests (participants that send no vectors), by backbone_id and guest.
+            Withdrawn statistics are left out.
         evaluators: The hospitals that have evaluated each Ready version.
-        contradictions: By Ready version and hospital, the classes on which the model does clearly worse than chance at
-            that hospital, which suggests wrong labels.
-        with_outdated_results: The Ready versions whose release must be rewritten, because the results that it leaves
-            out no longer match `contradictions`.
+        contradictions: {Ready version: {hospital: class indices}} for the classes on which the model does clearly worse
+            than chance at that hospital. Such a result suggests wrong labels.
+        with_outdated_results: The Ready versions whose release must be rewritten. A release leaves out the evaluation
+            results that `contradictions` lists, and that list has changed for these versions.
         versions_with_thresholds: The versions whose release has a decision threshold for at least one class.
         evaluation_results: The evaluation results of each Ready version; loaded only if the policy has a release gate.
         thresholds: The high-sensitivity threshold of each class, for each version in `evaluation_results`.
@@ -87,10 +89,11 @@ class PolicyState:
         without_weights: The Ready versions whose file of merged weights is missing.
         spec_error: Why the policy's spec is invalid; empty if it is valid.
         is_store_full: Whether the store lacks room for another vector and its version.
-        update: The record of the policy's latest update. It can belong to a base model that the policy had before.
+        update: The record of the policy's latest update (training cycle). It may belong to the policy's former base
+            model.
         agents: What each hospital's agent has done and declined.
-        marks: By vector name, the sequence number up to which that vector replaces its hospital's earlier vectors in
-            order to erase a patient. See `erasures`.
+        marks: {name of a replacement vector: sequence number}. To erase a patient, the vector's hospital will withdraw
+            all its vectors up to that number. See `erasures`.
     """
 
     policy: MergePolicy
@@ -130,10 +133,9 @@ class PolicyState:
         versions: Collection[ModelVersion],
         released: Mapping[str, Cohort],
     ) -> PolicyState:
-        """Build a state from resources alone, which is enough to compute the slot table.
+        """Build a partial state from resources alone. That is enough to work out which vectors to merge (`table`).
 
-        The fields that come from the store and from jobs keep their defaults, and the caller fills in those that it
-        needs.
+        The fields that come from the store and from jobs keep their defaults. The caller fills in those that it needs.
 
         Args:
             vectors: The vectors of the base model `base`, and no others.
@@ -190,8 +192,8 @@ class PolicyState:
     def _replaced_names(self) -> set[str]:
         """The names of the versions that became Ready before the served version did.
 
-        Clients no longer get these versions. So if one of them is revoked, as at the end of an erasure, no new update
-        has to begin.
+        Clients no longer get these versions, so revoking one of them is no reason to build a new model. They are
+        revoked, for example, when a hospital withdraws old vectors that it has already replaced.
         """
         served = newest_served(self.ready)
         served_ready_at = (served.status.ready_at if served else None) or UNIX_EPOCH
@@ -221,7 +223,7 @@ class PolicyState:
 
     @cached_property
     def hospitals_awaiting_update(self) -> set[str]:
-        """The hospitals with an upload that waits for the next update.
+        """The hospitals whose upload came too late for the current update (training cycle), and waits for the next.
 
         The upload is either a vector, or feature statistics for the backbone of the newest Ready version.
         """
@@ -256,10 +258,12 @@ class PolicyState:
 
     @cached_property
     def lost_inputs(self) -> frozenset[str]:
-        """The inputs of the current model that have become unavailable, and call for an update that repairs it.
+        """The parts of the current model that have become unavailable, so that the model must be rebuilt.
 
-        These are the names of its vectors whose file is lost or that were quarantined, and the IDs of released
-        backbones that are being built again because no Ready version has them any more.
+        The set mixes two kinds of string:
+
+        - the names of the model's vectors that have lost their file, or are now quarantined;
+        - the IDs of released backbones that are being built again, because no Ready version has them any more.
         """
         model = self.admission.current_model
         lost = {entry.data_vector for entry in model.summed_inputs} if model else set()
@@ -285,27 +289,32 @@ class PolicyState:
 
     @cached_property
     def _rows(self) -> list[TableRow]:
-        """The rows of the slot table, one per generation, that have at least one vector to merge."""
+        """The rows of `table` that have at least one vector to merge. Each row is one generation (training round)."""
         return [row for row in self.table.generations if row.merged]
 
     @cached_property
     def first_backbone(self) -> str:
-        """The ID of the backbone that merging the first vectors gives; empty if there is no first vector to merge."""
+        """The ID of the backbone that results from merging the vectors that were trained from the base model.
+
+        Empty if there is no such vector to merge.
+        """
         return self._merge_version(None, self._rows[0].merged.values()).spec.backbone_id if self._rows else ""
 
     @property
     def collected_backbone(self) -> str:
-        """The same ID as `first_backbone`, but empty while an admitted first vector still lacks a cohort."""
+        """`first_backbone`, or "" if that merge has to leave out a hospital's newest vector for anonymity.
+
+        Such a vector can be merged only once other hospitals have sent new vectors too.
+        """
         row = self.table.generations[0]
         return "" if row.waiting or row.withheld else self.first_backbone
 
     @cached_property
     def built(self) -> tuple[ModelVersion, ...]:
-        """The Ready versions that are already built from the slot table's vectors, one per generation, from 0 on.
+        """The Ready versions that already match the vectors in `table`: one per generation (training round), in order.
 
         Each version is the parent model of the next. A generation can have several Ready versions that differ only in
-        the head. The result then has the version on which the next generation builds or, for the last generation, the
-        newest.
+        the head. For the last built generation, the newest of them is chosen. The earlier entries are its ancestors.
         """
         matches = [version for version in self.ready if version.spec.backbone_id == self.first_backbone]
         for row in self._rows[1:]:
@@ -327,19 +336,20 @@ class PolicyState:
         return tuple(built)
 
     def is_only_start_model(self, version: ModelVersion) -> bool:
-        """Whether a version is only an intermediate step, which hospitals retrain from but clients should not get.
+        """Whether a version is only an intermediate step: hospitals retrain from it, but clients should not get it.
 
-        That is so if another Ready version already has a later generation, and this version is about to get that
-        generation too. Serving it meanwhile would be a step back.
+        Two things must hold. Another Ready version has already had more training rounds (generations), so serving this
+        version would be a step back. And a further round on top of this version is expected.
         """
         highest = max((other.spec.generation for other in self.ready if other.name in self.table.versions), default=0)
         generation = version.spec.generation
         return generation < highest and (generation < len(self._rows) - 1 or self._will_refill(generation + 1))
 
     def _will_refill(self, generation: int) -> bool:
-        """Whether a generation that an erasure has emptied will get new vectors.
+        """Whether a generation (training round) will get new vectors, after a patient's erasure has emptied it.
 
-        It will if enough hospitals for a cohort are willing to retrain for that generation.
+        It will if at least `min_cohort_size` hospitals are willing to retrain for that generation. Fewer could not be
+        merged anonymously.
         """
         if not self.table.listed_versions or generation > self.table.last_generation:
             return False
@@ -364,14 +374,15 @@ class PolicyState:
 
     @cached_property
     def _kept_version(self) -> ModelVersion | None:
-        """The newest version, if it should remain the policy's model although the slot table would give another.
+        """The newest version, if it should remain the policy's model although a fresh merge would give another.
 
         There are three such cases:
 
-        - The version is a chain from DataVector 0.15 or older, and nothing new has arrived (see `chains`).
-        - A new version would lack one of this version's hospitals, because of the cohort rule.
-        - The table has fewer generations than this version, and no new vector. That happens when a hospital joins late
-          and then withdraws, which takes the others' latest retrained vectors with it.
+        - DataVector 0.15 or older built the version, and nothing new has arrived (see `chains`).
+        - A new version would have to leave out one of this version's hospitals, for anonymity.
+        - The usable vectors cover fewer training rounds (generations) than this version has, and none of them is new.
+          For example, a hospital joins late, the others retrain from a model with its vector, and then it withdraws.
+          The others' retrained vectors are lost too.
         """
         newest = self._newest_allowed
         if newest is None or is_kept_chain(newest, self.table, self.update) or self._would_lose_hospital(newest):
@@ -380,10 +391,11 @@ class PolicyState:
         return newest if is_ahead and not self.table.has_news(newest) else None
 
     def _would_lose_hospital(self, version: ModelVersion) -> bool:
-        """Whether a new merge would lack a hospital of this version, because its first vector has no cohort.
+        """Whether a new merge would have to drop one of this version's hospitals, for anonymity.
 
-        A hospital does not count if its withheld vector is not the one that this version contains. Such a vector was
-        released later, and has lost its cohort through another hospital's withdrawal.
+        Only the vectors that were trained from the base model are checked. One case does not count as dropping a
+        hospital: it has sent a newer vector than the one in `version`, that vector was released, and another hospital's
+        withdrawal has since made it unsafe to release again.
         """
         first = self.table.generations[0]
         left_later = {name for name, vector in first.withheld.items() if vector.name not in version.vector_names}
@@ -392,7 +404,7 @@ class PolicyState:
 
     @cached_property
     def _desired_generation(self) -> TableRow | None:
-        """The row of the slot table that the desired version merges; None if no new merge is wanted."""
+        """The row of `table` whose vectors the next version merges; None if no new merge is wanted."""
         if self._kept_version or not self._rows:
             return None
         return self._rows[min(len(self.built), len(self._rows) - 1)]
@@ -410,17 +422,21 @@ class PolicyState:
 
     @cached_property
     def hospitals(self) -> frozenset[str]:
-        """The hospitals in the next version, through a vector that it adds or that its parent model already has."""
+        """The hospitals with a vector in the next version, whether newly added or inherited from the parent model."""
         inherited = self.start.hospitals if self.start else ()
         return frozenset((*inherited, *(vector.spec.hospital for vector in self.vectors_to_add)))
 
     @property
     def queue(self) -> tuple[DataVector, ...]:
-        """The vectors that the next version adds, and the vectors that are left out because they lack a cohort."""
+        """The vectors that the next version adds, plus those that must be left out for now, for anonymity."""
         return (*self.vectors_to_add, *self.vectors_awaiting_cohort, *self.training_plan.withheld_vectors)
 
     def usable_statistics(self, backbone_id: str) -> Mapping[str, StatisticsUpload]:
-        """Return a backbone's admitted feature statistics by hospital, or {} if too few hospitals have sent any."""
+        """Return the feature statistics from which a backbone's head may be fitted, by hospital.
+
+        Uploads that must wait for the next update (training cycle) are left out. The result is {} if fewer than
+        MIN_HOSPITALS_FOR_HEAD hospitals remain.
+        """
         admits = self.admission.admits_statistics
         feature_statistics = {
             name: upload
@@ -430,10 +446,10 @@ class PolicyState:
         return feature_statistics if len(feature_statistics) >= MIN_HOSPITALS_FOR_HEAD else {}
 
     def usable_guests(self, backbone_id: str) -> Mapping[str, StatisticsUpload]:
-        """Return guests' feature statistics for a backbone, by guest.
+        """Return the feature statistics of guests for a backbone, by guest.
 
-        A head is never fitted on guests' noisy statistics alone, so the result is empty until hospitals' statistics are
-        usable too.
+        A guest is a participant that sends only noisy, differentially private statistics. A head is never fitted on
+        those alone, so the result is empty until hospitals' statistics are usable too.
         """
         return self.guests.get(backbone_id, {}) if self.usable_statistics(backbone_id) else {}
 
@@ -441,7 +457,10 @@ class PolicyState:
 
     @cached_property
     def min_cohort_size(self) -> int:
-        """The policy's minimum cohort size, or 1 if its merge method exposes individual vectors anyway."""
+        """The minimum number of hospitals whose new vectors must be merged together, so that none can be singled out.
+
+        This is the policy's setting, or 1 if the merge method exposes individual vectors anyway.
+        """
         return 1 if self.method_exposure else self.policy.spec.trigger.min_cohort_size
 
     @cached_property
@@ -454,7 +473,7 @@ class PolicyState:
 
     @cached_property
     def vectors_awaiting_cohort(self) -> tuple[DataVector, ...]:
-        """The unreleased vectors that wait for new vectors from other hospitals to form a cohort."""
+        """The new vectors that must wait for other hospitals' new vectors, because a merge now would reveal them."""
         return tuple(vector for row in self.training_plan.rows for vector in row.waiting.values())
 
     @cached_property
@@ -463,15 +482,19 @@ class PolicyState:
 
     @cached_property
     def hospitals_to_retrain(self) -> tuple[str, ...]:
-        """The hospitals that must send a new vector, because the cohort rule has taken theirs out of the model.
+        """The hospitals that must send a new vector, because their old vector was taken out of the model for anonymity.
 
-        That happens when another member of the old vector's cohort withdraws.
+        For example, the old vector was released together with that of a hospital that has since withdrawn. Releasing it
+        again would let an attacker compute the withdrawn vector by subtraction.
         """
         return tuple(sorted({vector.spec.hospital for vector in self.training_plan.withheld_vectors}))
 
     @cached_property
     def revealed(self) -> tuple[str, ...]:
-        """The hospitals whose vectors can be computed from past releases. This is permanent, as copies may exist."""
+        """The hospitals whose vectors can be computed from past releases.
+
+        Revoking a release does not undo this, because somebody may have kept a copy.
+        """
         return tuple(sorted(revealed_hospitals([*self.released.values()])))
 
     @cached_property
@@ -507,15 +530,15 @@ class PolicyState:
     def preserves_cohorts(self, version: ModelVersion) -> bool:
         """Whether a finished version can be released without revealing a hospital's vector.
 
-        The cohort rule was checked when the version was created, but other policies may have released models since.
+        This was checked when the version was created, but other policies may have released models since.
         """
         return self.min_cohort_size == 1 or reveals_nothing_new(version.added_vectors, self._release_history)
 
     @cached_property
     def _release_history(self) -> list[Cohort]:
-        """The vectors that each past release added, as the cohort rule needs them.
+        """The vectors that each past release added. The anonymity check compares a new release with these.
 
-        Other policies' merges that are still running (`preceding_versions`) are included as if they were released.
+        Other policies' unfinished merges (`preceding_versions`) are included as if they were already released.
         """
         return [*self.released.values(), *(version.added_vectors for version in self.preceding_versions)]
 
@@ -541,10 +564,11 @@ class PolicyState:
         return version.spec.method.model_dump(include={"name", "parameters"}) == self.method
 
     def _merge_version(self, start: ModelVersion | None, vectors: Collection[DataVector]) -> ModelVersion:
-        """Describe the version that adds one generation's vectors to `start`, or to the base model if `start` is None.
+        """Describe the version that adds `vectors` to the version `start`, or to the base model if `start` is None.
 
-        The new version also lists the inputs of `start`, and of every version from which one of the vectors was
-        retrained. It depends on those inherited inputs too, so it must be revoked if one of them is withdrawn.
+        The new version's inputs are more than `vectors`. It inherits the inputs of `start`. It also inherits the inputs
+        of each version from which one of `vectors` was retrained. Its weights depend on all of these, so it must be
+        revoked if any of them is withdrawn.
         """
         assert self.base  # noqa: S101  there are vectors, so there is a base model
         parent_names = {start.name, *(vector.spec.start for vector in vectors)} if start else set()
@@ -596,11 +620,12 @@ class PolicyState:
         return ModelVersion(metadata=Metadata(name=f"{self.policy.name}-{spec.inputs_hash[:10]}"), spec=spec)
 
     def _statistics_fields(self, backbone_id: str, inherited_guests: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-        """Return the fields of a version's spec that depend on feature statistics: their lists, and `inputs_hash`."""
+        """Return the fields of a version's spec that depend on feature statistics, including `inputs_hash`."""
         feature_statistics = _statistics_entries(self.usable_statistics(backbone_id))
         guests = _statistics_entries(self.usable_guests(backbone_id))
         hashed: list[Any] = [backbone_id, *feature_statistics]
-        # An empty list is not hashed, so that versions from before guests existed keep their names.
+        # Leave an empty `guests` list out of the hash. The hash is part of the version's name, and versions from before
+        # this field existed must keep their names.
         if guests:
             hashed.append({"guests": guests})
         return {
@@ -629,12 +654,12 @@ class PolicyState:
 
     @cached_property
     def arrival_wait_starts(self) -> list[datetime]:
-        """For each new vector (`arrivals`), the time since which its hospital has waited for a merge; sorted."""
+        """The time at which each hospital with a new vector (`arrivals`) began to wait for a merge, earliest first."""
         return sorted(self._wait_start(vector) for vector in self.arrivals)
 
     @cached_property
     def hospital_wait_starts(self) -> list[datetime]:
-        """For each vector of the next merge, new or not, the time since which its hospital has waited; sorted."""
+        """Like `arrival_wait_starts`, but for all vectors that the next version adds, and not only the new ones."""
         return sorted(self._wait_start(vector) for vector in self.vectors_to_add)
 
     def _wait_start(self, vector: DataVector) -> datetime:
@@ -642,10 +667,10 @@ class PolicyState:
 
     @cached_property
     def _first_unmerged_arrivals(self) -> Mapping[str, datetime]:
-        """By hospital, when its first upload since its last merged vector arrived.
+        """For each hospital, the arrival time of its earliest upload after its last merged vector.
 
-        maxWaitSeconds counts from this time, and not from the hospital's latest upload. Otherwise a hospital that keeps
-        replacing its vector could delay the merge for ever.
+        maxWaitSeconds counts from this time, and not from the hospital's latest upload. Otherwise a hospital could
+        delay the merge for ever by replacing its vector again and again.
         """
         first_arrivals: dict[str, datetime] = {}
         valid_starts = {None, *(version.name for version in self.versions)}
@@ -675,7 +700,8 @@ def _input_entry(vector: DataVector) -> dict[str, Any]:
         "sample_count": spec.sample_count,
         "reported_count": sum(spec.class_counts),  # omits the classes whose small counts the hospital suppressed
     }
-    # Generation 0 is not written, so that versions from before generations existed keep their names.
+    # Omit "generation" if it is 0. This entry is hashed into the version's name, and versions from before the key
+    # existed must keep their names.
     if spec.generation:
         entry["generation"] = spec.generation
     return entry
@@ -684,7 +710,8 @@ def _input_entry(vector: DataVector) -> dict[str, Any]:
 def _rare_classes(class_counts: Collection[Sequence[int]], classes: Classes) -> list[int]:
     """Return the indices of the classes that no hospital had enough images to train on.
 
-    The result is empty if a hospital's counts are missing, as with an old agent, because any class may then be trained.
+    Old agents report no class counts. If any hospital's counts are missing, the result is empty, because that hospital
+    may have trained on any class.
     """
     if any(len(counts) != len(classes) for counts in class_counts):
         return []

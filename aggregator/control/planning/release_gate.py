@@ -41,7 +41,8 @@ class _ClassScores(NamedTuple):
 
     results: ResultsByHospital
     class_index: int
-    # The threshold in the version's release. It comes from the reference set if hospitals' results are too few.
+    # The class's decision threshold in the version's release. If hospitals' results are too few to choose it, it comes
+    # from the aggregator's own labelled images.
     released_threshold: float | None
 
     def histograms(self, hospitals: Collection[str]) -> ScoreHistograms:
@@ -81,9 +82,11 @@ def missing_thresholds_reason(
 def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, base: BaseModelFolder) -> str:
     """Hold back a version with a provisional head, if the served version has a final head.
 
-    The final head is fitted on the feature statistics that hospitals upload. A provisional head can miss rare classes
-    far more often. The version is not held back if its hospitals are too small ever to get a final head. Nor is it held
-    back if both versions have the same base model, and that model's training recipe says not to wait.
+    A head is *final* once it is fitted on the feature statistics that hospitals upload, and *provisional* until then. A
+    provisional head can miss rare classes far more often. In two cases, the version is not held back:
+
+    - The version's hospitals have too few images ever to get a final head.
+    - Both versions have the same base model, and its training recipe says not to wait for a final head.
     """
     if served is None or version.has_final_head or not served.has_final_head:
         return ""
@@ -100,19 +103,21 @@ def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, 
 def unfinished_move_reason(
     version: ModelVersion, served: ModelVersion | None, policy: MergePolicy, bases: Mapping[str, BaseModelFolder]
 ) -> str:
-    """Hold back a version of a new base model until the served version's hospitals have trained the new model too.
+    """After a change of base model, hold back a version until the served version's hospitals have caught up.
 
-    Each of those hospitals must have reached the generation that it has in the served version. If the policy lists
-    `expectedMembers`, only the listed hospitals are waited for. If that list names none of the served version's
-    hospitals, the new version's own hospitals are waited for instead.
+    Each of those hospitals must have a vector in the new version. The hospitals that took part in the served version's
+    latest training round (generation) must also have finished their retraining on the new base model.
+
+    If the policy lists `expectedMembers`, only the listed hospitals are waited for. If none of the served version's
+    hospitals is listed, the new version's own hospitals are waited for instead.
     """
     base = bases.get(version.spec.base_model_ref)
     if served is None or base is None or served.spec.base_model_ref == base.digest:
         return ""
     generation = last_generation(policy, base)
     if served.spec.generation < last_generation(policy, bases.get(served.spec.base_model_ref, base)):
-        # The served version never reached its last generation. Its hospitals may decline to retrain, so do not require
-        # more generations of the new version.
+        # The served version has had fewer training rounds than the policy allows, perhaps because its hospitals decline
+        # to retrain. So do not require more rounds of the new version than the served version has had.
         generation = min(generation, served.spec.generation)
     finished = version.latest_contributors if version.spec.generation >= generation else frozenset[str]()
     unfinished = (set(served.hospitals) - set(version.hospitals)) | (served.latest_contributors - finished)
@@ -206,10 +211,12 @@ def _criterion_error(criterion: GateCriterion, classes: Sequence[str]) -> str:
 def _check_criterion(criterion: GateCriterion, scores: _ClassScores, served: _ClassScores | None) -> str:
     """Return why a version's `scores` do not meet a criterion, or an empty string.
 
-    `criterion.least` is the metric's minimum, and `criterion.most_below` its maximum drop below the served version's.
-    The two versions are compared only at the hospitals that evaluated both. Sensitivity and specificity are measured
-    at the served version's threshold `sensitivity95`, because clients have configured that threshold. If it has none,
-    the new version's threshold is used. The AUROC compares only patients of the same hospital.
+    `criterion.least` is the metric's minimum. `criterion.most_below` is how far the metric may fall below that of the
+    served version. For that comparison, only the hospitals that evaluated both versions count.
+
+    Sensitivity and specificity are measured at the served version's threshold `sensitivity95`, because clients have
+    configured that threshold. If there is no such threshold, the new version's is used. The AUROC compares only
+    patients of the same hospital.
     """
     if shortage := _describe_shortage(criterion, scores, scores.results):
         return f"it was evaluated on {shortage}"

@@ -28,15 +28,16 @@ def plan_erasure(
     now: datetime,
     blobs: Collection[tuple[str, str]] = (),
 ) -> dict[str, Action]:
-    """Return actions that erase the files which must not or need not be kept.
+    """Return the actions that erase forbidden or unneeded files.
 
-    Each action has its own scope (see `planner`) as its key, so that one failed action does not stop the others.
+    Each action gets its own key, such as "the files of VERSION", so that one failed action does not stop the others.
 
-    - A version in a terminal phase: its job is stopped first, and then its files are erased.
-    - A vector that was withdrawn, replaced, or retrained from a revoked version: its file is erased, unless a version
-      is being built from it. A replaced vector's file also stays while a policy's newest model uses that vector,
-      because further merges need the old vector until its replacement has a cohort.
-    - Feature statistics: they are erased once all versions with their backbone are in a terminal phase.
+    - If a version is Superseded, Failed or Revoked, its job is stopped first, and then its files are erased.
+    - A vector's file is erased if the vector was withdrawn, replaced, or retrained from a revoked version. The file
+      stays while a version is being built from it.
+    - A replaced vector's file also stays while a policy's newest model uses that vector. For anonymity, the replacement
+      may have to wait for other hospitals' uploads, and until then merges need the old vector.
+    - Feature statistics are erased once every version with their backbone is Superseded, Failed or Revoked.
 
     Args:
         versions: All versions, including those of deleted policies.
@@ -45,7 +46,8 @@ def plan_erasure(
         on_disk: The versions with files in the store.
         backbones_with_statistics: The digests of the backbones for which there are feature statistics.
         policies: The names of the existing policies.
-        blobs: (hospital, SHA-256) of each vector file. A restore may bring back the file of an erased vector.
+        blobs: (hospital, SHA-256) of each vector file in the store. This finds files that were erased once, but have
+            come back with a restore.
     """
     actions: dict[str, Action] = {}
     live_backbones: set[str] = set()
@@ -91,14 +93,15 @@ def expired_resources(
     on_disk: Collection[str],
     now: datetime,
 ) -> list[ModelVersion | DataVector]:
-    """Return the resources that can be deleted: terminal versions and erased vectors whose retention period is over.
+    """Return the resources whose retention period is over, so that they can be deleted.
 
-    A version has the retention period of its policy. Vectors belong to no single policy, so they get the longest period
-    of all policies, and so do versions whose policy was deleted.
+    Only two kinds expire: versions that are Superseded, Failed or Revoked, and vectors whose file is erased. A version
+    has the retention period of its policy. Vectors belong to no single policy, so they get the longest period of all
+    policies. So do versions whose policy was deleted.
 
-    A vector is kept while a version contains it. A version is kept while it has files, or while a vector that was
-    retrained from it is not erased. Deleting a resource forgets no withdrawal, because the store records those
-    permanently.
+    A vector is kept while a version contains it. A version is kept while it has files. It is also kept until all
+    vectors that were retrained from it are erased. Deleting a resource never loses a withdrawal, because the store
+    records withdrawals permanently.
 
     Args:
         on_disk: The versions with files in the store.

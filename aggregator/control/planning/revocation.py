@@ -22,9 +22,8 @@ def revoke_affected(withdrawn: Collection[str], versions: Iterable[ModelVersion]
     """Return Revoked copies of the versions that contain withdrawn data and are not Revoked yet.
 
     Args:
-        withdrawn: The digests of all withdrawn vectors and guest statistics. Digests are used because they still
-            identify
-            the data after the vector's resource has been deleted.
+        withdrawn: The digests of all withdrawn uploads: vectors, and the feature statistics of guests (participants
+            that send no vectors). A digest still identifies a vector after its resource has been deleted.
     """
     if not withdrawn:
         return []

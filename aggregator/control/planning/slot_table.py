@@ -1,14 +1,18 @@
-"""The slot table, which says which vectors make up a policy's model. It has one *slot* per hospital and generation.
+"""The slot table, which says which vectors make up a policy's model.
+
+The table has one *slot* for each hospital and generation (training round). Each slot holds one vector.
 
     model[g] = model[g - 1] + merge(the vectors of generation g)        model[-1] = the base model
 
-A hospital's newer vector replaces the older vector in its slot as soon as the cohort rule allows that (see
-`anonymity_cohorts`). A *top-up* is a replacement that is trained on the same data with a new seed. Its only purpose is
-to complete a cohort for another hospital's vector.
+A hospital's newer vector replaces the older vector in its slot. For anonymity, that happens only together with new
+vectors of other hospitals (see `anonymity_cohorts`). If there are too few, a hospital is asked for a *top-up*: it
+repeats its training on the same data with a new seed, only to supply one more new vector.
 
-When model[g - 1] changes, the vectors that were retrained from its earlier state stay in their slots until they are
-replaced. An absent hospital therefore delays nobody. The exception is an erasure (see `erasures`): once its replacement
-vector is merged, all vectors that were retrained from a model with the patient's data leave their slots.
+When model[g - 1] changes, the vectors of generation g stay in their slots until they are replaced, although they were
+trained from the older model. So an absent hospital delays nobody.
+
+The exception is a patient's erasure (see `erasures`). Once the vector without the patient is merged, all vectors that
+were retrained from a model with the patient's data leave their slots.
 """
 
 from __future__ import annotations
@@ -26,35 +30,37 @@ from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, current_vectors
 from datavector.artifacts.base_model import BaseModelFolder
 
-# A hospital is asked to retrain if the model that it started from lacks this share of a generation's current vectors.
+# A hospital is asked to retrain if its starting model is out of date: that model lacks at least this share of the
+# vectors that are now merged in an earlier training round.
 STALE_SHARE = Fraction(1, 5)
 
 VectorsByHospital = Mapping[str, DataVector]
 
 
 def last_generation(policy: MergePolicy, base: BaseModelFolder) -> int:
-    """Return the highest generation that a policy trains: its setting `generations.most`, or 0 if it cannot retrain.
+    """Return the number of a policy's last generation (training round). 0 means no retraining from a merged model.
 
-    A base model in which every tensor is trainable, such as torchvision's CNNs, is never retrained from a merged model,
-    because it has BatchNorm statistics or changes too much in training. For such a model, `base.trained` (the list of
-    trainable modules) is empty. timm's CNNs are retrained, because their BatchNorm statistics are frozen.
+    This is normally the policy's setting `generations.most`. It is 0 if `base.trained`, the list of trainable modules,
+    is empty. An empty list means that every tensor is trainable, for example in torchvision's CNNs. Such a model is not
+    retrained, because it has BatchNorm statistics or changes too much in training. timm's CNNs are retrained, because
+    their BatchNorm statistics are frozen.
     """
     return policy.spec.generations.most if base.trained else 0
 
 
 @dataclass(frozen=True)
 class TableRow:
-    """The slots of one generation. The mappings are by hospital.
+    """The vectors of one generation (training round), grouped by whether they can be merged. The keys are hospitals.
 
     Attributes:
         number: The generation.
         merged: The vectors that belong in the model now.
-        waiting: New vectors that cannot be merged yet, because too few other hospitals have a new vector to form a
-            cohort with them.
-        withheld: Vectors that were released before, but must now be left out because releasing them again would reveal
-            a hospital. That happens after a member of their cohort has withdrawn.
-        spare: The hospitals whose top-up arrived after its cohort was already complete. Such a top-up is kept, and
-            counts towards the next cohort.
+        waiting: New vectors that cannot be merged yet. Too few other hospitals have a new vector, so a merge would
+            reveal them.
+        withheld: Vectors that were released before, but must now be left out, because releasing them again would reveal
+            a hospital. That happens when a vector that was released together with them is withdrawn.
+        spare: The hospitals with an unused top-up (a training repeated with a new seed, so that enough vectors are new
+            for an anonymous merge). The top-up arrived too late to be needed, and counts towards the next merge.
         stale: The hospitals that should retrain, because their newest vector started from a model that is out of date.
     """
 
@@ -73,14 +79,15 @@ class TableRow:
 
 @dataclass(frozen=True)
 class SlotTable:
-    """The slots of one policy, as one row for each generation.
+    """Chooses the vectors of one policy's model: at most one per hospital and generation (training round).
 
     Attributes:
-        vectors: The vectors of the policy's base model that the current update has admitted.
+        vectors: The vectors of the policy's base model, except those that must wait for the next update (training
+            cycle).
         versions: The versions of this policy and base model that are not Revoked, by name.
         history: The vectors that each release of any policy added.
-        marks: By vector name, the sequence number up to which that vector replaces its hospital's earlier vectors in
-            order to erase a patient. See `erasures`.
+        marks: {name of a replacement vector: sequence number}. To erase a patient, the vector's hospital will withdraw
+            all its vectors up to that number. See `erasures`.
     """
 
     vectors: VectorIndex
@@ -104,18 +111,19 @@ class SlotTable:
 
     @cached_property
     def listed_versions(self) -> frozenset[str]:
-        """The names of the versions that an open erasure makes obsolete, because they contain a vector to be withdrawn.
+        """The names of the versions that contain a vector which its hospital will withdraw in order to erase a patient.
 
-        An erasure counts here only once its replacement vector can be merged.
+        The hospital first uploads a replacement vector. The versions are listed only once that replacement can be
+        merged.
         """
         listed = set[str]().union(*listed_by(self._first_row.merged.values(), self.vectors, self.marks).values())
         return frozenset(name for name, version in self.versions.items() if listed and listed & version.vector_names)
 
     def has_valid_start(self, vector: DataVector) -> bool:
-        """Whether the model from which a vector was trained allows the vector into this table.
+        """Whether a vector was trained from a model that this policy can still build on.
 
-        The base model always does. A version does not if it belongs to another policy, is revoked or deleted, or
-        contains a vector that an erasure is about to withdraw.
+        The base model is always valid. A version is invalid if it belongs to another policy, or is revoked or deleted.
+        It is also invalid if it contains a vector that is about to be withdrawn to erase a patient.
         """
         start = vector.spec.start
         return start is None or (start in self.versions and start not in self.listed_versions)
@@ -125,10 +133,10 @@ class SlotTable:
         return [vector for vector in vectors if vector.spec.generation == number and self.has_valid_start(vector)]
 
     def has_news(self, version: ModelVersion) -> bool:
-        """Whether the table has a vector to merge that would be a reason to replace this version.
+        """Whether the table has a vector to merge that justifies replacing this version.
 
-        Any first vector that the version lacks is a reason. A retrained vector is a reason only if it was never
-        released.
+        The vector must be missing from the version. If it was trained from the base model, that is enough. If it was
+        retrained from a merged model, it must also never have been released.
         """
         return any(
             vector.name not in version.vector_names and (not row.number or vector.name not in self.released_names)
@@ -166,17 +174,19 @@ class SlotTable:
     def _is_top_up(self, vector: DataVector, in_use: DataVector, stale_names: set[str]) -> bool:
         """Whether a hospital's newest vector only repeats the training of its merged vector, `in_use`.
 
-        In generation 0, that means both were trained on the same data. In a later generation, it means that `in_use` is
-        not stale, so that retraining had nothing to improve.
+        For vectors that were trained from the base model (generation 0), that means both used the same data. For
+        retrained vectors, it means that the starting model of `in_use` is still up to date, so training again added
+        nothing.
         """
         if vector.spec.generation == 0:
             return self._origin(vector) == self._origin(in_use)
         return in_use.name not in stale_names
 
     def _select(self, newest: VectorsByHospital, number: int) -> VectorsByHospital:
-        """Return the vectors of one generation to merge: each hospital's newest, as far as the cohort rule allows.
+        """Return the vectors to merge in generation `number`: each hospital's newest, as far as anonymity allows.
 
-        A hospital whose newest vector lacks a cohort keeps the vector that it has in the current model, if it has one.
+        A new vector must wait if too few other hospitals have a new vector too. Meanwhile its hospital keeps the vector
+        that it has in the current model, if any.
         """
         if self.min_cohort_size == 1:
             return newest
@@ -200,7 +210,8 @@ class SlotTable:
             start = self.versions[start_name]
             in_start = {entry.data_vector for entry in start.summed_inputs}
             origins = {self._origin(vector) for vector in self.vectors if vector.name in in_start}
-            # The start should be of the previous generation. That fails only for top-ups from DataVector 0.15 or older.
+            # A vector should start from a model of the previous generation. Only DataVector 0.15 or older produced
+            # vectors that do not.
             is_too_old = start.spec.generation != len(earlier) - 1
             missing_hospitals = set()
             for row in earlier:
@@ -215,9 +226,10 @@ class SlotTable:
         return stale
 
     def _origin(self, vector: DataVector) -> Hashable:
-        """Return a key that is equal for a vector and its top-ups, and different for all other vectors.
+        """Return a key that is equal for two vectors if one only repeats the other's training with a new seed.
 
-        The key is the hospital, together with the backbone that it retrained from or, for a first vector, its data.
+        For a retrained vector, the key is (hospital, ID of the backbone that it started from). For a vector that was
+        trained from the base model, the key is (hospital, number that identifies its training data).
         """
         spec = vector.spec
         if start := self.versions.get(spec.start or ""):
@@ -231,6 +243,6 @@ def _by_hospital(vectors: Iterable[DataVector]) -> VectorsByHospital:
 
 
 def _cohort(vectors: VectorsByHospital) -> Cohort:
-    """Convert vectors to the form that the cohort rule takes: {vector name: hospital}, in order of arrival."""
+    """Convert vectors to the form that `select_releasable` takes: {vector name: hospital}, in order of arrival."""
     oldest_first = sorted(vectors.values(), key=lambda vector: (vector.arrived_at, vector.spec.artifact.digest))
     return {vector.name: vector.spec.hospital for vector in oldest_first}

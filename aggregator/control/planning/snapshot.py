@@ -33,11 +33,11 @@ class Snapshot:
         versions: All versions. A version with withdrawn data appears as Revoked, even if its resource does not say so
             yet.
         revoked: The versions whose revocation has yet to be saved to their resource.
-        unrecorded_withdrawals: Vectors that are withdrawn in the registry or in the store, but not yet in both. They
-            appear as the registry has them.
+        unrecorded_withdrawals: Vectors whose withdrawal is recorded in their resource or in the store, but not yet in
+            both. The list has the resources as they are saved.
         bases: The store's base models, by digest.
-        file_sizes: The file size in bytes, or None without a file, of each vector that is not marked as stored or
-            whose file has disappeared.
+        file_sizes: {vector name: file size in bytes, or None if there is no file}. A vector is listed only if it is not
+            marked as stored, or if its file has disappeared.
         released: The release history, as {backbone: {name of a vector that was merged into it: hospital}}.
         replay_grace_until: End of the grace period after a restore or a long outage, in which hospitals resend their
             withdrawals of consent. No version is built earlier.
@@ -47,8 +47,9 @@ class Snapshot:
         releases: The versions with a complete release in the store.
         blobs: (hospital, SHA-256) of each vector file in the store.
         backbones_with_statistics: The backbones for which the store has feature statistics.
-        withdrawn: The digests of all withdrawn vectors and guest statistics.
-        withdrawn_results: By version, the hospitals that have withdrawn evaluation results which are not erased yet.
+        withdrawn: The digests of all withdrawn uploads: vectors, and the feature statistics of guests (participants
+            that send no vectors).
+        withdrawn_results: By version, the hospitals whose evaluation results are withdrawn but not erased yet.
         running: The versions with a running job.
         stopping: The versions whose running job was asked to stop.
         policy_states: The state of each policy, by policy name.
@@ -106,7 +107,7 @@ class Snapshot:
 
     @cached_property
     def awaiting_cohort(self) -> frozenset[str]:
-        """The names of the vectors that are not merged yet, because merging them without a cohort would reveal them."""
+        """The names of the unmerged vectors that, for anonymity, must wait for other hospitals' new vectors."""
         waiting = {vector.name for state in self.policy_states.values() for vector in state.vectors_awaiting_cohort}
         return frozenset(waiting - self.merged_in.keys())
 

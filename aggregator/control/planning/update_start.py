@@ -1,7 +1,7 @@
-"""Decides why and when a policy's next update may begin.
+"""Decides why and when a policy's next update (training cycle) may begin.
 
-The planner, the receiver and the policy's status must agree on that, so all three read the result of `why_begin`, as
-`PolicyState.next_start`.
+The planner, the server that answers agents, and the policy's status must agree on that. So all three read
+`PolicyState.next_start`, which holds the result of `why_begin`.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from aggregator.store.updates import AdminChoices, Stage, Update
 
 
 class UpdateStart(NamedTuple):
-    """Why a policy's next update is needed, and how soon it may begin.
+    """Why a policy's next update (training cycle) is needed, and how soon it may begin.
 
     Attributes:
         reason: None while no update is needed. `min_interval` then says how long new data would have to wait.
         interrupts: Whether the next update replaces the running update at once, instead of waiting for its end.
         min_interval: The time that must pass after `last_start` before the next update begins.
-        is_erasure: Whether the update is for a patient's erasure. It then builds a model without the vectors that the
-            hospital is about to withdraw.
+        is_erasure: Whether the update's purpose is to remove a patient. It then builds a model without the vectors that
+            the patient's hospital is about to withdraw.
     """
 
     reason: UpdateReason | None
@@ -46,11 +46,11 @@ class StartFacts(NamedTuple):
         failed: The names of the Failed versions.
         lost: The model's inputs that are lost or quarantined.
         choices: The policy's settings, and the vectors that administrators have accepted.
-        first_backbone: The ID of the backbone that merging the admitted first vectors gives. Empty while one of those
-            vectors lacks a cohort.
-        has_deferred_work: Whether a vector or feature statistics wait for the next update. The receiver does not load
-            feature statistics, so it can miss the reason LATE_WORK. That is harmless, because the receiver needs only
-            the minimum interval, which is the same without a reason.
+        first_backbone: The ID of the backbone that results from merging the vectors trained from the base model. Empty
+            while one of those vectors must be left out for anonymity.
+        has_deferred_work: Whether a vector or feature statistics arrived too late, and wait for the next update. In the
+            receiver (the server that answers agents), this can wrongly be False, because it loads no feature
+            statistics. That is harmless: it reads only the minimum interval, which does not depend on this field.
         had_other_base: Whether the last update belonged to a different base model.
     """
 
@@ -72,11 +72,13 @@ def why_begin(admission: Admission, facts: StartFacts) -> UpdateStart:
         return UpdateStart(_reason_without_record(admission, facts), interrupts=True)
     if facts.revoked - update.revoked:
         return UpdateStart(UpdateReason.WITHDRAWAL, interrupts=True)
-    # An update that has not merged its first vectors yet simply applies the administrator's change, and goes on.
+    # An administrator's change replaces the update only if the update's first merge has begun (it is no longer "open").
+    # Before that, the update can simply apply the change and go on.
     if not update.is_open and _has_admin_acted(update, facts):
         return UpdateStart(UpdateReason.ADMIN_ACTION, interrupts=True)
 
-    # 2. An erasure replaces the running update too, unless that update is still working on an earlier erasure.
+    # 2. A hospital has uploaded a replacement vector in order to erase a patient. That replaces the running update too,
+    # unless that update is still working on an earlier erasure.
     has_ended = update.stage is Stage.ENDED
     if admission.deferred_erasures:
         return UpdateStart(UpdateReason.WITHDRAWAL, interrupts=not admission.unreplaced_erasures, is_erasure=True)
@@ -87,7 +89,7 @@ def why_begin(admission: Admission, facts: StartFacts) -> UpdateStart:
     if admission.joiners:
         return UpdateStart(UpdateReason.JOINING_HOSPITAL)
 
-    # 4. Routine reasons: members have sent new data, or work arrived too late for the last update.
+    # 4. Routine reasons: hospitals have trained on new data, or an upload arrived too late for the last update.
     has_other_first_vectors = has_ended and facts.first_backbone != update.first_backbone
     reason = None
     if admission.with_new_data:
@@ -109,13 +111,13 @@ def _reason_without_record(admission: Admission, facts: StartFacts) -> UpdateRea
 
 
 def _has_admin_acted(update: Update, facts: StartFacts) -> bool:
-    """Whether an administrator has done something that changes the model, since the update recorded their choices.
+    """Whether an administrator has done something that changes the model, since `update.choices` was recorded.
 
-    The actions that count are deleting a failed version, accepting a quarantined vector, and changing the policy's
-    merge settings.
+    Three actions count: deleting the update's failed version (which asks for a retry), accepting a quarantined vector,
+    and changing the policy's merge settings.
     """
-    # DataVector 0.17 did not record the choices. Infer an action from its effect: the merge of the first vectors has
-    # changed although no input was lost.
+    # Records written by DataVector 0.17 have no `choices`, so infer an action from its effect. If the first merge would
+    # now give another backbone although no input was lost, an administrator must have changed something.
     if update.choices is None:
         return facts.first_backbone != update.first_backbone and not facts.lost
     has_deleted_failure = bool(update.failed_version) and update.failed_version not in facts.failed
@@ -124,10 +126,10 @@ def _has_admin_acted(update: Update, facts: StartFacts) -> bool:
 
 
 def _lacks_first_model(update: Update, admission: Admission) -> bool:
-    """Whether the policy is still without a usable first model, so that the minimum interval should not apply yet.
+    """Whether the policy has no usable model yet. The minimum interval between updates then does not apply.
 
-    A model with a provisional head counts as usable unless the last update failed or timed out. Small consortia never
-    get a final head, and must still keep their interval.
+    A model without a final head (one fitted on hospitals' feature statistics) still counts as usable, unless the last
+    update failed or timed out. Small consortia never get a final head, and the interval must apply to them too.
     """
     model = admission.current_model
     was_cut_short = update.outcome in (Outcome.FAILED, Outcome.TIMED_OUT)

@@ -1,12 +1,18 @@
-"""Finds the step that a running update has reached, and the hospitals for which that step waits.
+"""Finds the step that a running update (training cycle) has reached, and the hospitals for which that step waits.
 
-    collecting first vectors -> retraining -> final head -> thresholds
+The steps are:
+
+1. Collect the *first vectors*, which hospitals train from the base model, and merge them.
+2. Have hospitals retrain from the merged model.
+3. Fit the *final head* on the feature statistics that hospitals upload.
+4. Choose decision thresholds from hospitals' evaluation results.
 
 Normally a step waits up to `generations.waitSeconds` for the hospitals that have connected during the update. If the
 policy lists `expectedMembers`, it waits only for the listed hospitals among them.
 
-Some steps have no result without a minimum of answers, such as a cohort of vectors. While that minimum is missing and
-some agent can still supply it, the step waits for absent and unlisted hospitals too, for up to MAX_STALL.
+Some steps need a minimum number of answers. For example, an anonymous merge needs vectors from several hospitals. If
+answers are missing and some agent can still supply them, the step waits longer, up to MAX_STALL. It then also waits for
+hospitals that have not connected or are not listed.
 
 Tests: tests/aggregator/control/planning/test_updates.py, tests/aggregator/control/planning/test_update_start.py.
 """
@@ -33,10 +39,10 @@ class Step(NamedTuple):
 
     Attributes:
         hospitals: The hospitals for whose work the step waits.
-        until: When the update goes on without those hospitals. None if the step has no deadline, as while it waits for
-            a merge job or for a cohort.
-        delays_merge: Whether the next merge waits for this step too. Merging earlier would give a version that the
-            awaited work replaces at once.
+        until: When the update goes on without those hospitals. None if the step has no deadline, for example while it
+            waits for a merge job.
+        delays_merge: Whether the next merge waits for this step too. An earlier merge would be wasted, because the
+            awaited uploads would replace its version at once.
     """
 
     name: StepName
@@ -55,8 +61,8 @@ def current_step(state: PolicyState, now: datetime) -> Step | None:
         return Step(StepName.COLLECTING, admission.awaited(admission.unanswered), until) if now < until else None
     if admission.stage is Stage.MERGING:
         return _merging_step(admission.update, state, now)
-    # Further work can come only from an agent that has polled at some time, a running merge job, or a missing founder.
-    # Without any of these, waiting is pointless.
+    # Waiting makes sense only if further work can come. It can come from an agent that has polled at least once, from a
+    # running merge job, or from an expected hospital that has not uploaded yet (a "missing founder").
     expects_work = state.agents or state.pending or state.training_plan.missing_founders(now)
     if not (state.hospitals and expects_work):
         return None
@@ -71,10 +77,11 @@ def has_timed_out(state: PolicyState, now: datetime) -> bool:
 
 
 def _merging_step(update: Update, state: PolicyState, now: datetime) -> Step:
-    """Return the step of an update whose first vectors are about to be merged, or still wait for a cohort.
+    """Return the step of an update that has collected vectors, but has not begun to merge them.
 
-    While new first vectors wait for a top-up, the step delays other merges. Otherwise late work on the previous model
-    would produce a version of its own, which this update would soon replace.
+    For anonymity, too few new vectors cannot be merged. Another hospital is then asked to repeat its training with a
+    new seed (a "top-up"). While the update waits for that vector, the step delays other merges. Otherwise late uploads
+    for the previous model would produce an extra version, which this update would soon replace.
     """
     until = discard_future(update.started_at, now) + MAX_STALL
     is_unchanged = update.replaces_final_model and state.first_backbone == update.first_backbone
@@ -83,11 +90,12 @@ def _merging_step(update: Update, state: PolicyState, now: datetime) -> Step:
 
 
 def _finishing_steps(state: PolicyState, now: datetime) -> Iterator[Step]:
-    """Yield the unfinished steps that follow the merge of the first vectors, in order, even if they have timed out."""
-    # 1. Wait for hospitals to retrain from each generation that is already merged.
+    """Yield the unfinished steps that follow an update's first merge, in order. Timed-out steps are included."""
+    # 1. For each training round (generation) that is already merged, wait for hospitals to retrain from its model.
     for start, row in zip(state.built, state.training_plan.rows[1:], strict=False):
         yield from _wait_for_retraining(state, start, row, now)
-    # A generation waits for expected members. `TrainingPlan.waits` has the deadline, so this step needs none.
+    # A round still waits for hospitals in `expectedMembers`. This step needs no deadline, because `waits` returns only
+    # the waits that have not expired.
     if state.training_plan.waits(now):
         yield Step(StepName.RETRAINING)
 
@@ -113,8 +121,9 @@ def _finishing_steps(state: PolicyState, now: datetime) -> Iterator[Step]:
 def _wait_for_retraining(state: PolicyState, start: ModelVersion, row: TableRow, now: datetime) -> Iterator[Step]:
     trainers = state.training_plan.trainers(row.number, now) & state.agents.keys()
     is_repair = state.update is not None and state.update.is_repair
-    # A generation needs a cohort if nothing of it is merged. A single further vector can normally wait for the next
-    # update. But an update that repairs the model exists to merge such a vector now, so it waits for that cohort too.
+    # For anonymity, new vectors are merged only in a cohort (a group of at least `min_cohort_size` hospitals). This
+    # round must wait for a cohort if none of its vectors is merged yet. Otherwise a leftover vector can normally wait
+    # for the next update. The exception is an update that repairs the model: its purpose is to merge that vector now.
     lacks_cohort = not row.merged or (is_repair and bool(row.waiting))
     is_cohort_possible = len(trainers | row.hospitals) >= state.min_cohort_size
     blocks_new_base = bool((trainers & _hospitals_to_move(state)) - row.hospitals)
@@ -165,13 +174,13 @@ def _wait(
 ) -> Iterator[Step]:
     """Yield a step that waits for these hospitals' work on one of the `versions`, or nothing if no wait is needed.
 
-    The wait counts from the time at which the first of the versions became Ready, or else from the update's merge if
-    that is later. A step whose needed work never came is still yielded, with `until` in the past. `current_step` skips
-    such a step, and `has_timed_out` looks for it.
+    The wait starts when the earliest of the versions became Ready, but not before `update.merged_at`. If required work
+    never came, the step is still yielded, with `until` in the past. `current_step` skips such a step, and
+    `has_timed_out` looks for it.
 
     Args:
-        is_needed: Whether the step has no result without these hospitals. It then waits for absent hospitals too, and
-            for up to MAX_STALL.
+        is_needed: Whether the step cannot produce a result without these hospitals. It then waits longer, up to
+            MAX_STALL, and also for hospitals that have not connected during this update.
     """
     update = state.admission.update
     assert update  # noqa: S101  it has steps

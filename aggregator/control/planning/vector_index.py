@@ -23,10 +23,10 @@ class VectorIndex(tuple[DataVector, ...]):
 
     @cached_property
     def newest(self) -> tuple[DataVector, ...]:
-        """The newest vector of each slot (hospital, policy, generation), among those that are stored or withdrawn.
+        """The newest stored or withdrawn vector of each hospital, policy and generation (training round).
 
-        A vector that was erased because a newer vector replaced it is ignored. Otherwise, after a restore from a
-        backup, the erased vector could hide an older vector whose file has come back.
+        Vectors that were erased because they had been replaced are ignored. A restore from a backup can bring back the
+        file of an older vector, and an erased vector must not hide that one.
         """
         arrived = (vector for vector in self if not vector.has_consent or vector.status.stored_at)
         candidates = (vector for vector in arrived if not is_erased_as_replaced(vector))
@@ -35,10 +35,10 @@ class VectorIndex(tuple[DataVector, ...]):
 
     @cached_property
     def eligible(self) -> tuple[DataVector, ...]:
-        """The newest vector of each slot, if that vector can be merged; sorted by digest.
+        """The vectors in `newest` that can be merged, sorted by digest.
 
-        If the newest vector is withdrawn, quarantined or trained from a revoked version, the slot stays empty. An older
-        vector of the hospital does not take its place.
+        A hospital's newest vector cannot be merged if it is withdrawn, quarantined or trained from a revoked version.
+        The hospital's older vectors do not take its place.
         """
         return sort_by_digest(vector for vector in self.newest if vector.is_usable)
 

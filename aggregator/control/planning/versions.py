@@ -1,7 +1,7 @@
 """Plans the life of one policy's versions: when to merge, which version to serve, and which versions to retire.
 
-Called by `planner.plan_round`. `_start_merge_when_due` decides whether a merge starts, from the vectors that
-`admission` has let in. Next, the `executor` applies the actions, and `RunJob` has the job runner start
+Called by `planner.plan_round`. `_start_merge_when_due` decides whether a merge starts; `admission` decides which
+vectors that merge may use. Next, the `executor` applies the actions. For a `RunJob` action, the job runner starts
 `aggregator.job`.
 
 Version names are deterministic, so planning again after a crash yields the same resources. The caller executes the
@@ -72,15 +72,16 @@ def plan_versions(state: PolicyState, now: datetime) -> list[Action]:
 
 
 def plan_gate(state: PolicyState, now: datetime) -> list[Action]:
-    """Return the actions that record new evaluation results or, if none are new, the release gate's decisions.
+    """Return the actions that record new evaluation results or, if none are new, that apply the release gate.
 
-    The gate waits for the next pass, so that it never decides on results that the version's status does not show yet.
+    The release gate decides whether clients may get a version. It runs only once all results are recorded, so that it
+    never decides on results that the version's status does not show yet.
     """
     return _record_new_evaluations(state) or _apply_gate(state, now)
 
 
 def _deadlines(state: PolicyState, now: datetime) -> list[Action]:
-    """Return a `WakeAt` for each time at which a wait for hospitals, or the minimum interval, ends."""
+    """Return a `WakeAt` for the end of each wait for hospitals, and of the minimum interval between updates."""
     step = current_step(state, now)
     waits = (wait.until for wait in state.training_plan.waits(now).values())
     return [WakeAt(time) for time in (*waits, step.until if step else None, state.next_start.not_before(now)) if time]
@@ -99,7 +100,7 @@ def supersede(version: ModelVersion, message: str, now: datetime) -> SaveStatus:
 def parse_evaluation(evaluation: Mapping[str, Any]) -> Evaluation:
     """Convert the `evaluation` entry of `release.json` to the `Evaluation` that a version's status holds."""
     scores = {
-        "site": _fill_balanced_accuracy(evaluation["site"]),  # the score on the reference set
+        "site": _fill_balanced_accuracy(evaluation["site"]),  # the score on the aggregator's own labelled images
         "hospitals": {name: _fill_balanced_accuracy(score) for name, score in evaluation["hospitals"].items()},
         "all": _fill_balanced_accuracy(evaluation["all"]),
     }
@@ -107,7 +108,10 @@ def parse_evaluation(evaluation: Mapping[str, Any]) -> Evaluation:
 
 
 def _fill_balanced_accuracy(score: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
-    """Substitute the accuracy where the balanced accuracy is undefined, that is, with fewer than two classes."""
+    """Use the plain accuracy where the balanced accuracy is undefined.
+
+    It is undefined if fewer than two classes occur among the evaluated patients.
+    """
     if score is None or score["balancedAccuracy"] is not None:
         return score
     return {**score, "balancedAccuracy": score["accuracy"], "balancedMargin": score["margin"]}
@@ -126,7 +130,7 @@ def _record_job_problems(state: PolicyState, now: datetime) -> list[Action]:
         retry_at = version.status.retry_at
         failure = state.failures.get(version.name)
         trouble = state.troubles.get(version.name)
-        # If a retry is scheduled for after the failure, an earlier pass has already recorded this failure.
+        # Record each failure only once. A `retry_at` later than the failure shows that it is already recorded.
         if failure and (retry_at is None or retry_at <= failure.at):
             changed.append(apply_job_failure(version, failure))
         elif trouble:
@@ -138,9 +142,9 @@ def _record_job_problems(state: PolicyState, now: datetime) -> list[Action]:
 
 
 def _supersede_without_weights(state: PolicyState, now: datetime) -> list[Action]:
-    """Supersede the Ready versions whose weights are lost but still needed, which causes them to be built again.
+    """Retire the Ready versions whose weights file is lost but still needed, so that they are built again.
 
-    Weights are needed by hospitals that retrain from the version or evaluate it, and by jobs that build on it.
+    Hospitals need the weights to retrain from the version or to evaluate it. Merge jobs need them to build on it.
     """
     served = newest_served(state.ready)
     starts = {version.spec.start for version in state.pending}
@@ -174,7 +178,7 @@ def apply_job_failure(version: ModelVersion, failure: JobFailure) -> ModelVersio
 
 
 def _start_merge_when_due(state: PolicyState, now: datetime) -> list[Action]:
-    """Decide whether a merge starts: create or rebuild the desired version, and supersede the other Pending ones."""
+    """Start a merge if one is due: create or rebuild `state.desired_version`, and retire the other Pending versions."""
     # 1. The policy is valid and not suspended, and enough hospitals have a vector that may be merged.
     spec = state.policy.spec
     is_paused = state.spec_error or spec.suspend
@@ -188,8 +192,8 @@ def _start_merge_when_due(state: PolicyState, now: datetime) -> list[Action]:
     if existing is not None and existing.status.phase is not Phase.SUPERSEDED:
         return [*_supersede_other_pending(existing, state, now), *_promote_to_newest(existing, state, now)]
 
-    # 3. No other merge is under way. A running merge that reports no problem may finish first, which takes seconds.
-    # If each upload cancelled the running merge, frequent uploads could keep any model from becoming Ready.
+    # 3. No other merge is under way. Let a healthy running merge finish first, which takes seconds. If each upload
+    # cancelled the running merge, frequent uploads could keep any model from becoming Ready.
     has_healthy_build = any(version.name in state.reports or not version.has_trouble for version in state.pending)
     # The merge also waits if the update expects further uploads, which would replace this version at once.
     step = current_step(state, now)
@@ -227,10 +231,10 @@ def _supersede_other_pending(desired: ModelVersion, state: PolicyState, now: dat
 
 
 def _promote_to_newest(desired: ModelVersion, state: PolicyState, now: datetime) -> list[Action]:
-    """Make the desired version the newest Ready version again, by moving its `ready_at` after that of all others.
+    """If the desired version is Ready but not the newest, make it the newest by moving its `ready_at` forward.
 
-    Clients get the newest Ready version. When a change of the policy is reverted, the desired version is an older
-    version that is still Ready, so it must be moved to the front.
+    This is needed, for example, when a change of the policy is reverted. The policy then wants an older version again,
+    but clients get the newest Ready version.
     """
     ready_times = {version.name: version.status.ready_at for version in state.ready}
     desired_ready_at = ready_times.pop(desired.name, None)
@@ -245,7 +249,8 @@ def _promote_to_newest(desired: ModelVersion, state: PolicyState, now: datetime)
 def _hold_if_regression(newest: ModelVersion, state: PolicyState, now: datetime) -> ModelVersion:
     """Return the newest Ready version, marked as held back if serving it would be a step back for clients.
 
-    `_regression_reason` decides what is a step back. A version on which the gate has already decided is unchanged.
+    `_regression_reason` decides what is a step back. If the version already has a Served condition, the decision has
+    been made before, and the version is returned unchanged.
     """
     reason = _regression_reason(newest, state)
     if reason and not newest.condition(SERVED).reason:
@@ -254,7 +259,10 @@ def _hold_if_regression(newest: ModelVersion, state: PolicyState, now: datetime)
 
 
 def _regression_reason(version: ModelVersion, state: PolicyState) -> str:
-    """Return why a version must not replace the served version, even if the policy has no gate; "" if it may."""
+    """Return why replacing the served version with `version` would be a step back for clients; "" if it would not.
+
+    These checks apply even if the policy has no release gate.
+    """
     served = newest_served(state.ready)
     if served and served.spec.generation > version.spec.generation and state.is_only_start_model(version):
         return f"it is only the parent model of generation {version.spec.generation + 1}"
@@ -280,7 +288,7 @@ def _advance_pending(version: ModelVersion, state: PolicyState, now: datetime) -
     if quarantines:
         names = ", ".join(action.resource.name for action in quarantines)
         return [*quarantines, supersede(version, f"{names} is quarantined as an outlier and needs review", now)]
-    # The build failed, and quarantine cannot help, because an administrator has accepted the suspected outliers.
+    # The job failed, and there is no outlier left to quarantine: an administrator has accepted any that it reported.
     if "failure" in report:
         return [SaveStatus(version.with_phase(Phase.FAILED, now=now, message=report["failure"]))]
     if not state.preserves_cohorts(version):
@@ -364,9 +372,10 @@ def _apply_gate(state: PolicyState, now: datetime) -> list[Action]:
 
 
 def _retire_left_behind(state: PolicyState, now: datetime) -> list[Action]:
-    """Supersede the versions of a former base model, and those of DataVector 0.15 or older, once they are replaced.
+    """Supersede the versions that belong to a former base model, or that DataVector 0.15 or older has built.
 
-    If they stayed Ready, clients would fall back to one of them when the served version is revoked.
+    This happens only once clients get a version of neither kind. If the old versions stayed Ready, clients would fall
+    back to one of them when the served version is revoked.
     """
     served = newest_served(state.ready)
     if served is None or is_left_behind(served, state.table):
@@ -385,10 +394,11 @@ def _enforce_history_limit(state: PolicyState, now: datetime) -> list[Action]:
 
     Some versions are kept beyond the limit:
 
-    - the served version, and the manually approved version;
-    - the newest version with a final head that the gate holds back;
-    - the versions from which the next version is built;
-    - if the policy has retraining, the last version that was served before a hospital joined. Clients fall back to that
+    - The served version, and the manually approved version.
+    - The newest finished model that the release gate holds back. "Finished" means that its head is fitted on hospitals'
+      feature statistics.
+    - The versions from which the next version is built.
+    - The last version that was served before a hospital joined, if the policy has retraining. Clients fall back to that
       version if the new hospital withdraws.
     """
     newest_first = sorted(state.ready, key=lambda version: (version.status.ready_at or now, version.name), reverse=True)
@@ -397,7 +407,7 @@ def _enforce_history_limit(state: PolicyState, now: datetime) -> list[Action]:
         return []
     newest = newest_first[0]
     kept = [newest_served(state.ready), *state.built]
-    # Keep the final model that is under review at the gate, even if newer interim models have been built since.
+    # Keep the finished model that waits to pass the release gate, even if newer, unfinished models exist.
     if state.policy.spec.gate:
         kept += current_versions(version for version in state.held_at_gate if version.has_final_head)
     if state.is_only_start_model(newest):

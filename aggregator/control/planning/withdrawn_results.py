@@ -1,6 +1,7 @@
 """Erases a hospital's evaluation results from versions, after the hospital has withdrawn them.
 
-A version that the hospital has only evaluated is not revoked, because its weights do not depend on the hospital's data.
+If the hospital has only evaluated a version, and has not contributed to it, the version is not revoked. Its weights do
+not depend on that hospital's data.
 
 Tests: tests/aggregator/control/planning/test_release_gate.py.
 """
@@ -22,21 +23,22 @@ def plan_result_erasure(
 ) -> Action:
     """Return the next action towards erasing these hospitals' evaluation results from a version.
 
-    For a Ready version, the first passes set the condition RESULTS_WITHDRAWN, and a later pass erases the results.
+    A Ready version takes several calls. The first actions set the condition RESULTS_WITHDRAWN, and the last action
+    erases the results.
 
     Args:
         ready: All Ready versions of the same policy.
     """
     evaluation = version.status.evaluation or Evaluation()
-    # This version has no release that clients can get, and its files are erased elsewhere. Only its status has to lose
-    # the results.
+    # A version that is not Ready has no release for clients, and `retention` erases the files of retired versions. So
+    # only remove the results from its status.
     if version.status.phase is not Phase.READY:
         remaining = {name: score for name, score in evaluation.hospitals.items() if name not in hospitals}
         without = Evaluation(site=evaluation.site, hospitals=remaining)
         return SaveStatus(version.with_status(evaluation=without), is_silent=True)
 
-    # A version that the gate holds back may really have failed at this hospital. Erasing the bad results must not let
-    # the version pass, so it needs manual approval from now on.
+    # The withdrawn results may be the reason why the release gate holds a version back. Erasing bad results must not
+    # let that version pass, so it needs manual approval from now on.
     if gate and not hospitals.isdisjoint(evaluation.hospitals):
         for held in _judged_by_results_of(version, gate, ready):
             if not approval_reason(held):
@@ -48,10 +50,11 @@ def plan_result_erasure(
 def _judged_by_results_of(
     version: ModelVersion, gate: ReleaseGate, ready: Collection[ModelVersion]
 ) -> Iterator[ModelVersion]:
-    """Yield the held-back versions whose verdict at the gate depends on the evaluation results of `version`.
+    """Yield the held-back versions whose verdict at the release gate depends on the evaluation results of `version`.
 
-    Usually that is only `version` itself. But sensitivity and specificity are measured at the served version's
-    threshold, so the served version's results affect the verdict on every held-back version.
+    Usually that is at most `version` itself. The exception is the served version, if the gate checks sensitivity or
+    specificity. Those are measured at the served version's threshold, which is chosen from its results. Its results
+    then affect the verdict on every held-back version.
     """
     has_criterion_at_threshold = any(criterion.measure != "auroc" for criterion in gate.demands)
     gives_threshold = has_criterion_at_threshold and version == newest_served(ready)
