@@ -77,13 +77,15 @@ HEADER_PREFIX_BYTES = 1 << 16  # nearly all headers fit into this
 MAX_BINARY_ATTRIBUTE_BYTES = 64  # longer values are vendors' scanner settings, useless for telling images apart
 ESCAPE = b"\x1b"  # switches to another character set, whose bytes may look like ASCII
 ENCAPSULATED_ITEM_TAG = b"\xfe\xff\x00\xe0"  # compressed pixel data starts with it
+EXPLICIT_PIXEL_VR = re.compile(rb"(O[BWFD]|UN)\0\0")  # follows the tag, where implicit VR has the length
 
 
 class OpenDicom(NamedTuple):
-    """A file's header, and the open file from which its frames are read."""
+    """A file's header, the open file from which its frames are read, and the offset of the pixel data's tag."""
 
     header: Any
     file: BinaryIO
+    pixels_offset: int
 
 
 class Plane(NamedTuple):
@@ -456,7 +458,7 @@ def open_dicom(path: Path, tags: list[str] | None = None) -> Iterator[OpenDicom]
                 f"has a damaged header ({reason})",
                 remedy="replace or remove it",
             ) from error
-        yield OpenDicom(header, file)
+        yield OpenDicom(header, file, file.tell())
 
 
 def read_header(path: Path, tags: list[str] | None = None) -> Any:
@@ -483,7 +485,7 @@ def _read_frame(
     if opened is None:
         with open_dicom(path) as opened:
             return _read_frame(path, frame, reserve, opened)
-    header, file = opened
+    header, file, _ = opened
     if not (frames := _frame_count(header)):
         raise file_error(
             path,
@@ -504,10 +506,10 @@ def _read_frame(
     reserve(int(header.Rows) * int(header.Columns))
     from pydicom.pixels.utils import pixel_array
 
-    # Of a multi-frame file with a preamble, only the wanted frame is read. Any other file is parsed completely, because
+    # Of a well-formed multi-frame file, only the wanted frame is read. Any other file is parsed completely, because
     # pydicom then tolerates more encoding errors.
+    can_seek_frame = frames > 1 and header.preamble and _seek_finds_frame(opened, index)
     file.seek(0)
-    can_seek_frame = frames > 1 and header.preamble
     source = file if can_seek_frame else _ensure_transfer_syntax(path, _pydicom().dcmread(file, force=True))
     try:
         return header, pixel_array(source, index=index)
@@ -521,6 +523,19 @@ def _read_frame(
             f"cannot be decompressed here ({header.file_meta.TransferSyntaxUID.name})",
             remedy="export it uncompressed from the PACS",
         ) from error
+
+
+def _seek_finds_frame(opened: OpenDicom, index: int) -> bool:
+    """Return whether the pixel data has the declared VR encoding, and includes a frame. A seek checks neither."""
+    from pydicom.pixels.utils import get_expected_length
+
+    header, file, offset = opened
+    file.seek(offset + 4)  # behind the tag
+    is_explicit = bool(EXPLICIT_PIXEL_VR.match(after_tag := file.read(4)))
+    length = int.from_bytes(file.read(4) if is_explicit else after_tag, "big" if _is_big_endian(header) else "little")
+    frame_end = get_expected_length(header) * (index + 1) // _frame_count(header)
+    is_declared_implicit, _ = header.original_encoding
+    return is_explicit != is_declared_implicit and length >= min(frame_end, 0xFFFFFFFF)  # stated by compressed data
 
 
 def _decode_12bit_jpeg(header: Any, source: Any, index: int) -> NDArray[Any] | None:

@@ -7,6 +7,7 @@ from collections import Counter
 import numpy as np
 import pydicom
 import pytest
+from pydicom import uid
 
 from datavector.artifacts.base_model import Input
 from datavector.data import inflated_size, read_dicom_info, read_tags
@@ -114,3 +115,44 @@ def test_another_file_under_the_same_name_has_its_own_pixels(tmp_path):
     for frames in (CLIP[:2], CLIP[2:4]):
         path = deflate(write_dicom(tmp_path / "upload", frames))
         assert np.array_equal([*read_images([(path, 1), (path, 2)], GREY)], frames)
+
+
+@pytest.mark.parametrize("is_implicit", [False, True])
+@pytest.mark.parametrize(
+    "syntax", [uid.DeflatedExplicitVRLittleEndian, uid.ExplicitVRLittleEndian, uid.ImplicitVRLittleEndian]
+)
+@pytest.mark.filterwarnings("ignore:Expected .* VR")
+def test_frames_are_right_whichever_vr_encoding_is_declared(tmp_path, syntax, is_implicit):
+    path = write_dicom(tmp_path / "1.dcm", CLIP[:3])
+    dataset = pydicom.dcmread(path)
+    dataset.file_meta.TransferSyntaxUID = syntax
+    start, rest = pydicom.filebase.DicomBytesIO(), pydicom.filebase.DicomBytesIO()
+    rest.is_little_endian, rest.is_implicit_VR = True, is_implicit
+    pydicom.filewriter.write_file_meta_info(start, dataset.file_meta)
+    pydicom.filewriter.write_dataset(rest, dataset)
+    content = zlib.compress(rest.getvalue(), wbits=-15) if syntax.is_deflated else rest.getvalue()
+    path.write_bytes(bytes(128) + b"DICM" + start.getvalue() + content)
+    assert np.array_equal([*read_images([(path, 1), (path, 2), (path, 3)], GREY)], CLIP[:3])
+    with dicom.open_dicom(path) as opened:
+        assert dicom._seek_finds_frame(opened, 2) == (is_implicit == syntax.is_implicit_VR)
+
+
+def test_clip_without_pixel_data_is_reported_as_such(tmp_path):
+    plain = write_dicom(tmp_path / "1.dcm", CLIP[:3])
+    dataset = pydicom.dcmread(plain)
+    del dataset.PixelData
+    dataset.save_as(plain)
+    errors = read_images([(plain, 1), (deflate(plain), 1)], GREY)
+    assert [error.code for error in errors] == [DataErrorCode.DICOM_NO_PIXEL_DATA] * 2
+
+
+def test_element_behind_short_pixel_data_is_not_read_as_pixels(tmp_path):
+    plain = write_dicom(tmp_path / "1.dcm", CLIP[:3])
+    dataset = pydicom.dcmread(plain)
+    dataset.PixelData = dataset.PixelData[:-100]
+    dataset.DataSetTrailingPadding = bytes(200)
+    dataset.save_as(plain)
+    for path in (plain, deflate(plain)):
+        second, third = read_images([(path, 2), (path, 3)], GREY)
+        assert np.array_equal(second, CLIP[1])
+        assert isinstance(third, UnreadableData)
