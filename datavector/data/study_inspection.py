@@ -28,6 +28,7 @@ from datavector.data.io.dicom import (
     SCOUT_KIND,
     SCREEN_KIND,
     DicomInfo,
+    image_type_words,
     is_dicom,
     read_dicom_info,
 )
@@ -125,7 +126,7 @@ def _ct_image_type(header: DicomInfo) -> str:
 
 def _declared_kind(header: DicomInfo) -> str:
     """Return a file's kind; for a secondary capture, what its ImageType says that it shows."""
-    words = map(str.strip, header.image_type.split("\\")) if header.kind == CAPTURE_KIND else ()
+    words = image_type_words(header.modality, header.image_type) if header.kind == CAPTURE_KIND else ()
     return next((KIND_BY_KEYWORD[word] for word in words if word in KIND_BY_KEYWORD), header.kind)
 
 

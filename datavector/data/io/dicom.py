@@ -342,20 +342,22 @@ def _flatten(dataset: Any) -> dict[str, str]:
 def _classify_object(text: Mapping[str, str], frames: int) -> str:
     """Return the kind of a non-diagnostic object, such as "scout"; "" for an ordinary image."""
     sop_class_words = _sop_class_words(text)
-    types = [value.strip().upper() for value in text["ImageType"].split("\\")]
+    modality = text["Modality"].strip()
     # DataVector's own predictions are never used as training or inference input.
     if text["Manufacturer"].strip() == DATAVECTOR_MANUFACTURER:
         return PREDICTION_KIND
-    kind = next(
-        (
-            KIND_BY_KEYWORD[word]
-            for word in (text["Modality"].strip(), *sop_class_words, *types)
-            if word in KIND_BY_KEYWORD
-        ),
-        "",
-    )
+    words = (modality, *sop_class_words, *image_type_words(modality, text["ImageType"]))
+    kind = next((KIND_BY_KEYWORD[word] for word in words if word in KIND_BY_KEYWORD), "")
     # An image SOP class without frames keeps the kind "", so that decoding reports the file.
     return kind or (NON_IMAGE_KIND if sop_class_words and not frames and "Image" not in sop_class_words else "")
+
+
+def image_type_words(modality: str, image_type: str) -> list[str]:
+    """Return the values of ImageType that decide the kind. If a CT has a third value, no other can make it a scout."""
+    words = [value.strip().upper() for value in image_type.split("\\")]
+    if modality == "CT" and any(words[2:3]):
+        return [word for word in words if word == words[2] or KIND_BY_KEYWORD.get(word) != SCOUT_KIND]
+    return words
 
 
 def read_values(path: Path, frame: int, reserve: Callable[[int], None], opened: OpenDicom | None = None) -> FloatArray:

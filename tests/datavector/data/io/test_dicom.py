@@ -404,12 +404,22 @@ def test_frames_of_a_deflated_file_decode(tmp_path):
         ("CT", "VOLUME", False),
         ("CT", "REFORMATTED", False),
         ("CT", "SCOUT", True),
+        ("CT", "AXIAL\\LOCALIZER", False),
+        ("CT", "LOCALIZER\\CT_SOM5 TOP", True),
     ],
 )
 def test_third_image_type_of_a_ct_overrules_its_description(tmp_path, modality, image_type, is_scout):
-    elements = {"ImageType": ["ORIGINAL", "PRIMARY", image_type], "SeriesDescription": "Skeletal Survey 2.0"}
+    elements = {"ImageType": f"ORIGINAL\\PRIMARY\\{image_type}", "SeriesDescription": "Skeletal Survey 2.0"}
     path = write_dicom(tmp_path / "1.dcm", RAMP, Modality=modality, **elements)
     assert bool(inspect_files([path]).warnings([path])) == is_scout
+
+
+@pytest.mark.parametrize(
+    ("modality", "third", "kind"), [("CT", "AXIAL", ""), ("CT", "", "scout"), ("MR", "M", "scout")]
+)
+def test_fourth_image_type_makes_a_scout_unless_a_ct_has_a_third(tmp_path, modality, third, kind):
+    path = write_dicom(tmp_path / "1.dcm", RAMP, Modality=modality, ImageType=f"ORIGINAL\\PRIMARY\\{third}\\LOCALIZER")
+    assert read_dicom_info(path).kind == kind
 
 
 @pytest.mark.parametrize(("image_type", "is_scout"), [("REFORMATTED", False), ("", True)])
