@@ -6,6 +6,7 @@ Tests: tests/datavector/release/graph/test_onnx_session.py.
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -24,10 +25,29 @@ ALLOCATION_FAILURE = re.compile(
 CONTENTION = re.compile(
     r"library was not initialized|_STATUS_NOT_INITIALIZED|CUDNN_STATUS_INTERNAL_ERROR\b|busy or unavailable"
 )
+MAX_CONTENTION_SECONDS = 600  # a broken CUDA context gives the same errors, but for good
 
 
 class GpuFailed(ReleaseError):
     """A required GPU cannot load a model that the CPU can. Only a new process may be able to use that GPU again."""
+
+
+class Contention:
+    """Times the CONTENTION errors since a GPU's last success."""
+
+    def __init__(self) -> None:
+        self._seconds = 0.0
+        self._last_error_at: float | None = None
+
+    def record(self, error: Exception) -> bool:
+        """Note an error for which `is_gpu_full` holds, and return whether the GPU now counts as failed."""
+        if is_allocation_failure(error):
+            return False
+        now = time.monotonic()
+        if self._last_error_at is not None:  # the GPU may have been free during a long pause, so that counts in part
+            self._seconds += min(now - self._last_error_at, MAX_CONTENTION_SECONDS / 2)
+        self._last_error_at = now
+        return self._seconds >= MAX_CONTENTION_SECONDS
 
 
 def is_allocation_failure(error: Exception) -> bool:
@@ -36,7 +56,7 @@ def is_allocation_failure(error: Exception) -> bool:
 
 
 def is_gpu_full(error: Exception) -> bool:
-    """Whether waiting can cure an error of the GPU. Unlike other errors, these leave a CUDA context usable."""
+    """Whether waiting may cure an error of the GPU. Other errors can leave a CUDA context unusable."""
     return is_allocation_failure(error) or bool(CONTENTION.search(str(error)))
 
 

@@ -20,7 +20,7 @@ import onnxruntime
 
 from datavector.errors import NotReady, ReleaseError
 from datavector.release import IMAGES, PIXELS
-from datavector.release.graph.gpu_check import GpuFailed, compare_outputs, is_gpu_full, require_parity
+from datavector.release.graph.gpu_check import Contention, GpuFailed, compare_outputs, is_gpu_full, require_parity
 from datavector.release.graph.parity_probes import ImageArray, Logits, Probes
 from datavector.utils import nvidia_driver
 from datavector.utils.cpu_memory import available_cores
@@ -114,6 +114,7 @@ class Runtime:
         self._is_gpu_proven = False
         self._lock = Lock()
         self._full_gpu_error = ""
+        self._contention = Contention()
         self._retry_gpu_at = 0.0  # on the monotonic clock
         self._model = b""  # kept unless the GPU is given up: the file may be replaced before another session opens
         self._requires_gpu = use_gpu and os.environ.get(REQUIRE_GPU_VARIABLE) == "1"
@@ -171,6 +172,8 @@ class Runtime:
             session = self.session
             is_on_cpu = session is self._cpu_session
             outputs = list(session.run(None, inputs))
+            if not is_on_cpu:
+                self._contention = Contention()
             if is_on_cpu or (self._is_gpu_proven and _are_finite(outputs)):
                 return outputs
             with self._lock:
@@ -182,12 +185,16 @@ class Runtime:
                 raise
             return self._fall_back(inputs, error)
 
+    def _can_wait(self, error: Exception) -> bool:
+        """Whether to try the GPU again after this error. An optional GPU gets no restart, so it has no time limit."""
+        return is_gpu_full(error) and not (self._requires_gpu and self._contention.record(error))
+
     def _move_to_gpu(self) -> bool:
         """Load the model on the GPU. Return False if the GPU is full, and raise any other failure."""
         try:
             self.session = self._open_on_gpu()
         except Exception as error:
-            if not is_gpu_full(error):
+            if not self._can_wait(error):
                 raise
             self._retry_gpu_at = time.monotonic() + GPU_RETRY_SECONDS
             self._full_gpu_error = _explain_gpu_failure(error)
@@ -239,7 +246,7 @@ class Runtime:
     def _fall_back(self, inputs: Mapping[str, Any], failure: Exception) -> list[Any]:
         with self._lock:
             outputs = self._run_on_cpu(inputs)  # if this fails too, the input is at fault
-            if is_gpu_full(failure):
+            if self._can_wait(failure):
                 self.on_fallback(f"ran one batch on {CPU}, as the GPU is full: {_explain_gpu_failure(failure)}")
             elif not self.gpu_failure:
                 self._give_up_gpu(failure)

@@ -6,6 +6,7 @@ import ctypes
 import json
 import math
 import shutil
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
@@ -52,6 +53,7 @@ FULL_GPU_ERRORS = {  # in the words of the locked libraries
 }
 STICKY_ERROR = "CUDA failure 700: an illegal memory access was encountered"
 SESSION_ERRORS = {"session": STICKY_ERROR, "full at load": FULL_GPU_ERRORS["cuBLAS memory"]}
+SESSION_ERRORS["busy at load"] = FULL_GPU_ERRORS["exclusive mode"]
 RUN_ERRORS = {"inference": "CUDA error cudaErrorNoKernelImageForDevice", **FULL_GPU_ERRORS}
 OFFSETS = {"rounding": 1e-5, "values": 0.01, "NaN": np.nan}  # added to every output
 
@@ -365,6 +367,36 @@ async def test_cpu_answers_one_request_while_a_required_gpu_is_full(gpu, tiny_re
     assert (gpu.runs, models.live, models.ready) == (2, True, True)  # the two halves of the graph
     (warning,) = (record.getMessage() for record in caplog.records if record.levelname == "WARNING")
     assert FULL_GPU_ERRORS[stage] in warning
+
+
+@pytest.mark.parametrize(
+    ("required", "stage", "minutes", "success_at", "fails"),
+    [
+        ("1", "exclusive mode", range(11), None, True),
+        ("1", "cuBLAS handle", range(11), None, True),
+        ("1", "cuDNN stream", range(11), None, True),
+        ("1", "busy at load", range(11), None, True),
+        ("1", "exclusive mode", [0, 60, 120], None, True),
+        ("1", "exclusive mode", [0, 60], None, False),
+        ("1", "exclusive mode", range(20), 9, False),
+        ("1", "cuDNN memory", range(20), None, False),
+        ("0", "exclusive mode", range(20), None, False),
+    ],
+)
+def test_required_gpu_has_failed_after_ten_minutes_of_contention(
+    gpu, tiny_release, monkeypatch, required, stage, minutes, success_at, fails
+):
+    monkeypatch.setenv("DATAVECTOR_REQUIRE_GPU", required)
+    monkeypatch.setattr("datavector.release.graph.onnx_session.GPU_RETRY_SECONDS", 0)
+    monkeypatch.setattr("datavector.release.graph.gpu_check.time", SimpleNamespace(monotonic=lambda: minute * 60))
+    minute = 0
+    gpu.fails_at = stage
+    model = Model.open(tiny_release, None)
+    for minute in minutes:
+        gpu.fails_at = "" if minute == success_at else stage
+        with pytest.raises(NotReady) if fails and minute == minutes[-1] else nullcontext():
+            model.run(IMAGES)
+    assert (model.runtime.is_broken, bool(model.runtime.gpu_failure)) == (fails, fails)
 
 
 @pytest.mark.parametrize("full_at", ["arena", "full at load"])
