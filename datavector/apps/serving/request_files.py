@@ -44,7 +44,7 @@ class UploadedFile(NamedTuple):
 
 
 class RequestTooLarge(UsageError):
-    """Deflated DICOM files exceed the request limit once they are inflated."""
+    """The files exceed a request's limits once they are unpacked and inflated."""
 
 
 def check_inflated_size(files: Sequence[UploadedFile], max_request_mib: int) -> None:
@@ -65,7 +65,7 @@ def unpack(files: Sequence[UploadedFile], max_request_mib: int) -> Sequence[Uplo
     Args:
         max_request_mib: the limit for the total unpacked size.
     Raises:
-        UsageError: the files are too large, or too many.
+        RequestTooLarge: the files are too large, or too many.
         UnreadableData: a zip is damaged, encrypted, or contains another archive.
     """
     unpacked = list[UploadedFile]()
@@ -81,8 +81,8 @@ def unpack(files: Sequence[UploadedFile], max_request_mib: int) -> Sequence[Uplo
     return sorted(unpacked, key=lambda file: re.sub(r"\d+", lambda number: number[0].zfill(20), file.name))
 
 
-def _too_many_files_error(count: int) -> UsageError:
-    return UsageError(
+def _too_many_files_error(count: int) -> RequestTooLarge:
+    return RequestTooLarge(
         f"these are {count:,} files, and a request may have {MAX_FILES_PER_REQUEST:,}", remedy="send one series"
     )
 
@@ -105,7 +105,7 @@ def _unzip(content: bytes | bytearray, size: int, max_request_mib: int) -> Seque
             ]
             size += sum(entry.file_size for entry in entries)  # zipfile never unpacks more than this
             if size > max_request_mib * MEBIBYTE:
-                raise UsageError(
+                raise RequestTooLarge(
                     f"the files have {size / MEBIBYTE:,.0f} MiB once they are unpacked, and a request may have "
                     f"{max_request_mib:,} MiB",
                     remedy="send one series, or start the server with a higher --max-request-mib",

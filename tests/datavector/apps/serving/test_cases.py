@@ -110,14 +110,19 @@ def test_corrupt_image_is_skipped_by_name_and_unusable_case_returns_400(server: 
         (make_zip(a__txt=b"-", b__txt=b"-"), "/predict", "there is no image; send the DICOM files of one study"),
         (make_zip(a=(study / "IM0").read_bytes(), b=other_study), "/predict", "these files are of 2 studies"),
         (png.getvalue(), "/predict?frame=1", "scans classifies a whole case; omit the frame"),
-        (
-            make_zip(a__png=bytes(2 << 20)),
-            "/predict",
-            "the files have 2 MiB once they are unpacked, and a request may have 1 MiB",
-        ),
     ):
         rejection = server.request(path, body)
         assert rejection.status == 400
+        assert message in rejection.content["error"]
+
+
+def test_zip_above_a_limit_returns_413(server: Server) -> None:
+    for body, message in (
+        (make_zip(a__png=bytes(2 << 20)), "the files have 2 MiB once they are unpacked, and a request may have 1 MiB"),
+        (make_zip(**{str(number): b"" for number in range(5001)}), "these are 5,001 files"),
+    ):
+        rejection = server.request("/predict", body)
+        assert rejection.status == 413
         assert message in rejection.content["error"]
 
 
