@@ -3,11 +3,13 @@
 import subprocess
 
 import pytest
+import yaml
 
 from agent.settings import PREFIX, AgentSettings
 from datavector.apps.pacs.settings import ArchiveSettings
 from datavector.config import load_settings
 from tests.charts.rendering import AGENT, AGENTS, HelmFailed, environment, find, pod_of, render
+from tests.integration.processes import ROOT
 
 FULL = AGENTS["serving"]
 PREFERRED = "preferredDuringSchedulingIgnoredDuringExecution"
@@ -120,3 +122,11 @@ def test_alerts_are_limited_to_the_namespace_and_both_pods_are_scraped(helm):
 def test_values_that_cannot_work_are_refused(helm, assignment, remedy):
     with pytest.raises(HelmFailed, match=remedy):
         render(helm, "agent", FULL, f"--set={assignment}")
+
+
+def test_example_copies_the_servers_volume_as_the_servers_user(helm):
+    claim, old, new = yaml.safe_load((ROOT / "examples/move-serving-volume.yaml").read_text())["items"]
+    moved = render(helm, "agent", FULL, "--set", f"serving.volume.existingClaim={claim['metadata']['name']}")
+    for pod, server in ((old, server_of(render(helm, "agent", FULL))), (new, server_of(moved))):
+        assert pod["spec"]["volumes"][0] in server["volumes"]
+        assert pod["spec"]["securityContext"].items() <= server["securityContext"].items()
