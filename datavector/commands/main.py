@@ -41,6 +41,8 @@ CTRL_C_EXIT_CODE = 130  # as Typer sets it
 def main() -> None:
     """Entry point."""
     atexit.register(gc.freeze)  # spares the last garbage collections, which take a second once torch is imported
+    # pip installs Triton with torch. Nothing here needs it, and importing it prints leak warnings at exit.
+    sys.modules.setdefault("triton", None)  # type: ignore[arg-type]
     command = command_line()
     with exit_on_error():
         command()
