@@ -156,6 +156,8 @@ def test_release_takes_the_number_of_servers_back_from_the_autoscaler(helm, clus
         return space.get("deployments/real-aggregator-serving")["spec"]["replicas"]
 
     release("install", "aggregator", fixed)
+    # Without this, nobody would own the field later, and Helm 4 would see no conflict with the autoscaler.
+    space.kubectl("scale", "deployments/real-aggregator-serving", "--replicas=1")
     release("upgrade", "aggregator", {"serving": serving | {"replicas": 2, "autoscaling": {"enabled": True}}})
     space.until(lambda: replicas() == 2)  # the autoscaler's minimum
 

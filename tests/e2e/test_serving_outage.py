@@ -12,7 +12,6 @@ from datavector.pki.authority import issue_aggregator, server_names
 from devcluster.images import AGGREGATOR
 from devcluster.pages import blocks, not_printed, page, section
 from devcluster.ports import free_port
-from tests.charts.rendering import for_helm
 from tests.e2e.conftest import terminal
 from tests.e2e.pod_metrics import pod_metrics_api, report_cpu
 from tests.e2e.space import Space
@@ -149,7 +148,7 @@ def space(cluster, consortium):
 
 @pytest.mark.timeout(3600)
 def test_lasting_clients_lose_no_request_to_a_scale_up_an_eviction_a_lapsed_certificate_and_a_rollback(
-    cluster, helm, shell, space
+    cluster, shell, space
 ):
     def statuses():
         return Counter(space.kubectl("logs", "lasting-clients").splitlines())
@@ -195,7 +194,7 @@ def test_lasting_clients_lose_no_request_to_a_scale_up_an_eviction_a_lapsed_cert
     space.until(lambda: all(space.last_confirmation(server) > renewed_at for server in space.servers()))
     end_step("its renewal")
 
-    shell.follow(for_helm(helm, f"```console\n$ helm rollback aggregator -n {NAMESPACE} --wait --force-conflicts\n```"))
+    shell.type(f"helm rollback aggregator --namespace {NAMESPACE} --wait")
     space.wait_for_servers(1)
     end_step("the rollback")
     space.delete("pods/lasting-clients")
