@@ -112,7 +112,6 @@ def _status_after_poll(status: AgentStatus, poll: PollRequest, state: PolicyStat
         "max_generation": limits.max_generation if poll.HasField("limits") else None,
         "evaluation_refusal": read_cause(limits.evaluation_refusal),
         "failure": read_cause(limits.failure),
-        "is_guest": False,
         "releases": tuple(sorted({version.name for version in state.versions} & in_use)),
     }
     is_standing_by = status.evaluation_refusal == Cause.WITHDRAWAL and not poll.HasField("limits")

@@ -497,7 +497,7 @@ class Receiver:
         with_work = deepcopy(reply)
         try:
             if hospital and not RestoreState.read(self.store).on_hold:
-                await self._offer_work(with_work, hospital, request, is_agent=is_agent)
+                await self._offer_work(with_work, call, request, is_agent=is_agent)
                 with_work.needed.CopyFrom(self._needed_vectors(hospital))
         except Exception as error:
             if not reply.revoked or isinstance(error, TryAgain):
@@ -514,8 +514,9 @@ class Receiver:
             needed.update(needed_vectors(hospital, policy, self._offered_versions(policy.name), agents, utc_now()))
         return Needed(vectors=[SentVector(base_digest=base, sha256=sha256) for base, sha256 in sorted(needed)])
 
-    async def _offer_work(self, reply: PollResponse, hospital: str, request: PollRequest, *, is_agent: bool) -> None:
+    async def _offer_work(self, reply: PollResponse, call: Call, request: PollRequest, *, is_agent: bool) -> None:
         """Add to `reply` what a hospital is asked to train and to evaluate."""
+        hospital = call.hospital
         try:
             policy_name = request.policy or self._default_policy_name()
         except NotFound:  # revocations are reported even without a default policy
@@ -523,8 +524,11 @@ class Receiver:
         state = await self._policy_state(policy_name)
         if state:
             reply.notices.extend(notices_for(hospital, state, self.store))
+        # For an offline bundle without readable calls, the aggregator itself makes up a regular poll and a guest's poll
+        # (`offline.DEFAULT_QUERIES`). Those polls do not show whether the hospital is a guest.
+        is_made_up = call.written_at == 0
         if request.guest:
-            if state:
+            if state and not is_made_up:
                 self._save_agent(policy_name, hospital, status_after_guest_poll(hospital, state))
             await self._offer_dp_query(reply, hospital, newest_ready(self._offered_versions(policy_name)), state)
         elif state:
@@ -534,7 +538,8 @@ class Receiver:
                 self._evaluations.note_settings(hospital, request.limits.digest)
             if is_agent and hospital not in self.resources.departed_hospitals():  # those only stand by
                 answer = answer_poll(hospital, request, state, self._retraining, utc_now())
-                self._save_agent(policy_name, hospital, answer.status)
+                status = answer.status if is_made_up else answer.status.model_copy(update={"is_guest": False})
+                self._save_agent(policy_name, hospital, status)
                 if answer.training:
                     await self._offer_training(reply, hospital, answer.training, state)
             await self._offer_evaluation(reply, hospital, state, request.corrected)

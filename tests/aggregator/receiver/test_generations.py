@@ -18,6 +18,7 @@ from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
 from aggregator.store.private_statistics import GuestStore
+from aggregator.store.updates import UpdateRecords
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.vector import open_vector
 from datavector.errors import NotReady, ProtocolError, Replaced, UsageError
@@ -404,6 +405,18 @@ def test_neither_retraining_nor_a_guests_query_is_spent_while_founders_are_await
         return bool(federation.start_model("north")), bool(federation.clients["west"].poll(as_guest=True).version)
 
     assert [requests_on(day) for day in (9.5, 10.5, 11.5)] == [(False, False), (True, False), (True, True)]
+
+
+@pytest.mark.parametrize("is_guest", [False, True])
+def test_first_offline_bundle_does_not_change_who_is_a_guest(start, base, authority, tmp_path, is_guest):
+    federation = start()
+    policy = policy_for_base(base, expectedMembers=[*HOSPITALS], trigger={"quietPeriodSeconds": 0})
+    federation.receiver.registry.set_policies([policy])
+    federation.receiver.publish()
+    if is_guest:
+        federation.clients["west"].poll(as_guest=True)
+    federation.clients["north"].relay(authority / "west.crt", tmp_path / "to-west.letter", lambda *_: None)
+    assert UpdateRecords(federation.receiver.store, policy.name).agents()["west"].is_guest == is_guest
 
 
 def test_guest_among_the_expected_members_does_not_hold_the_first_update(start, base):
