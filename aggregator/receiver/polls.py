@@ -83,7 +83,8 @@ def _new_images_wait(hospital: str, state: PolicyState, now: datetime) -> bool:
     admission = state.admission
     if admission.stage is Stage.MERGING:
         has_min_interval = bool(state.policy.spec.trigger.min_interval_seconds) and admission.has_final_model
-        return has_min_interval and hospital in state.table.generations[0].waiting
+        is_held = has_min_interval or state.training_plan.uploads_in_vain(hospital, now)
+        return is_held and hospital in state.table.generations[0].waiting
     if hospital not in admission.members | admission.with_new_data or state.training_plan.takes_corrections(now):
         return False
     if admission.update and admission.update.failed_version:  # the remedy may be a corrected vector

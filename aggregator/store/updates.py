@@ -56,7 +56,9 @@ class Update(FrozenModel):
         base: The digest of the base model.
         replaces_final_model: Whether clients have a model with a final head, and so need no interim ones.
         merged_at: When the stage FINISHING began.
-        first_merged_at: When the policy's first merge began. Only update 1 has it, and later merges do not change it.
+        first_merged_at: When the policy's first merge began. Set only if `is_first`; later merges do not change it.
+        follows_no_merge: Whether there were earlier updates, but none of them merged anything. For example, the base
+            model was changed after a single pilot upload.
         first_backbone: The backbone of generation 0.
         inputs: The names of the vectors, and the digests of the feature statistics, that were taken so far.
         revoked: The versions that were Revoked when it began.
@@ -77,6 +79,7 @@ class Update(FrozenModel):
     replaces_final_model: bool = False
     merged_at: datetime = UNIX_EPOCH
     first_merged_at: datetime | None = None
+    follows_no_merge: bool = False
     first_backbone: Annotated[str, Field(alias="firstBody")] = ""
     inputs: frozenset[str] = frozenset()
     revoked: frozenset[str] = frozenset()
@@ -89,6 +92,11 @@ class Update(FrozenModel):
     ended_at: datetime = UNIX_EPOCH
     failed_version: str = ""
     lost: frozenset[str] = frozenset()
+
+    @property
+    def is_first(self) -> bool:
+        """Whether no earlier update of the policy has merged anything."""
+        return self.number == 1 or self.follows_no_merge
 
     @property
     def is_repair(self) -> bool:

@@ -30,7 +30,7 @@ def test_0_21_reads_the_records_of_an_update_that_waits_for_founders(tmp_path):
     assert update.first_merged_at
     store = Store(tmp_path / "store")
     records = UpdateRecords(store, "trial")
-    records.save_update(update)
+    records.save_update(update.model_copy(update={"follows_no_merge": True}))
     records.save_agent("guest", AgentStatus(is_guest=True))
 
     old_code = check_out("299b788", tmp_path / "code")

@@ -28,8 +28,8 @@ def may_wait_for_founders(admission: Admission, table: SlotTable, now: datetime)
         return False
     # The update's record says whether clients had a final model when it began. The present model cannot tell, because
     # two early founders suffice for a final head.
-    # The number is not enough either: an established consortium starts again at 1 if its record is lost.
-    is_first = update.number == 1 and not update.replaces_final_model
+    # `is_first` is not enough either: an established consortium starts again at update 1 if its record is lost.
+    is_first = update.is_first and not update.replaces_final_model
     has_default_wait = admission.policy.spec.generations.wait_seconds is None
     has_retraining = table.last_generation > 0
     counts_from = wait_start(update) or now

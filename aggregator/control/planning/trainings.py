@@ -22,7 +22,7 @@ from aggregator.control.planning.update_start import UpdateStart
 from aggregator.resources.common import MAX_CLOCK_SKEW, UNIX_EPOCH
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
-from aggregator.resources.version import ModelVersion
+from aggregator.resources.version import ModelVersion, newest_served
 from aggregator.store.updates import Stage
 
 
@@ -192,11 +192,37 @@ class TrainingPlan:
     def takes_corrections(self, now: datetime) -> bool:
         """Whether the running update accepts a member's new data, although its first vectors are already merged.
 
-        The first update does so while it waits for founders: no retraining is wasted yet, and the next update may be
-        ten days away. The policy's minimum interval still applies. Otherwise hospitals that add images daily would
-        train daily.
+        The first update does so while it waits for founders, because the next update may be ten days away. But new data
+        must wait for the policy's minimum interval, and until clients get the last merge with its final head. Otherwise
+        hospitals that add images daily would train daily, and each merge would be replaced before its head is fitted.
         """
-        return self.awaits_founders(now) and not self.next_start.not_before(now)
+        return self.awaits_founders(now) and not (self.next_start.not_before(now) or self.corrections_held_until(now))
+
+    def corrections_held_until(self, now: datetime) -> datetime | None:
+        """Return until when new data wait for the last merge to be served with its final head; None if they do not.
+
+        This applies only while founders are awaited. The wait needs a limit, because that model may never be served,
+        for example if the release gate holds it back.
+        """
+        update = self.admission.update
+        if update is None or not self.awaits_founders(now):
+            return None
+        served = newest_served(self.table.versions.values())
+        is_served = served and served.has_final_head and served.spec.backbone_id == update.first_backbone
+        # Hospitals get one day to send their feature statistics, and another day to evaluate the model.
+        until = update.merged_at + 2 * self.policy.spec.generations.max_wait
+        return None if is_served or now >= until else until
+
+    def uploads_in_vain(self, hospital: str, now: datetime) -> bool:
+        """Whether a hospital's last two first vectors are both unmerged, while the ten days for founders are running.
+
+        No other hospital is asked to train a top-up during those days, so a single hospital's vector stays unmerged.
+        The hospital may replace that vector once, to correct a mistake, but it should not train in vain every day.
+        """
+        first_vectors = self.table.in_generation(self.table.vectors.oldest_first, 0)
+        names = [vector.name for vector in first_vectors if vector.spec.hospital == hospital]
+        are_both_unmerged = len(names) > 1 and self.table.released_names.isdisjoint(names[-2:])
+        return are_both_unmerged and self.awaits_founders(now) and founders_deadline(self.admission) is not None
 
     def is_founding(self, now: datetime) -> bool:
         """Whether the policy lists expected members, and its first update is still running and not overdue.

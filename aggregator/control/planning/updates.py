@@ -66,7 +66,7 @@ def _advance(state: PolicyState, now: datetime) -> Update | None:
         return update.model_copy(update={"choices": state.admin_choices})
 
     # 4. Record the policy's first merge, from which the wait for founders counts.
-    if update.number == 1 and state.table.versions and wait_start(update) is None:
+    if update.is_first and state.table.versions and wait_start(update) is None:
         return update.model_copy(update={"first_merged_at": now})
 
     # 5. Leave the current stage if its work is done.
@@ -119,6 +119,7 @@ def _begin(state: PolicyState, now: datetime) -> Update:
     if previous is None:
         return update
     carried_over = {name: getattr(previous, name) for name in ("first_backbone", "inputs", "members")}
+    carried_over["follows_no_merge"] = previous.is_first and wait_start(previous) is None
     # Hospitals had no notice of this update. Remember the last regular update, whose connections still count.
     if is_urgent:
         carried_over["follows"] = previous.follows or previous.number

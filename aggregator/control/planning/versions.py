@@ -84,7 +84,8 @@ def _deadlines(state: PolicyState, now: datetime) -> list[Action]:
     """Return a `WakeAt` for the end of each wait for hospitals, and of the minimum interval between updates."""
     step = current_step(state, now)
     waits = (wait.until for wait in state.training_plan.waits(now).values())
-    return [WakeAt(time) for time in (*waits, step.until if step else None, state.next_start.not_before(now)) if time]
+    holds = (state.next_start.not_before(now), state.training_plan.corrections_held_until(now))
+    return [WakeAt(time) for time in (*waits, *holds, step.until if step else None) if time]
 
 
 def abandon_versions(versions: Iterable[ModelVersion], now: datetime) -> list[Action]:

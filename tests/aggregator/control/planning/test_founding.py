@@ -10,7 +10,7 @@ import pytest
 
 from aggregator.control.planning.actions import SaveUpdate
 from aggregator.control.status.update_progress import FOUNDERS_ADVICE, update_status
-from tests.aggregator.control.consortium import Consortium
+from tests.aggregator.control.consortium import Consortium, agent_settings
 from tests.aggregator.control.erasing import ErasingConsortium
 from tests.aggregator.control.founding_cost import measure, start_over_a_week
 from tests.aggregator.control.planning.promises import SEEDS, assert_promises, status
@@ -90,6 +90,25 @@ def test_pilot_upload_costs_no_training():
     assert set(start_over_a_week(6, (), pilot=2 * WEEK).trainings.values()) == {2}
 
 
+def test_new_base_model_before_the_first_merge_keeps_the_wait():
+    consortium = begun_by("a")
+    for _ in range(2):
+        consortium.move()
+        consortium.run(DAY)
+    for hospital in "bcdef":
+        consortium.send_new_data(hospital)
+        consortium.run(1.5 * DAY)
+    assert progress(consortium).number == 3
+    assert consortium.trainings == {"a": 4, **dict.fromkeys("bcdef", 2)}
+
+
+def test_new_base_model_after_the_first_merge_waits_for_no_founder():
+    consortium = begun_by("ab")
+    consortium.move()
+    consortium.run(2 * DAY)
+    assert consortium.served.spec.generation == 1
+
+
 def test_later_merges_do_not_extend_the_ten_days():
     consortium = begun_by("ab", expected="abcdef")
     for hospitals in ("cd", "ab"):
@@ -133,6 +152,73 @@ def test_lone_correction_waits_for_a_cohort_and_the_status_says_so():
     consortium.send_new_data("b")
     consortium.run(60 * MINUTE)
     assert consortium.editions_in(consortium.served) == {"a": 2, "b": 2, "c": 1}
+
+
+def test_second_round_of_corrections_is_merged_too():
+    consortium = begun_by("abc", expected="abcd")
+    for edition in (2, 3):
+        consortium.send_new_data("a", "b")
+        consortium.run(DAY + 60 * MINUTE)
+        assert consortium.editions_in(consortium.served) == {"a": edition, "b": edition, "c": 1}
+
+
+def test_lone_correction_can_be_corrected_again():
+    consortium = begun_by("abc")
+    for hospital in "aab":
+        consortium.send_new_data(hospital)
+        consortium.run(DAY)
+    assert consortium.editions_in(consortium.served) == {"a": 3, "b": 2, "c": 1}
+
+
+@pytest.mark.parametrize("knows_updates", [True, False], ids=["online", "offline bundles"])
+def test_corrections_wait_at_most_two_days_for_a_final_head(knows_updates):
+    consortium = Consortium(dict.fromkeys("ab", 30), expectedMembers=[*"abcd"])
+    for agent in consortium.agents.values():
+        agent.settings = agent_settings(evaluation={"enabled": False})
+        agent.knows_updates = knows_updates
+    for _ in range(2):
+        consortium.send_new_data("a", "b")
+        consortium.run(DAY)
+    consortium.run(120 * MINUTE)
+    assert not consortium.served.has_final_head
+    assert consortium.editions_in(consortium.served) == {"a": 2, "b": 2}
+
+
+def add_images_daily(hospitals: str, expected: str, *, knows_updates: bool = True) -> tuple[Consortium, set[str]]:
+    """Run three nightly founders for ten days. Also return the backbones that were served with a final head."""
+    consortium = Consortium(dict.fromkeys("abc", 30), expectedMembers=[*expected])
+    for agent in consortium.agents.values():
+        agent.period = DAY
+        agent.knows_updates = knows_updates
+    consortium.send_new_data(*"abc")
+    consortium.run(DAY / 2)
+    final = set()
+    for _ in range(9):
+        for hospital in hospitals:
+            consortium.agents[hospital].edition += 1
+        consortium.run(DAY)
+        if consortium.served and consortium.served.has_final_head:
+            final.add(consortium.served.spec.backbone_id)
+    return consortium, final
+
+
+@pytest.mark.parametrize(("expected", "trainings"), [("abcd", 6), ("abcde", 4)])
+def test_daily_images_cost_no_daily_training_and_clients_get_final_models(expected, trainings):
+    consortium, final = add_images_daily("abc", expected)
+    assert max(consortium.trainings.values()) <= trainings
+    assert len(final) >= 2
+
+
+def test_daily_offline_bundles_do_not_keep_clients_from_final_models():
+    _, final = add_images_daily("abc", "abcde", knows_updates=False)
+    assert len(final) >= 2
+
+
+def test_one_hospitals_daily_images_stop_costing_trainings_while_they_lack_a_cohort():
+    consortium, _ = add_images_daily("a", "abcde")
+    assert consortium.trainings == {"a": 3, "b": 1, "c": 1}
+    consortium.run(WEEK)
+    assert consortium.editions_in(consortium.served)["a"] == consortium.editions["a"]
 
 
 def test_corrections_keep_the_minimum_interval_while_founders_are_awaited():
