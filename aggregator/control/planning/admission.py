@@ -32,8 +32,8 @@ class Admission:
         agents: What each hospital's agent has done and declined, by hospital.
         vectors: All vectors of the policy's base model.
         versions: The policy's versions of that base model that are not Revoked, by name.
-        marks: By vector name, the sequence number up to which that vector replaces its hospital's earlier vectors in
-            order to erase a patient. See `erasures`.
+        marks: The vectors that were retrained to erase a patient, as {vector name: sequence number}. Such a vector
+            replaces its hospital's vectors up to that sequence number. See `erasures`.
     """
 
     policy: MergePolicy
@@ -58,8 +58,8 @@ class Admission:
     def current_model(self) -> ModelVersion | None:
         """The version that counts as the policy's present model, which is normally the served version.
 
-        If the release gate has not let any version pass yet, it is the newest version that the gate holds back. A
-        version with a final head is then preferred.
+        If the release gate has held back every version so far, the newest Ready version with a final head counts
+        instead. If no version has a final head, the newest Ready version counts.
         """
         versions = self.versions.values()
         served = newest_served(versions)
@@ -87,7 +87,7 @@ class Admission:
     def _is_deferred(self, vector: DataVector) -> bool:
         if not vector.status.stored_at or vector.name in self._taken:
             return False
-        # Admitting a late first vector would change the merged model, and all hospitals would have to retrain again.
+        # A late vector trained from the base model would change the first merge, from which all hospitals retrain.
         if vector.spec.start is None:
             return True
         is_of_this_policy = vector.spec.start in self.versions
@@ -103,10 +103,10 @@ class Admission:
 
     @cached_property
     def is_closed(self) -> bool:
-        """Whether retrained vectors and feature statistics are deferred too, and not only first vectors.
+        """Whether even retrained vectors and feature statistics must wait for the next update.
 
-        That is so from the end of one update until the next has collected its first vectors. A policy that has no final
-        model yet is never closed, because late work may complete its model.
+        They must wait from the end of one update until the next update has finished collecting. They never wait while
+        the policy has no final model, because late uploads may complete that model.
         """
         return self.has_final_model and self.stage in (Stage.ENDED, Stage.COLLECTING)
 
@@ -127,15 +127,16 @@ class Admission:
 
     @cached_property
     def admitted_erasures(self) -> Mapping[str, set[str]]:
-        """The erasures whose replacement vector is admitted, as {hospital: names of the old vectors to be withdrawn}.
+        """The patient erasures that this update works on, as {hospital: names of the old vectors to be withdrawn}.
 
-        An erasure drops out of this mapping once the hospital has withdrawn those old vectors.
+        An erasure appears here once the update may use the vector that was retrained without the patient. It disappears
+        once the hospital has withdrawn the old vectors.
         """
         return listed_by(self.admitted, self.vectors, self.marks)
 
     @cached_property
     def deferred_erasures(self) -> set[str]:
-        """The hospitals that have sent an erasure's replacement vector, for which an update has yet to begin.
+        """The hospitals that have sent a vector retrained without an erased patient, too late for the current update.
 
         A hospital is left out while its previous erasure is still open. Otherwise one hospital could restart the update
         for ever, by sending one replacement after another.
@@ -144,7 +145,7 @@ class Admission:
 
     @cached_property
     def unreplaced_erasures(self) -> set[str]:
-        """The hospitals with an admitted erasure whose old vectors are still part of the current model."""
+        """The hospitals in `admitted_erasures` whose old vectors, with the patient, are still in the current model."""
         in_model = self.current_model.vector_names if self.current_model else frozenset()
         return {hospital for hospital, listed in self.admitted_erasures.items() if listed & in_model}
 
@@ -152,26 +153,26 @@ class Admission:
 
     @cached_property
     def members(self) -> set[str]:
-        """The hospitals that take part in the update, because a first vector of theirs is admitted.
+        """The hospitals that take part in the update: it has accepted their vector trained from the base model.
 
         A quarantined vector counts too, so that its hospital's next upload is not mistaken for a new hospital joining.
         """
         vectors = (*self.admitted.usable, *self.admitted.quarantined)
-        # The record is needed too: a member's only admitted vector is erased if it was never merged and the member
-        # uploads a newer vector, which is deferred.
+        # Add the members in the update's record, because a member can lose its only accepted vector. An unmerged vector
+        # is erased when a newer one arrives, even if the newer one must wait for the next update.
         recorded = self.update.members if self.update else ()
         return {vector.spec.hospital for vector in vectors if not vector.spec.start}.union(recorded)
 
     @property
     def joiners(self) -> set[str]:
-        """The hospitals that are not members yet, and whose first vector waits to be admitted."""
+        """The new hospitals: they have uploaded a vector, but no update has accepted it yet."""
         return self.with_new_data - self.members
 
     @cached_property
     def with_new_data(self) -> set[str]:
-        """The hospitals with a deferred first vector that was trained on new data.
+        """The hospitals that have trained the base model on new data, and whose vector waits for the next update.
 
-        A top-up that arrived too late is deferred as well, but does not count: it repeats a training on the same data.
+        A late top-up (an extra vector that the aggregator asked for) does not count, because it has no new data.
         """
         known = {_data_edition(vector) for vector in self.admitted if not vector.spec.start}
         first_vectors = (vector for vector in self.deferred if vector.is_usable and not vector.spec.start)
@@ -184,7 +185,7 @@ class Admission:
 
     @cached_property
     def uploaders(self) -> set[str]:
-        """The hospitals that have uploaded a first vector for this update, including the upload that began it."""
+        """The hospitals that have trained the base model for this update. The upload that began the update counts."""
         if self.update is None:
             return set()
         since = self.update.started_at - MAX_CLOCK_SKEW
@@ -200,14 +201,14 @@ class Admission:
     def unanswered(self) -> set[str]:
         """The contributing hospitals that have not yet told this update whether they have new images.
 
-        A hospital answers by uploading a first vector, or by polling when it has no such vector to send.
+        A hospital answers by uploading a vector trained from the base model, or by polling if it has none to send.
         """
         number = self.update.number if self.update else 0
         silent = {name for name, agent in self.agents.items() if agent.answered != number}
         return silent.intersection(vector.spec.hospital for vector in self.vectors.usable) - self.uploaders
 
     def awaited(self, hospitals: set[str]) -> set[str]:
-        """Filter `hospitals` down to those that are worth waiting for when a step could finish without them.
+        """Return those of the `hospitals` for which a step should wait, even though it could finish without them.
 
         If the policy lists `expectedMembers`, only the listed hospitals are kept. Otherwise all are kept.
         """
@@ -224,8 +225,8 @@ class Admission:
     def present(self) -> set[str]:
         """The hospitals that have connected during this update, apart from those that have withdrawn all their vectors.
 
-        An update that repairs an earlier update's model begins without notice. For such an update, connections during
-        the earlier update count too.
+        An update that only repairs the model may begin without warning, for example after a withdrawal. Connections
+        since the last regular update then count too.
         """
         number = self.update.number if self.update else 0
         first = (self.update.follows or number) if self.update and self.update.is_repair else number
@@ -234,5 +235,5 @@ class Admission:
 
 
 def _data_edition(vector: DataVector) -> tuple[str, int]:
-    """Identify the data on which a vector was trained. A top-up has the same value as the vector that it repeats."""
+    """Identify the data on which a vector was trained. Repeating a training on the same data gives the same value."""
     return vector.spec.hospital, vector.data_sequence

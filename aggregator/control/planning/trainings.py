@@ -1,7 +1,7 @@
 """Decides which hospitals are asked to train, and for which hospitals the aggregator waits before it asks.
 
-The requests follow from the empty and outdated slots of the `slot_table`. The receiver passes the requests on to agents
-(`receiver.training_requests`), and the policy's status reports them.
+A hospital is asked to train if `slot_table` shows that one of its vectors is missing or out of date. The receiver
+passes the requests on to agents (`receiver.training_requests`), and the policy's status reports them.
 
 Tests: tests/aggregator/control/planning/test_timing.py, tests/aggregator/control/planning/test_founding.py.
 """
@@ -32,9 +32,9 @@ class Purpose(Enum):
     Attributes:
         EMPTY_SLOT: The hospital has no vector of this generation yet.
         STALE_START: The hospital's vector was retrained from a model that is now out of date.
-        WITHHELD: The hospital's vector cannot be released again without revealing another vector.
-        LOST_TOP_UP: The file of the top-up that replaced the hospital's first vector is lost.
-        TOP_UP: Another hospital's new vector needs a cohort.
+        WITHHELD: The hospital's vector cannot be merged again, because comparing the models would reveal a vector.
+        LOST_TOP_UP: The hospital has sent a vector for TOP_UP, and the aggregator has lost that vector's file.
+        TOP_UP: Another hospital's new vector must not be merged alone, so this hospital trains an extra vector.
     """
 
     EMPTY_SLOT = auto()
@@ -53,10 +53,10 @@ class TrainingRequest(NamedTuple):
 
 
 class OpenCohort(NamedTuple):
-    """A cohort that is too small to be merged, and the top-ups that would complete it.
+    """A cohort (new vectors that are merged together, so that none can be singled out) that is still too small.
 
     Attributes:
-        request: The training that produces such a top-up.
+        request: The training that produces a top-up, which is an extra vector to fill the cohort.
         missing: How many more vectors the cohort needs.
         candidates: The hospitals that can be asked. Any `missing` of them will do.
     """
@@ -70,8 +70,8 @@ class Wait(NamedTuple):
     """A generation's wait for the vectors of expected members.
 
     Attributes:
-        until: When the generation goes on without the `hospitals`. None for founders before the first merge, because
-            their ten days have not begun.
+        until: When the generation goes on without the `hospitals`. None if the policy has never merged, because the
+            first update's ten-day wait counts from the first merge.
     """
 
     hospitals: tuple[str, ...]
@@ -108,23 +108,25 @@ class TrainingPlan:
             for hospital in sorted(idle):
                 if purpose := self._purpose(hospital, row):
                     requests[hospital] = self._request(row, purpose)
-            # Do not ask a hospital for a later generation while it owes a vector of this generation, or while that
-            # vector waits for a cohort. The model from which it would retrain must contain its own vector first.
+            # Do not ask a hospital for a later generation while its vector of this generation is missing, or cannot be
+            # merged until other hospitals' vectors arrive. The model from which it would retrain must contain its own
+            # vector first.
             idle -= {*requests, *row.waiting}
         return {hospital: request for hospital, request in requests.items() if self._is_allowed(request)}
 
     def open_cohort(self, now: datetime) -> OpenCohort | None:
-        """Return the incomplete cohort for which hospitals should train a top-up now, or None.
+        """Return the group of new vectors that is too small to merge, if hospitals should train top-ups for it now.
 
-        Only the earliest generation with a waiting vector is considered. No top-up is requested while that generation
-        waits for expected members, because their vectors may complete the cohort without extra work.
+        A top-up is an extra vector that fills up the group (the cohort). Only the earliest generation with a waiting
+        vector is considered. No top-up is requested while that generation waits for expected members, because their
+        vectors may complete the cohort without extra work.
         """
         row = next((row for row in self._open_generations(now) if row.waiting), None)
         if row is None:
             return None
         wait = self.waits(now).get(row.number)
-        # The wait for founders gets its deadline from the first merge. Until then it must not block a top-up, because
-        # that merge may need the top-up.
+        # Before the policy's first merge, the wait for expected members has no deadline. Such a wait must not block a
+        # top-up: the first merge may need that top-up, so the wait would never end.
         if wait and wait.until:
             return None
         if self.policy.spec.suspend or self.resting_chain:  # a top-up would not be merged anyway
@@ -139,8 +141,8 @@ class TrainingPlan:
     def trainers(self, generation: int, now: datetime) -> set[str]:
         """Return the hospitals from which a vector of one generation can be expected.
 
-        These are the hospitals that are asked to train it, and the candidates for a top-up. Hospitals whose agent
-        declines the training are left out.
+        These are the hospitals that are asked to train it, and those that may be asked for an extra vector (a top-up).
+        Hospitals whose agent declines the training are left out.
         """
         asked = {name for name, request in self.requests(now).items() if request.generation == generation}
         cohort = self.open_cohort(now)
@@ -155,7 +157,7 @@ class TrainingPlan:
 
     @cached_property
     def unretrained(self) -> set[str]:
-        """The hospitals that have sent a first vector of their current data, but have not retrained since."""
+        """The hospitals that have trained the base model on their current data, but not yet a merged model."""
         retrained = {
             vector.spec.hospital: vector.spec.sequence
             for vector in self.table.vectors.oldest_first
@@ -169,14 +171,14 @@ class TrainingPlan:
         # No real wait ends later than this. A later deadline comes from a wrong clock, and that wait is ignored.
         latest = now + self.policy.spec.generations.max_wait + MAX_CLOCK_SKEW
         waits = {number: wait for number, wait in self._deadlines.items() if not wait.is_running(latest)}
-        # The wait for founders replaces generation 0's ordinary wait, even after it has expired. Otherwise a founder
-        # who uploads after the deadline would start another day of waiting for the rest.
+        # In a policy's first update, the ten-day wait replaces generation 0's one-day wait, even after the ten days.
+        # Otherwise an upload after the deadline would start another day of waiting for the missing hospitals.
         if founders := self.missing_founders(now):
             waits[0] = founders
         return {number: wait for number, wait in sorted(waits.items()) if wait.is_running(now)}
 
     def missing_founders(self, now: datetime) -> Wait | None:
-        """Return the first update's wait for founders who have not uploaded, or None if there is no such wait.
+        """Return the first update's wait for the expected members (founders) that have not uploaded, or None.
 
         The wait is returned even after its deadline. `awaits_founders` tells whether it is still running.
         """
@@ -185,24 +187,24 @@ class TrainingPlan:
         return Wait(tuple(sorted(hospitals)), founders_deadline(self.admission)) if hospitals else None
 
     def awaits_founders(self, now: datetime) -> bool:
-        """Whether a founder is missing, and the first update still waits for that founder."""
+        """Whether the policy's first update is still waiting for an expected member that has not uploaded yet."""
         founders = self.missing_founders(now)
         return founders is not None and founders.is_running(now)
 
     def takes_corrections(self, now: datetime) -> bool:
         """Whether the running update accepts a member's new data, although its first vectors are already merged.
 
-        The first update does so while it waits for founders, because the next update may be ten days away. But new data
-        must wait for the policy's minimum interval, and until clients get the last merge with its final head. Otherwise
-        hospitals that add images daily would train daily, and each merge would be replaced before its head is fitted.
+        A policy's first update does so while it waits for expected members, because the next update may be ten days
+        away. But the policy's minimum interval must be over, and so must `corrections_held_until`. Otherwise hospitals
+        that add images daily would train daily, and each merge would be replaced before its head is fitted.
         """
         return self.awaits_founders(now) and not (self.next_start.not_before(now) or self.corrections_held_until(now))
 
     def corrections_held_until(self, now: datetime) -> datetime | None:
         """Return until when new data wait for the last merge to be served with its final head; None if they do not.
 
-        This applies only while founders are awaited. The wait needs a limit, because that model may never be served,
-        for example if the release gate holds it back.
+        This applies only while the first update waits for expected members. The wait needs a limit, because that model
+        may never be served, for example if the release gate holds it back.
         """
         update = self.admission.update
         if update is None or not self.awaits_founders(now):
@@ -214,10 +216,10 @@ class TrainingPlan:
         return None if is_served or now >= until else until
 
     def uploads_in_vain(self, hospital: str, now: datetime) -> bool:
-        """Whether a hospital's last two first vectors are both unmerged, while the ten days for founders are running.
+        """Whether a hospital has trained the base model twice without a merge, during the first update's ten-day wait.
 
-        No other hospital is asked to train a top-up during those days, so a single hospital's vector stays unmerged.
-        The hospital may replace that vector once, to correct a mistake, but it should not train in vain every day.
+        A new vector is never merged alone, and during that wait no other hospital is asked to train a vector to go with
+        it. So the hospital may replace its vector once, to correct a mistake, but should not train in vain every day.
         """
         first_vectors = self.table.in_generation(self.table.vectors.oldest_first, 0)
         names = [vector.name for vector in first_vectors if vector.spec.hospital == hospital]
@@ -227,8 +229,8 @@ class TrainingPlan:
     def is_founding(self, now: datetime) -> bool:
         """Whether the policy lists expected members, and its first update is still running and not overdue.
 
-        Unlike `awaits_founders`, this stays true after the last founder has uploaded. It also lasts one `waitSeconds`
-        beyond the founders' deadline, which is the time that hospitals get for the top-up or retraining that follows.
+        Unlike `awaits_founders`, this stays true after the last founder has uploaded. It also stays true for one day
+        after the ten-day deadline, so that hospitals have time for the trainings that follow.
         """
         spec = self.policy.spec
         if not (spec.expected_members and may_wait_for_founders(self.admission, self.table, now)):
@@ -239,16 +241,16 @@ class TrainingPlan:
     def merge_held_until(self, generation: int, now: datetime) -> datetime | None:
         """Return until when a generation's merge is delayed for missing expected members, or None if it is not delayed.
 
-        The merge is delayed only if the missing members are too few to form a cohort among themselves. If they missed
-        this merge, their vectors could be merged only after another hospital's top-up.
+        New vectors are merged only in groups of `min_cohort_size`. The merge is delayed only if fewer members than that
+        are missing, because merging their vectors later would cost another hospital an extra training.
         """
         wait = self.waits(now).get(generation)
         if wait is None or len(wait.hospitals) >= self.table.min_cohort_size:
             return None
         if generation or not self.missing_founders(now):
             return wait.until
-        # Retraining waits ten days for founders, but clients need a model meanwhile. So the merge waits only the
-        # ordinary `waitSeconds`, counted from the first vector that is not released yet.
+        # In the first update, retraining waits ten days for expected members, but clients need a model meanwhile. So
+        # the merge waits only the ordinary `waitSeconds`, counted from the first vector that is not released yet.
         arrived_at = self._first_arrival_since(self.rows[0], self.table.released_names)
         if arrived_at is None or arrived_at > now + MAX_CLOCK_SKEW:
             return None
@@ -257,7 +259,7 @@ class TrainingPlan:
 
     @property
     def rows(self) -> Sequence[TableRow]:
-        """The rows of the slot table that can call for trainings.
+        """The rows of the slot table, one per generation, for which hospitals may be asked to train.
 
         There are none while a model from DataVector 0.15 or older is kept unchanged (see `chains`).
         """
@@ -265,7 +267,7 @@ class TrainingPlan:
 
     @cached_property
     def withheld_vectors(self) -> tuple[DataVector, ...]:
-        """The vectors that the cohort rule has taken out of the model. Their hospitals must send new vectors."""
+        """The vectors that are left out of the model so that no vector can be singled out. They must be replaced."""
         return tuple(vector for row in self.rows for vector in row.withheld.values())
 
     def replaced_sequence(self, hospital: str, generation: int) -> int:
@@ -289,7 +291,7 @@ class TrainingPlan:
 
     @cached_property
     def _members(self) -> frozenset[str]:
-        """The hospitals that can be asked to train: they have sent a first vector, and have no vector in quarantine."""
+        """The hospitals that can be asked to train: they have a vector of generation 0, and none in quarantine."""
         quarantined = {
             vector.spec.hospital
             for row in self.table.generations
@@ -299,9 +301,9 @@ class TrainingPlan:
 
     @cached_property
     def _lost_top_ups(self) -> set[str]:
-        """The hospitals whose newest first vector is a top-up whose file is missing from the store.
+        """The hospitals whose newest vector of generation 0 is a top-up, if the store has lost that vector's file.
 
-        Agents keep no copy of a top-up, so these hospitals cannot send the file again, and must train again.
+        A top-up is an extra vector that the aggregator asked for. Agents keep no copy, so they must train again.
         """
         vectors = self.table.in_generation(self.table.vectors.oldest_first, 0)
         newest = {vector.spec.hospital: vector for vector in vectors}
@@ -317,8 +319,8 @@ class TrainingPlan:
         min_hospitals = spec.generations.min_hospitals or spec.trigger.min_hospitals
         waits = self.waits(now)
         rows = [self.table.generations[0]]
-        # A founder's first vector still waits for a top-up. Merging it will change the model, so any retraining that
-        # started now would have to be repeated.
+        # During the first update, a vector of generation 0 still waits for another vector to be merged with. That merge
+        # will change the model, so any retraining that started now would have to be repeated.
         if rows[0].waiting and self.is_founding(now):
             return rows
         for row in self.table.generations[1 : len(self.built) + 1]:
@@ -352,7 +354,8 @@ class TrainingPlan:
     def _deadlines(self) -> Mapping[int, Wait]:
         """Each generation's ordinary wait for expected members, whether or not it has expired.
 
-        The wait lasts `waitSeconds` from the generation's first new vector. `waits` adds the longer wait for founders.
+        The wait lasts `waitSeconds` from the generation's first new vector. `waits` adds the first update's ten-day
+        wait.
         """
         waits = {}
         for row in self.rows if self.policy.spec.expected_members else ():
@@ -377,7 +380,8 @@ class TrainingPlan:
     def missing_members(self) -> set[str]:
         """The expected members that have no vector, or have withdrawn all their vectors.
 
-        Guests and hospitals that are known only to evaluate are left out, because they will never send a vector.
+        Guests (which send only differentially private statistics) are left out, because they send no vector. So are
+        hospitals that are known only to evaluate.
         """
         missing = set(self.policy.spec.expected_members or ())
         missing -= {vector.spec.hospital for vector in self.table.vectors.oldest_first}
@@ -404,7 +408,8 @@ class TrainingPlan:
     def _first_arrival_since(self, row: TableRow, used_names: frozenset[str]) -> datetime | None:
         """Return the earliest arrival among a generation's vectors that are newer than all vectors in `used_names`.
 
-        Hospitals with a spare top-up are ignored, because a top-up brings no new data. None if no such vector exists.
+        Hospitals in `row.spare` are ignored: their unmerged vector repeats a training on the same data. The result is
+        None if no vector qualifies.
         """
         vectors = self.table.in_generation(self.table.vectors.oldest_first, row.number)
         used_at = max((vector.arrived_at for vector in vectors if vector.name in used_names), default=UNIX_EPOCH)

@@ -42,7 +42,7 @@ def _advance(state: PolicyState, now: datetime) -> Update | None:
     """Return the update's record after its next change, or None if nothing changes.
 
     The stages are COLLECTING -> MERGING -> FINISHING -> ENDED. An update that does not ask members for new images
-    begins at MERGING. An update goes back to MERGING if its first vectors change.
+    begins at MERGING. An update goes back to MERGING if its first vectors (those trained from the base model) change.
     """
     admission = state.admission
     update = admission.update
@@ -61,11 +61,12 @@ def _advance(state: PolicyState, now: datetime) -> Update | None:
     if start.interrupts:
         return _begin(state, now)
 
-    # 3. DataVector 0.17 did not record the administrators' choices. Add them, so that later changes are noticed.
+    # 3. A record from DataVector 0.17 lacks the policy's settings and the vectors that administrators released from
+    # quarantine. Add them, so that later changes are noticed.
     if update.choices is None:
         return update.model_copy(update={"choices": state.admin_choices})
 
-    # 4. Record the policy's first merge, from which the wait for founders counts.
+    # 4. Record the policy's first merge, which starts the ten-day wait for expected members.
     if update.is_first and state.table.versions and wait_start(update) is None:
         return update.model_copy(update={"first_merged_at": now})
 
@@ -86,8 +87,8 @@ def _advance(state: PolicyState, now: datetime) -> Update | None:
             is_joining = bool(admission.joiners)  # a joining hospital does not restart the minimum interval
             return merging if is_joining else merging.model_copy(update={"interval_start": now})
         case Stage.FINISHING:
-            # An update that builds the first model takes in a joining hospital, because clients get interim models
-            # anyway. A later update finishes first, so that clients are not kept on the old model.
+            # If clients had no final model when this update began, merge a joining hospital's vector at once. Otherwise
+            # finish this update first, because a restart would keep clients on the old model for longer.
             takes_joiner = admission.joiners and not update.replaces_final_model
             return merging if takes_joiner else _end(update, state, now)
 
@@ -101,8 +102,8 @@ def _begin(state: PolicyState, now: datetime) -> Update:
     # withdrawal, erasure or repair makes the new model urgent.
     is_urgent = start.interrupts or start.is_erasure or start.reason is UpdateReason.INPUT_LOST
     can_wait = admission.has_final_model and not is_urgent
-    # If only a joining hospital has uploaded, do not ask all members for new images. The exception is a policy with a
-    # minimum interval, where members would have to wait a whole interval for their next chance.
+    # If only a joining hospital has uploaded, do not ask all members for new images. But do ask if the policy has a
+    # minimum interval between updates: the members' next chance would be a whole interval away.
     has_member_sent_data = bool(admission.with_new_data - admission.joiners)
     asks_members = has_member_sent_data or state.policy.spec.trigger.min_interval_seconds
     update = Update(
@@ -120,7 +121,8 @@ def _begin(state: PolicyState, now: datetime) -> Update:
         return update
     carried_over = {name: getattr(previous, name) for name in ("first_backbone", "inputs", "members")}
     carried_over["follows_no_merge"] = previous.is_first and wait_start(previous) is None
-    # Hospitals had no notice of this update. Remember the last regular update, whose connections still count.
+    # An urgent update begins without warning, so few hospitals may be connected. Remember the last regular update:
+    # `Admission.present` may also count the hospitals that connected during that update.
     if is_urgent:
         carried_over["follows"] = previous.follows or previous.number
     # This update collects no new images, so it must not restart the minimum interval. Otherwise members' new images
@@ -133,7 +135,7 @@ def _begin(state: PolicyState, now: datetime) -> Update:
 def _close(update: Update, state: PolicyState, now: datetime) -> Update | None:
     """Move the update to FINISHING once the merge of its first vectors has begun; until then, return None.
 
-    The record notes which vectors and hospitals were taken. First vectors that arrive later are deferred.
+    The returned record lists the vectors and hospitals that the update has accepted so far.
     """
     backbone = state.collected_backbone
     begun = (version for version in state.table.versions.values() if version.status.phase is not Phase.SUPERSEDED)
@@ -168,9 +170,9 @@ def _end(update: Update, state: PolicyState, now: datetime) -> Update | None:
     outcome = Outcome.SERVED if result else _outcome(update, state, now)
     failed_version = state.desired_version.name if outcome is Outcome.FAILED else ""
     changes = {"outcome": outcome, "ended_at": now, "failed_version": failed_version, "lost": state.lost_inputs}
-    # Uploads that arrived after the served result was built must not produce a second model in this update, so remove
-    # them from its inputs. This needs a loop: once a late vector is removed, the desired version has the result's
-    # backbone again, and may pick up late feature statistics of that backbone.
+    # Some uploads may have arrived after the served model was built. Remove them from the update's inputs, or they
+    # would produce a second model. This needs a loop: without a late vector, the planner wants the served backbone
+    # again. Late feature statistics of that backbone then become inputs, and must be removed too.
     while True:
         ended = update.model_copy(update={**changes, "stage": Stage.ENDED, "inputs": update.inputs | inputs})
         late = _input_names(replace(state, update=ended).desired_version) - _input_names(result) if result else set()
@@ -180,7 +182,7 @@ def _end(update: Update, state: PolicyState, now: datetime) -> Update | None:
 
 
 def _served_result(update: Update, state: PolicyState) -> ModelVersion | None:
-    """Return the final model that this update has built, if clients now get it in place of an earlier final model.
+    """Return this update's final model if it has replaced an earlier final model for clients; otherwise None.
 
     For an update that builds a policy's first final model, the result is always None. Such an update goes on while it
     has steps left, because retraining may still improve the model.
