@@ -16,12 +16,12 @@ from aggregator.store.updates import Update
 
 
 class Action:
-    """One step of a plan."""
+    """Base class of the actions that the planner returns and `control.executor` applies."""
 
 
 @dataclass(frozen=True)
 class VersionAction(Action):
-    """An action that concerns one model version, which `version` names."""
+    """Base class of the actions on one merged model. `version` is the name of its ModelVersion resource."""
 
     version: str
 
@@ -33,10 +33,12 @@ class CreateVersion(Action):
 
 @dataclass(frozen=True)
 class SaveStatus(Action):
-    """Save a resource's status, and emit an event: always for a ModelVersion, and for others only if not Ready.
+    """Save a resource's status, and emit an event with the reason and message of its Ready condition.
+
+    For a resource other than a ModelVersion, the event is emitted only if Ready is False.
 
     Attributes:
-        is_silent: Suppress the event, because it would repeat an earlier one.
+        is_silent: Emit no event. Set this if the event would repeat an earlier one.
     """
 
     resource: BaseModelResource | DataVector | MergePolicy | ModelVersion
@@ -45,12 +47,12 @@ class SaveStatus(Action):
 
 @dataclass(frozen=True)
 class SaveUpdate(Action):
-    """Save the record of a policy's update, after the update has begun, ended or reached another stage.
+    """Save the progress of a policy's update (its cycle of merging and retraining).
 
     Attributes:
-        previous: The record as it was saved before this action; None if the policy had none.
-        changes: Each state of the record since `previous`, in order. Only the last state is saved. The earlier states
-            are needed to emit the events for an update's start and end.
+        previous: The `Update` that was saved last; None if there is none.
+        changes: The successive values of the `Update` since `previous`. Only the last is saved, but all are used to
+            emit the events for an update's start and end.
     """
 
     policy: MergePolicy
@@ -60,24 +62,27 @@ class SaveUpdate(Action):
 
 @dataclass(frozen=True)
 class RecordReleases(Action):
-    """Add missing versions to the store's release history. An older DataVector released them without recording that.
+    """Add `versions` to the store's history of released models, where an older DataVector did not record them.
 
-    The anonymity check (`anonymity_cohorts`) needs every past release, even after its ModelVersion has been deleted.
+    `anonymity_cohorts` needs the full history, to check that comparing released models reveals no hospital's vector.
     """
 
     versions: tuple[ModelVersion, ...]
 
 
 class RecordEvaluations(VersionAction):
-    """Write hospitals' evaluation results into a version's status and release, and erase any withdrawn results."""
+    """Copy hospitals' evaluation results for a model into its status and its release (the folder that clients get).
+
+    Results that a hospital has withdrawn are erased first.
+    """
 
 
 class RunJob(VersionAction):
-    """Start the job that builds a version."""
+    """Start the merge job that builds a model version."""
 
 
 class StopJob(VersionAction):
-    """Ask a version's job to terminate."""
+    """Ask a model version's merge job to terminate."""
 
 
 class EraseVersion(VersionAction):
@@ -86,23 +91,26 @@ class EraseVersion(VersionAction):
 
 @dataclass(frozen=True)
 class EraseFeatureStatistics(Action):
-    """Delete the hospitals' feature statistics for a merged backbone that no version uses any more."""
+    """Delete the feature statistics that hospitals computed with `backbone`, once no model uses that backbone.
+
+    Their purpose was to fit a classification head for it.
+    """
 
     backbone: str
 
 
 @dataclass(frozen=True)
 class EraseBlob(Action):
-    """Delete a vector's file, then save `vector`, whose status records the erasure."""
+    """Delete a vector's file, then save the resource `vector`, whose status already says that the file is erased."""
 
     vector: DataVector
 
 
 @dataclass(frozen=True)
 class Fail(Action):
-    """Raise an error that occurred while a policy was being planned.
+    """Raise `error`, an exception that the planner caught while it planned one policy's actions.
 
-    The planner returns the error as an action, so that the reconciler reports it like any action that has failed.
+    Raising it only on execution lets the planner go on with the other policies.
     """
 
     error: Exception

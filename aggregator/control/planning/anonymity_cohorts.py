@@ -1,13 +1,13 @@
-"""Anonymity cohorts, which protect single hospitals against differencing attacks across releases.
+"""Prevents differencing attacks, which recover one hospital's vector (weight delta) by comparing released models.
 
 Anyone who has two releases can subtract one from the other. If only one hospital joined or left in between, the
 difference *reveals* that hospital's vector. Therefore vectors enter and leave releases only in groups of several
 hospitals, called *cohorts*. No linear combination of releases may isolate a smaller group. This is the *cohort rule*.
 
-The merged model of each training round (generation) counts as a release here, because hospitals download that model to
-retrain from it.
+An intermediate merged model counts as a release too, because hospitals download it to retrain from it.
 
-The API's word for a cohort is "company": see the policy's condition `Company` and its field `trigger.together`.
+The Kubernetes resources call a cohort "company", as in the MergePolicy's condition `Company`. The policy's field
+`trigger.together` sets the minimum size of a cohort.
 """
 
 from __future__ import annotations
@@ -22,25 +22,26 @@ Cohort = Mapping[str, str]
 """Vectors that are added to a model together, as {vector name: hospital}."""
 
 TOLERANCE = 1e-9  # relative rounding error of the SVD
-# An estimate with a higher cosine similarity to a hospital's vector counts as too close. For comparison, the sum of two
-# orthogonal vectors of equal length has a cosine of 0.71 to each.
+# An attacker's estimate of a hospital's vector counts as a leak if its cosine similarity to that vector exceeds this.
+# For comparison, the sum of two orthogonal vectors of equal length has a cosine of 0.71 to each.
 MAX_COSINE = 0.9
 
 
 def select_releasable(candidates: Cohort, current: Cohort, history: Sequence[Cohort], min_size: int) -> frozenset[str]:
-    """Select the vectors that the next release may add without revealing any hospital; at most one per hospital.
+    """Return the names of the vectors to merge next, such that comparing released models reveals no hospital's vector.
 
-    If at least `min_size` hospitals have a vector that was never released, every hospital's newest vector is selected.
-    That is safe: no other release contains the new vectors, so subtracting releases cannot separate them. With fewer
-    new vectors, only already released vectors are considered. Several subsets are tried, and the largest safe one wins.
+    If at least `min_size` candidates were never released, they hide each other, and all candidates are selected.
+    Otherwise the new candidates must wait. Several subsets of the already released vectors are then tried, and the
+    largest safe one is returned. The result has at most one vector per hospital.
 
     Args:
-        candidates: Each hospital's newest vector of one generation (training round), in order of arrival. If vectors
-            must be left out, the latest arrivals go first.
-        current: The latest release's vectors, as far as they can still be merged. Each is used until a newer vector of
-            the same hospital replaces it.
-        history: The vectors that each past release added. Revoked releases count too, because copies may survive.
-        min_size: The anonymity threshold: an attacker must not be able to isolate fewer hospitals than this.
+        candidates: Each hospital's newest vector for one training round, in order of arrival. If some must be left out,
+            the earlier arrivals are preferred.
+        current: The still usable vectors of the latest released model. A hospital keeps its vector from `current` until
+            its candidate is selected.
+        history: For each model released so far, the vectors that it added. Revoked models count too, because copies may
+            survive.
+        min_size: An attacker must not be able to isolate the sum of fewer hospitals' vectors than this.
     """
     released_names = {vector for added in history for vector in added}
     released = {vector: hospital for vector, hospital in candidates.items() if vector in released_names}
@@ -59,15 +60,16 @@ def select_releasable(candidates: Cohort, current: Cohort, history: Sequence[Coh
 
 
 def reveals_nothing_new(added: Cohort, history: Sequence[Cohort]) -> bool:
-    """Whether the vectors `added` can be released without letting an attacker isolate a further hospital's vector.
+    """Whether a model that adds the vectors `added` can be released without revealing another hospital's vector.
 
-    `history` has the vectors of each past release. A hospital does not count if those releases already reveal it.
+    A vector is revealed if an attacker can compute it by combining released models. `history` lists the vectors that
+    each earlier model added. Hospitals that `history` alone already reveals are ignored.
     """
     unreleased = set(added).difference(*history)
-    # New vectors of two or more hospitals hide each other, because no other release contains any of them.
+    # Safe if the never-released vectors come from two or more hospitals: an attacker can compute only their sum.
     if len({added[vector] for vector in unreleased}) > 1:
         return True
-    # A past release added exactly these vectors, so an attacker learns nothing new. Skip the costly SVD.
+    # An earlier model added exactly these vectors, so an attacker learns nothing new. Skip the costly check below.
     if added in history:
         return True
     revealed = revealed_hospitals([*_related_releases(added, history), added])
@@ -75,9 +77,9 @@ def reveals_nothing_new(added: Cohort, history: Sequence[Cohort]) -> bool:
 
 
 def find_cohorts(history: Iterable[Cohort]) -> list[Cohort]:
-    """Split the released vectors into cohorts: groups of vectors that occur in exactly the same releases.
+    """Group the vectors in `history` into cohorts: sets of vectors that occur in exactly the same released models.
 
-    No combination of releases can separate the vectors of one group.
+    By adding and subtracting those models, an attacker can at best get a cohort's sum, and never a part of it.
     """
     releases_by_vector = defaultdict[str, set[int]](set)
     hospitals: dict[str, str] = {}
@@ -92,14 +94,18 @@ def find_cohorts(history: Iterable[Cohort]) -> list[Cohort]:
 
 
 def revealed_hospitals(history: Sequence[Cohort]) -> set[str]:
-    """Return the hospitals whose vectors an attacker can isolate, by scaling, adding and subtracting releases."""
+    """Return the hospitals whose vectors an attacker can isolate by a linear combination of the released models.
+
+    `history` has one entry per released model: the vectors that it added, as {vector name: hospital}.
+    """
     hospitals = {vector: hospital for added in history for vector, hospital in added.items()}
     if not hospitals:
         return set()
     row_space = _row_space(history)
     column_hospitals = np.array([*hospitals.values()])
-    # A hospital can be isolated if some combination of the rows is zero in all other hospitals' columns. The rows are
-    # orthonormal, so that is the case exactly if the hospital's own columns have a spectral norm of 1.
+    # `row_space` has one column per vector, and its rows span the sums of vectors that an attacker can compute. A
+    # hospital is revealed if such a sum is zero in all other hospitals' columns. Because the rows are orthonormal, this
+    # holds exactly if the hospital's own columns have a spectral norm of 1.
     return {
         str(name)
         for name in {*column_hospitals}
@@ -108,7 +114,7 @@ def revealed_hospitals(history: Sequence[Cohort]) -> set[str]:
 
 
 def estimable_hospitals(history: Sequence[Cohort]) -> set[str]:
-    """Return the hospitals whose vector an attacker can closely approximate by combining releases.
+    """Return the hospitals whose vector an attacker can closely approximate by combining the models in `history`.
 
     "Closely" means a cosine similarity above MAX_COSINE. The computation assumes that all vectors are orthogonal and of
     equal length. Real vectors are correlated; docs/privacy.md describes the effect.
@@ -121,9 +127,10 @@ def estimable_hospitals(history: Sequence[Cohort]) -> set[str]:
 
 
 def _row_space(history: Sequence[Cohort]) -> NDArray[np.float64]:
-    """Return an orthonormal basis of all linear combinations of the releases, with shape (rank, vectors).
+    """Return an orthonormal basis of the sums of vectors that an attacker can compute from the released models.
 
-    Each release is a row with a 1 for every vector that it contains. The row space is what an attacker can compute.
+    This is the row space of `membership`, which has a row per model in `history` and a column per vector. An entry is 1
+    if that model added that vector. The result has shape (rank, number of vectors).
     """
     vectors = dict.fromkeys(vector for added in history for vector in added)
     membership = np.array([[vector in added for vector in vectors] for added in history], dtype=np.float64)
@@ -132,9 +139,9 @@ def _row_space(history: Sequence[Cohort]) -> NDArray[np.float64]:
 
 
 def _related_releases(vectors: Iterable[str], history: Sequence[Cohort]) -> list[Cohort]:
-    """Return the releases that contain one of `vectors`, or are linked to such a release through shared vectors.
+    """Return the released models in `history` that could help an attacker to isolate one of `vectors`.
 
-    The other releases cannot help an attacker to isolate these vectors, so the caller can ignore them.
+    These are the models that contain one of `vectors` and, transitively, all models that share a vector with those.
     """
     names = set(vectors)
     while True:
@@ -146,20 +153,22 @@ def _related_releases(vectors: Iterable[str], history: Sequence[Cohort]) -> list
 
 
 def _replace(current: Cohort, newer: Cohort) -> Cohort:
-    """Return `current` with each hospital's vector replaced by its vector in `newer`, and new hospitals added."""
+    """Combine two {vector name: hospital} mappings. If a hospital is in both, keep only its vector from `newer`."""
     replaced = set(newer.values())
     return {**{vector: hospital for vector, hospital in current.items() if hospital not in replaced}, **newer}
 
 
 def _smaller_selections(available: Cohort, cohorts: Iterable[Cohort], min_size: int) -> Iterator[Cohort]:
-    """Yield subsets of `available` to try, in case releasing all of it would reveal a hospital.
+    """Yield subsets of `available` to try, in case releasing all of it would reveal a hospital's vector.
 
-    For example, a hospital has withdrawn a released vector. If all other vectors were released again, the difference
-    between the two releases would be the withdrawn vector.
+    For example, a model with vectors A, B, C and D was released, and A is then withdrawn. A model with B, C and D would
+    reveal A by subtraction. A model with only B and C reveals just the sum A + D.
 
-    The first subset therefore also drops other vectors of the same cohort (the vectors that were always released
-    together), so that at least `min_size` are missing. Each further subset is `available` minus one vector, starting
-    with the latest arrival.
+    The first subset applies this idea to each of `cohorts` (groups of vectors that were always released together). If a
+    group has lost a vector, more are dropped, until at least `min_size` are missing. A group with fewer than `min_size`
+    vectors left is dropped entirely.
+
+    Each further subset is `available` minus one vector, starting with the last.
     """
     remaining: dict[str, str] = {}
     for cohort in cohorts:
@@ -174,15 +183,15 @@ def _smaller_selections(available: Cohort, cohorts: Iterable[Cohort], min_size: 
 
 
 def _is_safe(selection: Cohort, history: Sequence[Cohort], cohorts: Iterable[Cohort], min_size: int) -> bool:
-    """Whether a selection of already released vectors can be released together.
+    """Whether a new model can safely be built from `selection`, whose vectors were all in earlier released models.
 
-    The new release must not help an attacker to isolate a group of fewer than `min_size` hospitals.
+    Safe means that comparing it with the earlier models (`history`) isolates no group of under `min_size` hospitals.
     """
     if len(selection) < min_size:
         return False
-    # A cohort is a group of vectors that were always released together. The selection is safe if it includes at least
-    # `min_size` hospitals of one cohort, and excludes at least as many. An attacker who uses the new release can then
-    # cancel the included part or the excluded part, but never both.
+    # Each `cohort` is a group of vectors that earlier models contained either all or none of. Suppose the selection
+    # splits one into two parts of at least `min_size` hospitals each. Subtracting earlier models from the new one can
+    # then cancel one part, but never both. So at least `min_size` hospitals always remain mixed.
     for cohort in cohorts:
         included = {hospital for vector, hospital in cohort.items() if vector in selection}
         excluded = {hospital for vector, hospital in cohort.items() if vector not in selection}
@@ -190,6 +199,6 @@ def _is_safe(selection: Cohort, history: Sequence[Cohort], cohorts: Iterable[Coh
             return True
     if min_size == 2:
         return reveals_nothing_new(selection, history)
-    # For a minimum size above 2, the exact test takes exponential time, so use a stricter test. Accept the selection
-    # only if its sum can already be computed from past releases. In that case, adding it does not raise the rank.
+    # For `min_size` above 2, an exact test takes exponential time, so be conservative. Accept the selection only if its
+    # sum is already a linear combination of the models in `history`, that is, if it does not raise the rank.
     return len(_row_space([*history, selection])) == len(_row_space(history))

@@ -1,8 +1,8 @@
-"""Handles *chains*: model versions that DataVector 0.15 or older has built (`ModelVersion.is_chain`).
+"""Keeps a software upgrade from replacing a model that DataVector 0.15 or older has built.
 
-DataVector 0.15 combined vectors by other rules, so today's code would build a different model from the same vectors.
-But a software upgrade alone must not release a new model. `PolicyState` therefore keeps a chain as the policy's model
-until a hospital sends something new. The module `versions` retires the chain once clients get a newer version.
+Such a model is called a *chain* (`ModelVersion.is_chain`). It was merged by other rules, so today's code would build a
+different model from the same vectors. `PolicyState` therefore keeps a chain until a hospital sends something new.
+`versions._retire_left_behind` retires the chain once clients get a newer model.
 
 Tests: tests/released/test_chains.py.
 """
@@ -15,10 +15,13 @@ from aggregator.store.updates import Update
 
 
 def resting_chain(newest: ModelVersion | None, table: SlotTable, update: Update | None) -> ModelVersion | None:
-    """Return the newest version if DataVector 0.15 or older built it, and nothing has happened since; otherwise None.
+    """Return `newest` if it is a chain (a model built by DataVector 0.15 or older) and is still up to date; else None.
 
-    Such a version is called a *resting chain*. It stays the policy's model until a hospital uploads or withdraws a
-    vector.
+    Up to date means that:
+
+    - the policy has not begun a second training cycle (`update`);
+    - every hospital with a usable vector is part of `newest`;
+    - each hospital's latest usable vector is already in a released model.
     """
     has_had_next_update = update is not None and update.number > 1
     if newest is None or not newest.is_chain or has_had_next_update:
@@ -30,13 +33,16 @@ def resting_chain(newest: ModelVersion | None, table: SlotTable, update: Update 
 
 
 def is_kept_chain(newest: ModelVersion, table: SlotTable, update: Update | None) -> bool:
-    """Whether the newest version was built by DataVector 0.15 or older (a "chain"), and should stay the policy's model.
+    """Whether `newest` is a chain (a model built by DataVector 0.15 or older) that should not be replaced yet.
 
-    It stays if nothing has happened since it was built. It also stays if no new vector can be merged yet.
+    A chain is kept while it is up to date (`resting_chain`), or while `table` has no new vector that can be merged.
     """
     return newest.is_chain and (resting_chain(newest, table, update) is not None or not table.has_news(newest))
 
 
 def is_left_behind(version: ModelVersion, table: SlotTable) -> bool:
-    """Whether a Ready version was built by DataVector 0.15 or older, or belongs to the policy's former base model."""
+    """Whether a Ready version is outdated: built by DataVector 0.15 or older, or from a former base model.
+
+    `table.versions` holds only the versions of the policy's current base model.
+    """
     return version.is_chain or version.name not in table.versions

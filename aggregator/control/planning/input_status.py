@@ -1,4 +1,4 @@
-"""Computes the status of vectors and base models, which tells the planner's later steps whether they can be merged.
+"""Computes the status of DataVector and BaseModel resources. The planner reads it to know what can be merged.
 
 Functions named `with_...` and `mark_...` return a changed copy of a resource, and save nothing.
 
@@ -15,8 +15,8 @@ from aggregator.resources.common import ConditionChanges, Resource, not_ready_co
 from aggregator.resources.vector import QUARANTINED, DataVector
 from datavector.artifacts.base_model import BaseModelFolder
 
-# Reasons of a vector's Ready condition.
-START_REVOKED = "StartRevoked"  # the vector was retrained from a version that is now revoked
+# Values for the `reason` field of a DataVector's Ready condition.
+START_REVOKED = "StartRevoked"  # the merged model from which this vector was trained has been revoked
 REPLACED = "Replaced"
 AWAITING_COHORT = "WaitsForCompany"
 
@@ -43,14 +43,14 @@ def with_vector_status(
 ) -> DataVector:
     """Return a copy of the vector with an up-to-date status.
 
-    The status says whether the vector is withdrawn, stored or quarantined, and which versions contain it.
+    The status says whether the vector is withdrawn, stored or quarantined, and which merged models contain it.
 
     Args:
         base: The vector's base model; None if it is missing from the store.
         file_size: The size in bytes of the vector's file; None if there is no file.
-        merged_in: The names of the Ready versions that contain the vector; None if there are none.
-        is_awaiting_cohort: Whether the vector must wait for new vectors from other hospitals. Merging it without them
-            would let an attacker isolate it.
+        merged_in: The names of the Ready ModelVersions that contain the vector; None if there are none.
+        is_awaiting_cohort: Whether the vector must wait for new vectors from other hospitals. If it were merged alone,
+            subtracting the previous model from the new one would reveal it.
     """
     status = vector.status
     changes: dict[str, Any] = {"merged_in": merged_in}
@@ -77,7 +77,7 @@ def with_vector_status(
 def _file_problem_conditions(
     vector: DataVector, base: BaseModelFolder | None, file_size: int | None
 ) -> ConditionChanges:
-    """Return the conditions that report a missing base model, a missing file or a wrong file size; else {}."""
+    """Return status conditions that report a missing base model, a missing file or a wrong file size; {} if none."""
     spec = vector.spec
     if base is None:
         message = f"the store has no base model {spec.base_model_ref}: import it, or delete this resource"
@@ -107,8 +107,8 @@ def mark_erased(vector: DataVector, now: datetime, *, revoked_start: str | None 
     """Return a copy of the vector whose status says that its file was erased, and why.
 
     Args:
-        revoked_start: The name of a revoked version, if the vector is erased because it was retrained from that
-            version. None if the vector itself was withdrawn or replaced.
+        revoked_start: The name of the merged model from which the vector was trained, if that model's revocation is the
+            reason for the erasure. None if the vector itself was withdrawn or replaced.
     """
     conditions = _terminal_conditions(vector)
     if vector.has_consent and revoked_start:
@@ -123,9 +123,9 @@ def is_erased_as_replaced(vector: DataVector) -> bool:
 
 
 def mark_restored(vector: DataVector, now: datetime) -> DataVector:
-    """Return a copy of an erased vector, marked as stored again. Use this when a restore has brought its file back.
+    """Return a copy of an erased vector, marked as stored again, after restoring a backup has brought its file back.
 
-    A vector that was quarantined before stays quarantined.
+    A vector that was quarantined before its erasure stays quarantined.
     """
     restored = vector.with_status(dict.fromkeys(ERASED), now, erased_at=None)
     if vector.quarantine_reason:
@@ -137,8 +137,8 @@ def _terminal_conditions(vector: DataVector) -> ConditionChanges:
     """Return the conditions that say why a withdrawn or erased vector will never be merged again."""
     if not vector.has_consent:
         withdrawn = not_ready_conditions("Withdrawn", "its consent was withdrawn", stalled=True)
-        # If the vector was erased before its withdrawal, write the Erased condition again. The withdrawal has raised
-        # `metadata.generation`, and `kubectl wait` ignores a condition that was written for an earlier value.
+        # Write an existing Erased condition again, to refresh its `observedGeneration`. The withdrawal has changed the
+        # spec, and `kubectl wait` ignores conditions that are older than `metadata.generation`.
         return {**ERASED, **withdrawn} if vector.status.erased_at else withdrawn
     ready = vector.condition("Ready")
     if ready.reason == START_REVOKED:
@@ -147,15 +147,15 @@ def _terminal_conditions(vector: DataVector) -> ConditionChanges:
 
 
 def awaits_cohort(vector: DataVector) -> bool:
-    """Whether a vector's status says that, for anonymity, it must wait for new vectors from other hospitals."""
+    """Whether a vector's status says that it waits to be merged with other hospitals' new vectors, for anonymity."""
     return vector.condition("Ready").reason == AWAITING_COHORT
 
 
 def is_status_current(vector: DataVector) -> bool:
-    """Whether a vector's status is up to date with its spec, including a withdrawal or a manual acceptance.
+    """Whether a vector's status already reflects its current spec, so that it need not be computed again.
 
-    A status that reports a missing or wrong file, or a missing base model, never counts as up to date. The file can
-    appear at any time without a change of the spec, so it has to be checked in every round.
+    Always False while the status reports a missing base model, or a missing or wrongly sized file. Those problems can
+    go away without a change of the spec.
     """
     ready = vector.condition("Ready")
     if not ready.reason or ready.observed_generation != vector.metadata.generation:

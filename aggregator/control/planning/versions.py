@@ -1,11 +1,11 @@
-"""Plans the life of one policy's versions: when to merge, which version to serve, and which versions to retire.
+"""Plans one policy's versions (merged models): when to build one, which one clients get, and which to retire.
 
 Called by `planner.plan_round`. `_start_merge_when_due` decides whether a merge starts; `admission` decides which
 vectors that merge may use. Next, the `executor` applies the actions. For a `RunJob` action, the job runner starts
 `aggregator.job`.
 
-Version names are deterministic, so planning again after a crash yields the same resources. The caller executes the
-actions and plans again, until only `WakeAt` actions are left.
+The caller executes the actions and plans again, until only `WakeAt` actions are left. Version names are deterministic,
+so planning again after a crash creates no duplicates.
 
 To *supersede* a version is to retire it, whether or not another version replaces it.
 """
@@ -46,42 +46,47 @@ TRANSIENT_RETRY_DELAY = timedelta(seconds=30)
 
 
 def plan_versions(state: PolicyState, now: datetime) -> list[Action]:
-    """Return a policy's next actions, in execution order."""
-    # 1. After a restore or an outage, give hospitals time to resend their withdrawals.
+    """Return the next actions that build, serve or retire a policy's versions (merged models), in execution order."""
+    # 1. After a restore from backup or a long outage, the aggregator may have missed withdrawals of consent. Do nothing
+    # until hospitals have had time to send them again.
     if now < state.replay_grace_until:
         return [WakeAt(state.replay_grace_until)]
 
-    # 2. Record failed jobs and lost weights first, because they change which versions must be built.
+    # 2. Record failed merge jobs and lost weights files first, because they change which models must be built.
     if problems := _record_job_problems(state, now) or _supersede_without_weights(state, now):
         return problems
 
-    # 3. Start a merge if one is due. That changes the list of versions, so leave the later steps to the next pass.
+    # 3. Start a merge if one is due. Any action but `WakeAt` makes `state` outdated, so return early in that case. The
+    # caller then plans again with a fresh state.
     creation = _start_merge_when_due(state, now)
     if not all(isinstance(action, WakeAt) for action in creation):
         return creation
 
-    # 4. For each Pending version, start its merge job, or apply the report of its finished job.
+    # 4. For each Pending (not yet built) version, start its merge job, or save the result if the job has finished.
     builds = [action for version in state.pending for action in _advance_pending(version, state, now)]
 
-    # 5. Record hospitals' evaluation results, and serve the versions that pass the release gate.
+    # 5. Record hospitals' evaluation results, and let clients have the models that pass the release checks.
     decisions = plan_gate(state, now)
 
-    # 6. Retire old versions, and wake up at the next deadline.
+    # 6. Retire old models, and ask to be called again when a timeout expires.
     retirements = _retire_left_behind(state, now) or _enforce_history_limit(state, now)
     return [*creation, *builds, *decisions, *retirements, *_deadlines(state, now)]
 
 
 def plan_gate(state: PolicyState, now: datetime) -> list[Action]:
-    """Return the actions that record new evaluation results or, if none are new, that apply the release gate.
+    """Return the actions that record hospitals' new evaluation results. If there are none, apply the release gate.
 
-    The release gate decides whether clients may get a version. It runs only once all results are recorded, so that it
-    never decides on results that the version's status does not show yet.
+    The release gate is the set of checks that a model must pass before clients get it. Results are recorded first, so
+    that the model's status always shows the results on which the gate has decided.
     """
     return _record_new_evaluations(state) or _apply_gate(state, now)
 
 
 def _deadlines(state: PolicyState, now: datetime) -> list[Action]:
-    """Return a `WakeAt` for the end of each wait for hospitals, and of the minimum interval between updates."""
+    """Return a `WakeAt` for each of the policy's running timers, so that the planner runs again when it expires.
+
+    The timers limit how long the policy waits for hospitals, or delay its next training cycle.
+    """
     step = current_step(state, now)
     waits = (wait.until for wait in state.training_plan.waits(now).values())
     holds = (state.next_start.not_before(now), state.training_plan.corrections_held_until(now))
@@ -89,7 +94,7 @@ def _deadlines(state: PolicyState, now: datetime) -> list[Action]:
 
 
 def abandon_versions(versions: Iterable[ModelVersion], now: datetime) -> list[Action]:
-    """Supersede the Pending versions of a deleted policy."""
+    """Retire those of `versions` that are still Pending. The caller passes the versions whose policy was deleted."""
     pending = (version for version in versions if version.status.phase is Phase.PENDING)
     return [supersede(version, "its policy is gone", now) for version in pending]
 
@@ -99,7 +104,7 @@ def supersede(version: ModelVersion, message: str, now: datetime) -> SaveStatus:
 
 
 def parse_evaluation(evaluation: Mapping[str, Any]) -> Evaluation:
-    """Convert the `evaluation` entry of `release.json` to the `Evaluation` that a version's status holds."""
+    """Convert the `evaluation` entry of a model's `release.json` to the form used in a ModelVersion's status."""
     scores = {
         "site": _fill_balanced_accuracy(evaluation["site"]),  # the score on the aggregator's own labelled images
         "hospitals": {name: _fill_balanced_accuracy(score) for name, score in evaluation["hospitals"].items()},
@@ -109,9 +114,9 @@ def parse_evaluation(evaluation: Mapping[str, Any]) -> Evaluation:
 
 
 def _fill_balanced_accuracy(score: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
-    """Use the plain accuracy where the balanced accuracy is undefined.
+    """Return `score`, with the plain accuracy filled in for the balanced accuracy if that is None.
 
-    It is undefined if fewer than two classes occur among the evaluated patients.
+    The balanced accuracy is None if the evaluated patients cover fewer than two classes.
     """
     if score is None or score["balancedAccuracy"] is not None:
         return score
@@ -122,7 +127,7 @@ def _fill_balanced_accuracy(score: Mapping[str, Any] | None) -> Mapping[str, Any
 
 
 def _record_job_problems(state: PolicyState, now: datetime) -> list[Action]:
-    """Write into each Pending version's status why its job has failed or is stuck.
+    """Return the actions that write into each Pending version's status why its merge job has failed or is stuck.
 
     The message about a stuck job is cleared once the job makes progress again.
     """
@@ -131,7 +136,7 @@ def _record_job_problems(state: PolicyState, now: datetime) -> list[Action]:
         retry_at = version.status.retry_at
         failure = state.failures.get(version.name)
         trouble = state.troubles.get(version.name)
-        # Record each failure only once. A `retry_at` later than the failure shows that it is already recorded.
+        # Record each failure only once. Recording it sets `retry_at` to a time after `failure.at`.
         if failure and (retry_at is None or retry_at <= failure.at):
             changed.append(apply_job_failure(version, failure))
         elif trouble:
@@ -143,9 +148,10 @@ def _record_job_problems(state: PolicyState, now: datetime) -> list[Action]:
 
 
 def _supersede_without_weights(state: PolicyState, now: datetime) -> list[Action]:
-    """Retire the Ready versions whose weights file is lost but still needed, so that they are built again.
+    """Retire the Ready models whose weights file is lost but still needed, so that they are built again.
 
-    Hospitals need the weights to retrain from the version or to evaluate it. Merge jobs need them to build on it.
+    The file is needed if hospitals may retrain from the model or evaluate it (`needed`), or if a pending merge builds
+    on it (`starts`).
     """
     served = newest_served(state.ready)
     starts = {version.spec.start for version in state.pending}
@@ -163,7 +169,7 @@ def _supersede_without_weights(state: PolicyState, now: datetime) -> list[Action
 
 
 def apply_job_failure(version: ModelVersion, failure: JobFailure) -> ModelVersion:
-    """Return the version after its job failed: Pending with a retry time, or Failed if no attempt is left."""
+    """Return a copy of `version` that records its job's failure: Pending with a retry time, or finally Failed."""
     attempts = version.status.attempts
     if not failure.is_transient:
         attempts += failure.attempts_used
@@ -175,54 +181,58 @@ def apply_job_failure(version: ModelVersion, failure: JobFailure) -> ModelVersio
     )
 
 
-# --- The desired version ----------------------------------------------------------------------------------------
+# --- Starting a merge -------------------------------------------------------------------------------------------
 
 
 def _start_merge_when_due(state: PolicyState, now: datetime) -> list[Action]:
-    """Start a merge if one is due: create or rebuild `state.desired_version`, and retire the other Pending versions."""
-    # 1. The policy is valid and not suspended, and enough hospitals have a vector that may be merged.
+    """Start a merge if conditions 1 to 4 below all hold.
+
+    The merge builds `state.desired_version`, the model that the policy should have next, given its current inputs.
+    Other Pending versions are then obsolete, and are retired.
+    """
+    # 1. The policy must be valid and not suspended, and enough hospitals must have a vector that can be merged.
     spec = state.policy.spec
     is_paused = state.spec_error or spec.suspend
     if is_paused or len(state.hospitals) < spec.trigger.min_hospitals:
         return []
 
-    # 2. No version with these inputs exists yet. A Failed version counts as existing, because the same inputs would
-    # fail again.
+    # 2. The desired model must not exist yet, unless it was retired (Superseded). A Failed one is not built again,
+    # because the same inputs would fail again.
     desired = state.desired_version
     existing = state.existing_version
     if existing is not None and existing.status.phase is not Phase.SUPERSEDED:
         return [*_supersede_other_pending(existing, state, now), *_promote_to_newest(existing, state, now)]
 
-    # 3. No other merge is under way. Let a healthy running merge finish first, which takes seconds. If each upload
-    # cancelled the running merge, frequent uploads could keep any model from becoming Ready.
+    # 3. No other merge may be under way, unless its job has failed or is stuck. A merge takes only seconds. If each
+    # upload cancelled the running merge, frequent uploads could keep any merge from finishing.
     has_healthy_build = any(version.name in state.reports or not version.has_trouble for version in state.pending)
-    # The merge also waits if the update expects further uploads, which would replace this version at once.
+    # Also wait if more uploads are expected. They would trigger another merge, and make this one obsolete.
     step = current_step(state, now)
     would_be_interim = step is not None and step.delays_merge
     if has_healthy_build or would_be_interim:
         return []
 
-    # 4. Uploads have paused for quietPeriodSeconds, or maxWaitSeconds have passed (see `merge_due_at`).
+    # 4. Debounce: wait until uploads have paused for the policy's `quietPeriodSeconds`. See `merge_due_at` for limits.
     due_at = merge_due_at(state, now)
     if due_at is not None and now < due_at:
         return [WakeAt(due_at)]
 
-    # The version becomes Pending. In the next pass, `_advance_pending` starts its job.
+    # Only save the version as Pending here. `_advance_pending` starts its merge job when the planner next runs.
     creation: Action = CreateVersion(desired) if existing is None else SaveStatus(_reset_to_pending(existing, now))
     return [*_supersede_other_pending(desired, state, now), creation]
 
 
 def _reset_to_pending(version: ModelVersion, now: datetime) -> ModelVersion:
-    """Prepare a Superseded version for a rebuild, by clearing the status fields that describe its erased files."""
+    """Return a Pending copy of a retired version, so that it is built again. The last build's results are cleared."""
     return version.with_phase(
         Phase.PENDING, now=now, head=None, evaluation=None, weights_sha256="", release_digest="", ready_at=None
     )
 
 
 def _supersede_other_pending(desired: ModelVersion, state: PolicyState, now: datetime) -> list[Action]:
-    """Supersede all Pending versions other than the desired version.
+    """Retire all Pending versions except `desired`, the one that the policy now wants.
 
-    A version whose job has already finished is spared, because it only needs its status to be saved.
+    A version whose merge job has already finished (it is in `state.reports`) is kept, because its work is done.
     """
     return [
         supersede(version, f"overtaken by {desired.name}", now)
@@ -232,10 +242,10 @@ def _supersede_other_pending(desired: ModelVersion, state: PolicyState, now: dat
 
 
 def _promote_to_newest(desired: ModelVersion, state: PolicyState, now: datetime) -> list[Action]:
-    """If the desired version is Ready but not the newest, make it the newest by moving its `ready_at` forward.
+    """If `desired` is Ready but another version became Ready later, make `desired` the newest by raising `ready_at`.
 
-    This is needed, for example, when a change of the policy is reverted. The policy then wants an older version again,
-    but clients get the newest Ready version.
+    Clients get the newest Ready version. So this is how they return to an older model, for example after a change of
+    the policy is reverted.
     """
     ready_times = {version.name: version.status.ready_at for version in state.ready}
     desired_ready_at = ready_times.pop(desired.name, None)
@@ -248,10 +258,9 @@ def _promote_to_newest(desired: ModelVersion, state: PolicyState, now: datetime)
 
 
 def _hold_if_regression(newest: ModelVersion, state: PolicyState, now: datetime) -> ModelVersion:
-    """Return the newest Ready version, marked as held back if serving it would be a step back for clients.
+    """Return `newest`, marked as held back from clients if `_regression_reason` objects to serving it.
 
-    `_regression_reason` decides what is a step back. If the version already has a Served condition, the decision has
-    been made before, and the version is returned unchanged.
+    If `newest` already has a Served condition, an earlier decision stands, and `newest` is returned unchanged.
     """
     reason = _regression_reason(newest, state)
     if reason and not newest.condition(SERVED).reason:
@@ -260,9 +269,10 @@ def _hold_if_regression(newest: ModelVersion, state: PolicyState, now: datetime)
 
 
 def _regression_reason(version: ModelVersion, state: PolicyState) -> str:
-    """Return why replacing the served version with `version` would be a step back for clients; "" if it would not.
+    """Return why clients should keep their current model (`served`) and not get `version` yet; "" if nothing objects.
 
-    These checks apply even if the policy has no release gate.
+    For example, `served` has decision thresholds and `version` has none yet. These checks apply even if the policy sets
+    no release criteria in `spec.gate`.
     """
     served = newest_served(state.ready)
     if served and served.spec.generation > version.spec.generation and state.is_only_start_model(version):
@@ -279,7 +289,7 @@ def _regression_reason(version: ModelVersion, state: PolicyState) -> str:
 
 
 def _advance_pending(version: ModelVersion, state: PolicyState, now: datetime) -> list[Action]:
-    """Run a Pending version's job, or apply the report that the finished job wrote."""
+    """Return the next actions for a Pending version: run its merge job or, once that has finished, save the outcome."""
     if state.base and version.spec.base_model_ref != state.base.digest:
         return [supersede(version, "the policy has another base model now", now)]
     report = state.reports.get(version.name)
@@ -289,7 +299,7 @@ def _advance_pending(version: ModelVersion, state: PolicyState, now: datetime) -
     if quarantines:
         names = ", ".join(action.resource.name for action in quarantines)
         return [*quarantines, supersede(version, f"{names} is quarantined as an outlier and needs review", now)]
-    # The job failed, and there is no outlier left to quarantine: an administrator has accepted any that it reported.
+    # The job failed, and quarantining cannot help: it reported no outlier vectors, or an administrator accepted them.
     if "failure" in report:
         return [SaveStatus(version.with_phase(Phase.FAILED, now=now, message=report["failure"]))]
     if not state.preserves_cohorts(version):
@@ -298,7 +308,7 @@ def _advance_pending(version: ModelVersion, state: PolicyState, now: datetime) -
     ready = version.with_phase(
         Phase.READY,
         now=now,
-        # The head's note says which hospitals' feature statistics were left out, and why.
+        # If the classifier head was fitted on hospitals' feature statistics, `note` says whose were left out, and why.
         message=head.note if version.spec.feature_statistics else "",
         ready_at=now,
         head=head,
@@ -320,7 +330,10 @@ def _run_job_when_due(version: ModelVersion, state: PolicyState, now: datetime) 
 
 
 def _quarantine(outliers: Mapping[str, str], state: PolicyState, now: datetime) -> list[SaveStatus]:
-    """Quarantine the `outliers` ({vector name: reason}) that a job reported, unless an administrator accepted them."""
+    """Return the actions that quarantine (exclude from merges) the vectors that a merge job reported as outliers.
+
+    `outliers` is {vector name: reason}. A vector that an administrator has accepted is skipped.
+    """
     return [
         SaveStatus(mark_quarantined(vector, outliers[vector.name], now))
         for vector in state.vectors
@@ -329,7 +342,7 @@ def _quarantine(outliers: Mapping[str, str], state: PolicyState, now: datetime) 
 
 
 def _record_new_evaluations(state: PolicyState) -> list[Action]:
-    """Record evaluation results that are in the store but not yet in a Ready version's status."""
+    """Return a `RecordEvaluations` for each Ready model whose saved evaluation results are incomplete or outdated."""
     actions: list[Action] = []
     for version in state.ready:
         evaluation = version.status.evaluation
@@ -341,7 +354,11 @@ def _record_new_evaluations(state: PolicyState) -> list[Action]:
 
 
 def _apply_gate(state: PolicyState, now: datetime) -> list[Action]:
-    """Serve the held-back versions that now pass all checks. For the others, save the reason if it has changed."""
+    """Check again each model that is held back from clients, and return the actions that save changed decisions.
+
+    A model is served once an administrator approves it, or once it passes all checks. Otherwise its Served condition
+    says why it is still held back.
+    """
     if state.base is None:
         return []
     gate = state.policy.spec.gate
@@ -373,10 +390,10 @@ def _apply_gate(state: PolicyState, now: datetime) -> list[Action]:
 
 
 def _retire_left_behind(state: PolicyState, now: datetime) -> list[Action]:
-    """Supersede the versions that belong to a former base model, or that DataVector 0.15 or older has built.
+    """Retire outdated models: those built from the policy's former base model, or by DataVector 0.15 or older.
 
-    This happens only once clients get a version of neither kind. If the old versions stayed Ready, clients would fall
-    back to one of them when the served version is revoked.
+    Nothing is retired while the model that clients get (`served`) is itself outdated. After that, outdated models must
+    go, or clients would fall back to one of them if `served` were revoked.
     """
     served = newest_served(state.ready)
     if served is None or is_left_behind(served, state.table):
@@ -391,16 +408,15 @@ def _retire_left_behind(state: PolicyState, now: datetime) -> list[Action]:
 
 
 def _enforce_history_limit(state: PolicyState, now: datetime) -> list[Action]:
-    """Supersede the oldest Ready versions, so that no more than the policy's `historyLimit` remain.
+    """Retire the oldest Ready versions (merged models), so that no more than the policy's `historyLimit` remain.
 
-    Some versions are kept beyond the limit:
+    These are kept even beyond the limit:
 
-    - The served version, and the manually approved version.
-    - The newest finished model that the release gate holds back. "Finished" means that its head is fitted on hospitals'
-      feature statistics.
-    - The versions from which the next version is built.
-    - The last version that was served before a hospital joined, if the policy has retraining. Clients fall back to that
-      version if the new hospital withdraws.
+    - The version that clients get, and the version that an administrator has approved.
+    - The newest version that has its final classification head, but has not passed the policy's release gate yet.
+    - The versions on top of which the next one is built.
+    - `fallback`: the last version served before a hospital joined, to which clients return if that hospital withdraws.
+      This applies only if the policy has hospitals retrain from merged models.
     """
     newest_first = sorted(state.ready, key=lambda version: (version.status.ready_at or now, version.name), reverse=True)
     limit = state.policy.spec.history_limit
@@ -408,7 +424,8 @@ def _enforce_history_limit(state: PolicyState, now: datetime) -> list[Action]:
         return []
     newest = newest_first[0]
     kept = [newest_served(state.ready), *state.built]
-    # Keep the finished model that waits to pass the release gate, even if newer, unfinished models exist.
+    # Keep the newest model that has its final classification head but still awaits the release checks (`gate`). Newer
+    # models with only a provisional head must not push it out.
     if state.policy.spec.gate:
         kept += current_versions(version for version in state.held_at_gate if version.has_final_head)
     if state.is_only_start_model(newest):
