@@ -1,14 +1,13 @@
-"""Plans the aggregator's next actions, as a pure function of a snapshot and the time.
+"""Plans the aggregator's next actions, as a pure function of a `Snapshot` of its state and the time.
 
-Called by `Reconciler.reconcile`, which hands the actions to the `executor` and plans again. A merge starts in the last
-step of `plan_round`, under the conditions that `versions._start_merge_when_due` lists.
+`Reconciler.reconcile` calls `plan_round`, hands the actions to the `executor`, and plans again. A merge starts in the
+last step of `plan_round`, under the conditions that `versions._start_merge_when_due` lists.
 
-Actions are grouped by *scope*, so that one error does not stop unrelated work. A scope is a policy's name, or a label
-such as "the files of VERSION".
+Actions are grouped under keys called *scopes*: a policy's name, or a label such as "the files of VERSION". An error
+normally stops only the remaining actions under the same key. There are two exceptions:
 
-An error stops only the remaining actions of its own scope. There are two exceptions. If the store is unusable, only
-revocations are planned. If a policy's scope has failed, the cleanup is skipped: no job is stopped and no file is
-erased.
+- If the file store is unusable, the only work planned is to revoke models that contain withdrawn data.
+- If an action under a policy's name has failed, `_plan_cleanup` is skipped. It stops jobs and erases files.
 """
 
 from __future__ import annotations
@@ -26,14 +25,14 @@ from aggregator.control.planning.versions import abandon_versions, plan_versions
 from aggregator.control.planning.withdrawn_results import plan_result_erasure
 from aggregator.resources.version import Phase
 
-# Scopes (keys that group actions) for work that belongs to no single policy or resource. The names contain spaces, so
-# they cannot clash with a policy's name.
-# STORE_SCOPE has no actions. The reconciler marks it as failed if the store is missing or resources are lost.
+# The planner groups its actions under keys ("scopes"), and errors are recorded under the same keys. Most keys name a
+# policy or resource. The keys below contain spaces, so they cannot clash with a policy's name.
+# STORE_SCOPE is only for errors: the file store is missing, or lost resources could not be restored.
 STORE_SCOPE = "the store"
 STATUS_SCOPE = "status updates"
-ORPHANS_SCOPE = "versions without a policy"  # unrelated to the orphaned files in `garbage_collection`
+ORPHANS_SCOPE = "versions without a policy"  # their policy was deleted
 
-MAX_PASSES_PER_ROUND = 100  # plan-and-execute passes; needing more in one reconciliation indicates a bug
+MAX_PASSES_PER_ROUND = 100  # a reconciliation that must plan and execute more often than this has a bug
 
 
 def update_scope(policy: str) -> str:
@@ -43,14 +42,13 @@ def update_scope(policy: str) -> str:
 def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[str] = ()) -> dict[str, list[Action]]:
     """Return the actions of the first step below that has work to do.
 
-    The actions are grouped by *scope*: a policy's name, or a label such as "the files of VERSION". The caller executes
-    the actions, takes a new snapshot, and calls this again. One such call is a *pass*, and all passes of one
-    reconciliation are a *round*.
+    The actions are grouped under keys ("scopes"): a policy's name, or a label such as "the files of VERSION". The
+    caller executes the actions, takes a new snapshot, and calls this again until no work is left.
 
     Args:
-        failed_scopes: The scopes that have already failed in this round. Their actions are left out.
+        failed_scopes: The keys under which an error has occurred in this reconciliation. Their actions are left out.
     """
-    # 1. Revoke the versions with withdrawn data. Nothing may delay that, not even a missing store.
+    # 1. Revoke the model versions that contain withdrawn data. Nothing may delay that, not even a missing file store.
     revocations: dict[str, list[Action]] = {}
     for version in snapshot.revoked:  # only the versions whose revocation is not saved yet
         scope = f"the revocation of {version.name}"
@@ -67,8 +65,8 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
         if status_changes:
             return {STATUS_SCOPE: status_changes}
 
-    # 3. Erase the evaluation results that hospitals have withdrawn. Do so even while merging is paused after a restore,
-    # because the backup may have brought such results back.
+    # 3. Erase the evaluation results that hospitals have withdrawn. This step also runs while merging is paused after a
+    # restore from a backup, because the backup may have brought such results back.
     erasures: dict[str, list[Action]] = {}
     for scope, action in _plan_result_erasures(snapshot, now):
         # Withdrawals from two different versions can produce an identical action. Plan that action only once.
@@ -77,12 +75,12 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
     if erasures:
         return erasures
 
-    # A restored backup may lack the latest withdrawals. Steps 4 and 6 are therefore paused until hospitals have had
-    # time to send them again.
+    # A restored backup may lack the latest withdrawals of consent. While hospitals get time to resend those, leave
+    # `states` empty, so that nothing is merged (steps 4 and 6).
     states = {} if snapshot.restore.on_hold else snapshot.policy_states
 
-    # 4. Begin, advance or end each policy's update (its training cycle). This comes before step 6, because the update's
-    # stage decides which uploads may be merged.
+    # 4. Begin, advance or end each policy's update (its cycle of merging and retraining). This comes before the merges
+    # of step 6, because the update's stage decides which uploads may be merged.
     updates = {}
     for name, state in states.items():
         if update_scope(name) in failed_scopes:
@@ -92,15 +90,14 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
     if updates:
         return updates
 
-    # 5. Erase unneeded files, to free space for step 6. Do so even while merging is paused after a restore. Skip the
-    # cleanup if a policy's actions have failed in this round, because that policy may still need the files.
+    # 5. Stop unneeded jobs and erase unneeded files, to free space for new merges. Skip that if a policy's actions have
+    # just failed, because that policy may still need the files.
     policy_names = {policy.name for policy in snapshot.policies}
     plan = _plan_cleanup(snapshot, now) if policy_names.isdisjoint(failed_scopes) else {}
     policyless_versions = (version for version in snapshot.versions if version.spec.policy_ref not in policy_names)
     plan[ORPHANS_SCOPE] = abandon_versions(policyless_versions, now)
 
-    # 6. Start each policy's next merge if it is due, and serve or retire its versions. These actions are returned
-    # together with those of step 5.
+    # 6. For each policy, start the next merge if it is due, and serve or retire the models that are already merged.
     plan |= {name: _plan_safely(plan_versions, state, now) for name, state in states.items()}
     return {scope: actions for scope, actions in plan.items() if scope not in failed_scopes}
 
@@ -113,24 +110,23 @@ def _plan_safely(
         actions = plan(state, now)
     except Exception as error:
         return [Fail(error)]
-    # Start no job while the base model is missing from the store, for example because the volume is empty. The job
-    # would fail, and a Failed version is not retried.
+    # If the base model is missing from the store (`state.base` is None), start no job. The job would fail, and a failed
+    # build is not retried.
     return [action for action in actions if state.base or not isinstance(action, RunJob)]
 
 
 def _plan_status_changes(snapshot: Snapshot, now: datetime) -> Iterator[Action]:
-    """Yield the actions that bring the release history and the status of vectors and base models up to date.
+    """Yield the actions that record past releases, and refresh the status of vectors and base models.
 
-    `plan_versions` handles the status of versions, with one exception. If a built version's release files are missing
-    from the store, the version is marked Superseded here. It is then no longer served, and is built again if it is
-    still needed.
+    Also mark a built model version as Superseded if its files have vanished from the store. That version is then no
+    longer served, and is built again if it is still needed.
     """
     if snapshot.unrecorded_releases:
         yield RecordReleases(snapshot.unrecorded_releases)
     unrecorded = {vector.name for vector in snapshot.unrecorded_withdrawals}
     for vector in snapshot.vectors_to_refresh:
-        # Do not show a withdrawal in the status until the store has recorded it. Somebody who sees that status may
-        # delete the resource, and an unrecorded withdrawal would be lost with it.
+        # Save a withdrawal of consent in the file store before showing it in the vector's status. Somebody who sees the
+        # status may delete the DataVector resource, which would otherwise be the only trace of the withdrawal.
         if vector.name in unrecorded:
             continue
         refreshed_vector = with_vector_status(

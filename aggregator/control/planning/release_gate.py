@@ -1,7 +1,8 @@
-"""The checks that hold a Ready version back from clients: the policy's release gate, and built-in safeguards.
+"""The checks that keep a newly built model version from clients: the policy's release gate, and built-in safeguards.
 
-Hospitals evaluate a Ready version on their own patients, and upload histograms of its scores. Each class's *decision
-thresholds* are chosen from those histograms. Clients need the thresholds to turn a score into a decision.
+Hospitals evaluate each new version on their own patients, and upload histograms of its scores. The release gate checks
+minimum metrics on those histograms. The histograms also determine each class's *decision thresholds*, which clients
+need to turn a score into a decision.
 
 Each check returns a human-readable reason, or an empty string if the version passes. `served` is always the version
 that clients currently get, or None.
@@ -32,17 +33,16 @@ ResultsByHospital = Mapping[str, EvaluationResults]
 
 
 class _ClassScores(NamedTuple):
-    """One version's evaluation results, seen for a single class.
+    """The hospitals' evaluation results for one model version, with methods that extract the scores of one class.
 
     Attributes:
-        class_index: The position of the class in this version's base model. Another base model may order its classes
-            differently.
+        class_index: The position of that class in the class list of the version's base model.
     """
 
     results: ResultsByHospital
     class_index: int
-    # The class's decision threshold in the version's release. If hospitals' results are too few to choose it, it comes
-    # from the aggregator's own labelled images.
+    # The class's high-sensitivity threshold in the model's published files, or None if they have none. It is the
+    # fallback for when `results` cover too few patients to choose a threshold.
     released_threshold: float | None
 
     def histograms(self, hospitals: Collection[str]) -> ScoreHistograms:
@@ -52,7 +52,7 @@ class _ClassScores(NamedTuple):
         return np.sum(histograms, axis=0) if histograms else np.zeros((2, 1), dtype=np.int64)
 
     def threshold(self) -> float | None:
-        """Return the class's high-sensitivity threshold (`sensitivity95`) as clients get it, or None if it has none."""
+        """Return the score threshold that aims at 95% sensitivity for this class, or None if there is none."""
         pooled = pool_scores(plausible(self.results.values()))
         points = {} if pooled is None else operating_points(*pooled[self.class_index])
         return points["screening"].threshold if points else self.released_threshold
@@ -65,9 +65,10 @@ class _ClassScores(NamedTuple):
 def missing_thresholds_reason(
     version: ModelVersion, served: ModelVersion | None, versions_with_thresholds: Collection[str]
 ) -> str:
-    """Hold back a version that has no decision thresholds yet, if the served version has thresholds.
+    """Return why `version` must wait for its decision thresholds, or "" if it need not.
 
-    Clients would otherwise stop getting decisions until hospitals have evaluated the new version.
+    It waits only if it has no thresholds and the `served` version has some. Switching would then leave clients without
+    decisions until hospitals have evaluated the new version.
     """
     if served is None or served.name not in versions_with_thresholds or version.name in versions_with_thresholds:
         return ""
@@ -80,13 +81,13 @@ def missing_thresholds_reason(
 
 
 def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, base: BaseModelFolder) -> str:
-    """Hold back a version with a provisional head, if the served version has a final head.
+    """Return why `version` must wait for a final classification head before it replaces `served`, or "".
 
-    A head is *final* once it is fitted on the feature statistics that hospitals upload, and *provisional* until then. A
-    provisional head can miss rare classes far more often. In two cases, the version is not held back:
+    A head is *final* once it is fitted on feature statistics that hospitals upload. Until then it is *provisional*, and
+    can miss rare classes far more often. So a provisional head may not replace a final head, except in two cases:
 
-    - The version's hospitals have too few images ever to get a final head.
     - Both versions have the same base model, and its training recipe says not to wait for a final head.
+    - The new version's hospitals have too few images ever to get a final head.
     """
     if served is None or version.has_final_head or not served.has_final_head:
         return ""
@@ -103,13 +104,13 @@ def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, 
 def unfinished_move_reason(
     version: ModelVersion, served: ModelVersion | None, policy: MergePolicy, bases: Mapping[str, BaseModelFolder]
 ) -> str:
-    """After a change of base model, hold back a version until the served version's hospitals have caught up.
+    """After a change of base model, return why `version` may not replace `served` yet, or "" if it may.
 
-    Each of those hospitals must have a vector in the new version. The hospitals that took part in the served version's
-    latest training round (generation) must also have finished their retraining on the new base model.
+    Every hospital in `served` must have contributed to `version`. The hospitals in the last training round (generation)
+    of `served` must also have finished their training rounds on the new base model.
 
-    If the policy lists `expectedMembers`, only the listed hospitals are waited for. If none of the served version's
-    hospitals is listed, the new version's own hospitals are waited for instead.
+    If the policy lists `expectedMembers`, only the listed hospitals are waited for. If that list has no hospital of
+    `served`, the hospitals of `version` must finish their training rounds instead.
     """
     base = bases.get(version.spec.base_model_ref)
     if served is None or base is None or served.spec.base_model_ref == base.digest:
@@ -140,11 +141,12 @@ def gate_failure_reason(
     results_by_version: Mapping[str, ResultsByHospital],
     thresholds: Mapping[str, Mapping[str, float]],
 ) -> str:
-    """Hold back a version that fails one of the gate's criteria (`demands`).
+    """Return why `version` fails the criteria of the policy's release gate (`gate.demands`), or "" if it passes.
 
     Args:
+        served: The version that clients get now, if any. Some criteria compare `version` with it.
         bases: The base models in the store, by digest.
-        thresholds: The high-sensitivity thresholds of releases, by version and class.
+        thresholds: The published high-sensitivity score thresholds, by version name and class.
     """
     if not gate.demands:
         return "it waits for manual approval"
@@ -182,10 +184,10 @@ def gate_caveat(
     bases: Mapping[str, BaseModelFolder],
     results_by_version: Mapping[str, ResultsByHospital],
 ) -> str:
-    """Return a warning about pairs of classes that the gate's AUROC criteria cannot check, or an empty string.
+    """Return a warning about pairs of classes that the release gate's AUROC cannot compare, or "" if there are none.
 
-    The AUROC is computed within hospitals, so it compares two classes only if some hospital has patients of both. The
-    warning is for information, and does not hold the version back.
+    The AUROC is computed within each hospital, so it compares two classes only if some hospital has patients of both.
+    The warning does not stop the version from being served.
     """
     base = bases.get(version.spec.base_model_ref)
     if gate is None or base is None or base.classes.is_multilabel:
@@ -209,14 +211,13 @@ def _criterion_error(criterion: GateCriterion, classes: Sequence[str]) -> str:
 
 
 def _check_criterion(criterion: GateCriterion, scores: _ClassScores, served: _ClassScores | None) -> str:
-    """Return why a version's `scores` do not meet a criterion, or an empty string.
+    """Return why a new model's `scores` fail one criterion of the release gate, or "" if they meet it.
 
     `criterion.least` is the metric's minimum. `criterion.most_below` is how far the metric may fall below that of the
-    served version. For that comparison, only the hospitals that evaluated both versions count.
+    `served` model, at the hospitals that evaluated both models.
 
-    Sensitivity and specificity are measured at the served version's threshold `sensitivity95`, because clients have
-    configured that threshold. If there is no such threshold, the new version's is used. The AUROC compares only
-    patients of the same hospital.
+    Sensitivity and specificity are measured at the served model's high-sensitivity threshold, because clients have
+    configured that threshold. If there is none, the new model's threshold is used.
     """
     if shortage := _describe_shortage(criterion, scores, scores.results):
         return f"it was evaluated on {shortage}"

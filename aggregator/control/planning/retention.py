@@ -1,6 +1,6 @@
-"""Data retention: which jobs to stop, which files to erase, and which resources have expired.
+"""Data retention: which jobs to stop, which files to erase, and which ModelVersions and DataVectors to delete.
 
-The *terminal phases* of a version are Superseded, Failed and Revoked.
+A model version is in a *terminal phase* if it is Superseded, Failed or Revoked.
 """
 
 from __future__ import annotations
@@ -28,26 +28,26 @@ def plan_erasure(
     now: datetime,
     blobs: Collection[tuple[str, str]] = (),
 ) -> dict[str, Action]:
-    """Return the actions that erase forbidden or unneeded files.
+    """Return the actions that erase withdrawn or unneeded files.
 
     Each action gets its own key, such as "the files of VERSION", so that one failed action does not stop the others.
 
-    - If a version is Superseded, Failed or Revoked, its job is stopped first, and then its files are erased.
-    - A vector's file is erased if the vector was withdrawn, replaced, or retrained from a revoked version. The file
-      stays while a version is being built from it.
-    - A replaced vector's file also stays while a policy's newest model uses that vector. For anonymity, the replacement
-      may have to wait for other hospitals' uploads, and until then merges need the old vector.
-    - Feature statistics are erased once every version with their backbone is Superseded, Failed or Revoked.
+    - If a version (merged model) is Superseded, Failed or Revoked, its job is stopped, and then its files are erased.
+    - A vector's file is erased if the vector was withdrawn, replaced, or trained from a revoked version. The file stays
+      while a version is being built from it.
+    - A replaced vector's file also stays while a policy's newest model contains that vector, because further merges
+      need it until its replacement can be merged.
+    - Hospitals' feature statistics are erased once every version with their backbone is Superseded, Failed or Revoked.
 
     Args:
         versions: All versions, including those of deleted policies.
         vectors_by_base: All vectors, grouped by base model.
-        running: The versions with a running job.
-        on_disk: The versions with files in the store.
+        running: The names of the versions with a running job.
+        on_disk: The names of the versions with files in the store.
         backbones_with_statistics: The digests of the backbones for which there are feature statistics.
         policies: The names of the existing policies.
-        blobs: (hospital, SHA-256) of each vector file in the store. This finds files that were erased once, but have
-            come back with a restore.
+        blobs: (hospital, SHA-256) of each vector file in the store. Used to find erased files that a restored backup
+            has brought back.
     """
     actions: dict[str, Action] = {}
     live_backbones: set[str] = set()
@@ -93,18 +93,17 @@ def expired_resources(
     on_disk: Collection[str],
     now: datetime,
 ) -> list[ModelVersion | DataVector]:
-    """Return the resources whose retention period is over, so that they can be deleted.
+    """Return the ModelVersion and DataVector resources that can be deleted because their retention period is over.
 
-    Only two kinds expire: versions that are Superseded, Failed or Revoked, and vectors whose file is erased. A version
-    has the retention period of its policy. Vectors belong to no single policy, so they get the longest period of all
-    policies. So do versions whose policy was deleted.
+    - A version (merged model) can expire if it is Superseded, Failed or Revoked, and its files are erased. The files of
+      all vectors that were trained from it must be erased too.
+    - A vector can expire if its file is erased, and no remaining version contains the vector.
 
-    A vector is kept while a version contains it. A version is kept while it has files. It is also kept until all
-    vectors that were retrained from it are erased. Deleting a resource never loses a withdrawal, because the store
-    records withdrawals permanently.
+    A version's retention period is its policy's `retention_days`. Vectors, and versions whose policy was deleted, get
+    the longest period of all policies.
 
     Args:
-        on_disk: The versions with files in the store.
+        on_disk: The names of the versions with files in the store.
     """
     retention = {policy.name: timedelta(days=policy.spec.retention_days) for policy in policies}
     default_retention = timedelta(days=PolicySpec.model_fields["retention_days"].default)

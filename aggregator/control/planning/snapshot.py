@@ -1,4 +1,4 @@
-"""The planner's only input: the resources, files and jobs at one moment. `control.snapshot_reader` builds it."""
+"""The aggregator's state at one moment, which is all that the planner reads. `control.snapshot_reader` builds it."""
 
 from __future__ import annotations
 
@@ -24,34 +24,34 @@ from datavector.artifacts.base_model import BaseModelFolder
 
 @dataclass(frozen=True)
 class Snapshot:
-    """The resources, files and jobs at one moment.
+    """The aggregator's state at one moment: its custom resources, the files in its store, and its running jobs.
 
     Attributes:
-        vectors: All vectors. A vector appears as Withdrawn as soon as the store has recorded its withdrawal, even if
-            its resource does not say so yet.
+        vectors: All vectors (hospitals' weight deltas). A vector appears as Withdrawn as soon as the store has recorded
+            a withdrawal of consent, even if its resource does not say so yet.
         by_base: The same vectors, by the digest of their base model.
-        versions: All versions. A version with withdrawn data appears as Revoked, even if its resource does not say so
-            yet.
+        versions: All versions (merged models). A version with withdrawn data appears as Revoked, even if its resource
+            does not say so yet.
         revoked: The versions whose revocation has yet to be saved to their resource.
-        unrecorded_withdrawals: Vectors whose withdrawal is recorded in their resource or in the store, but not yet in
-            both. The list has the resources as they are saved.
+        unrecorded_withdrawals: The vectors whose withdrawal is saved in their resource or in the store, but not yet in
+            both. Unlike in `vectors`, their status is as saved.
         bases: The store's base models, by digest.
         file_sizes: {vector name: file size in bytes, or None if there is no file}. A vector is listed only if it is not
             marked as stored, or if its file has disappeared.
-        released: The release history, as {backbone: {name of a vector that was merged into it: hospital}}.
-        replay_grace_until: End of the grace period after a restore or a long outage, in which hospitals resend their
-            withdrawals of consent. No version is built earlier.
+        released: The release history, as {backbone ID: {name of a vector merged into that backbone: hospital}}.
+        replay_grace_until: No version is built before this time. After a restore or a long outage, that gives hospitals
+            time to resend their withdrawals of consent.
         restore: After a restore from a backup: whether merging is paused, and which hospitals have yet to connect.
         unrecorded_releases: Released versions that are missing from the store's release history.
-        on_disk: The versions with files in the store.
-        releases: The versions with a complete release in the store.
+        on_disk: The names of the versions with any files in the store.
+        releases: The names of the versions whose files for clients are complete.
         blobs: (hospital, SHA-256) of each vector file in the store.
-        backbones_with_statistics: The backbones for which the store has feature statistics.
+        backbones_with_statistics: The backbones for which the store has hospitals' feature statistics.
         withdrawn: The digests of all withdrawn uploads: vectors, and the feature statistics of guests (participants
             that send no vectors).
         withdrawn_results: By version, the hospitals whose evaluation results are withdrawn but not erased yet.
-        running: The versions with a running job.
-        stopping: The versions whose running job was asked to stop.
+        running: The names of the versions with a running job.
+        stopping: The names of the versions whose running job was asked to stop.
         policy_states: The state of each policy, by policy name.
         unreadable: The error of each policy whose state could not be read, by policy name.
     """
@@ -91,7 +91,7 @@ class Snapshot:
         return matches[0] if len(matches) == 1 else None
 
     def served_version(self, policy: MergePolicy) -> ModelVersion | None:
-        """Return the version that a policy's clients can load now."""
+        """Return the model version that a policy's clients can load now, or None if there is none."""
         served = served_by_policy(self.versions).get(policy.name)
         return served if served and served.name in self.releases and not self.restore.on_hold else None
 
@@ -107,7 +107,10 @@ class Snapshot:
 
     @cached_property
     def awaiting_cohort(self) -> frozenset[str]:
-        """The names of the unmerged vectors that, for anonymity, must wait for other hospitals' new vectors."""
+        """The names of the vectors that are not merged yet, because too few other hospitals have sent a new vector.
+
+        A vector that was merged alone could be recovered by comparing the models before and after the merge.
+        """
         waiting = {vector.name for state in self.policy_states.values() for vector in state.vectors_awaiting_cohort}
         return frozenset(waiting - self.merged_in.keys())
 

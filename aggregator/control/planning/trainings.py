@@ -1,7 +1,7 @@
-"""Decides which hospitals are asked to train, and for which hospitals the aggregator waits before it asks.
+"""Decides which hospitals the aggregator asks to train, and how long it waits for hospitals that have not uploaded.
 
-A hospital is asked to train if `slot_table` shows that one of its vectors is missing or out of date. The receiver
-passes the requests on to agents (`receiver.training_requests`), and the policy's status reports them.
+A hospital is asked to train if `slot_table` shows that one of its vectors (weight deltas) is missing or out of date.
+`receiver.training_requests` passes the requests on to the hospitals' agents, and the policy's status reports them.
 
 Tests: tests/aggregator/control/planning/test_timing.py, tests/aggregator/control/planning/test_founding.py.
 """
@@ -27,14 +27,16 @@ from aggregator.store.updates import Stage
 
 
 class Purpose(Enum):
-    """Why a hospital is asked to train.
+    """Why a hospital is asked to train a vector (weight delta).
 
     Attributes:
-        EMPTY_SLOT: The hospital has no vector of this generation yet.
-        STALE_START: The hospital's vector was retrained from a model that is now out of date.
-        WITHHELD: The hospital's vector cannot be merged again, because comparing the models would reveal a vector.
-        LOST_TOP_UP: The hospital has sent a vector for TOP_UP, and the aggregator has lost that vector's file.
-        TOP_UP: Another hospital's new vector must not be merged alone, so this hospital trains an extra vector.
+        EMPTY_SLOT: The hospital has no vector for this training round yet.
+        STALE_START: The hospital's vector was trained from a merged model that is now out of date.
+        WITHHELD: The hospital's vector must be replaced. If it were merged again, comparing the new model with earlier
+            models would reveal a single hospital's vector.
+        LOST_TOP_UP: The aggregator has lost the file of an extra vector that it had requested (see TOP_UP).
+        TOP_UP: For anonymity, another hospital's new vector must not be merged alone. This hospital trains an extra
+            vector to be merged with it.
     """
 
     EMPTY_SLOT = auto()
@@ -45,7 +47,7 @@ class Purpose(Enum):
 
 
 class TrainingRequest(NamedTuple):
-    """A request that a hospital train a vector of one generation, from `start_version` or else from the base model."""
+    """Asks a hospital to train in round `generation`, from `start_version` (None means from the base model)."""
 
     generation: int
     start_version: ModelVersion | None
@@ -53,11 +55,11 @@ class TrainingRequest(NamedTuple):
 
 
 class OpenCohort(NamedTuple):
-    """A cohort (new vectors that are merged together, so that none can be singled out) that is still too small.
+    """A group of new vectors that is still too small to merge without revealing a single hospital's vector.
 
     Attributes:
-        request: The training that produces a top-up, which is an extra vector to fill the cohort.
-        missing: How many more vectors the cohort needs.
+        request: The request to send to other hospitals, so that they train extra vectors to fill the group.
+        missing: How many more vectors the group needs.
         candidates: The hospitals that can be asked. Any `missing` of them will do.
     """
 
@@ -67,11 +69,11 @@ class OpenCohort(NamedTuple):
 
 
 class Wait(NamedTuple):
-    """A generation's wait for the vectors of expected members.
+    """A training round's wait for `hospitals` that the policy lists in `expectedMembers`, and that have not uploaded.
 
     Attributes:
-        until: When the generation goes on without the `hospitals`. None if the policy has never merged, because the
-            first update's ten-day wait counts from the first merge.
+        until: When the round goes on without those hospitals. None if the deadline is not known yet, because it counts
+            from the policy's first merge, which has not happened.
     """
 
     hospitals: tuple[str, ...]
@@ -83,12 +85,15 @@ class Wait(NamedTuple):
 
 @dataclass(frozen=True)
 class TrainingPlan:
-    """The trainings that one policy needs.
+    """Works out which hospitals one policy should ask to train, and which hospitals it should wait for.
 
     Attributes:
-        built: The Ready version of each generation that is already built. Hospitals retrain from these versions.
-        resting_chain: The newest version, if DataVector 0.15 or older built it and nothing has been uploaded since. See
-            `chains`.
+        table: The policy's vectors, by hospital and generation (training round; 0 starts from the base model).
+        built: The merged model of each generation, as far as they are built. Generation g + 1 trains from `built[g]`.
+        resting_chain: The policy's newest model, if DataVector 0.15 or older built it and nothing has been uploaded
+            since; otherwise None. See `chains`.
+        admission: Which uploads the current update (cycle of merging and retraining) may use.
+        next_start: Why and when the next update may begin.
     """
 
     policy: MergePolicy
@@ -99,7 +104,10 @@ class TrainingPlan:
     next_start: UpdateStart
 
     def requests(self, now: datetime) -> dict[str, TrainingRequest]:
-        """Return the next training of each hospital that has one to do. Top-ups are left to `open_cohort`."""
+        """Return the next training of each hospital whose vector is missing or must be replaced.
+
+        Extra trainings that serve only to keep another hospital's vector anonymous come from `open_cohort` instead.
+        """
         requests = {}
         idle = set(self._members) - self.admission.with_late_vector
         if self._is_between_updates(now):
@@ -108,30 +116,30 @@ class TrainingPlan:
             for hospital in sorted(idle):
                 if purpose := self._purpose(hospital, row):
                     requests[hospital] = self._request(row, purpose)
-            # Do not ask a hospital for a later generation while its vector of this generation is missing, or cannot be
-            # merged until other hospitals' vectors arrive. The model from which it would retrain must contain its own
-            # vector first.
+            # Ask for no later training round from a hospital that must still train in this round, or whose vector is
+            # still waiting to be merged. A later round must start from a model that contains the hospital's vector.
             idle -= {*requests, *row.waiting}
         return {hospital: request for hospital, request in requests.items() if self._is_allowed(request)}
 
     def open_cohort(self, now: datetime) -> OpenCohort | None:
-        """Return the group of new vectors that is too small to merge, if hospitals should train top-ups for it now.
+        """Return the group of new vectors that is too small to merge anonymously, so that other hospitals can fill it.
 
-        A top-up is an extra vector that fills up the group (the cohort). Only the earliest generation with a waiting
-        vector is considered. No top-up is requested while that generation waits for expected members, because their
-        vectors may complete the cohort without extra work.
+        Those hospitals are asked to train an extra vector (a top-up). Only the earliest training round with such a
+        group is considered. Return None if there is no such group, or if no extra vector should be requested now.
         """
         row = next((row for row in self._open_generations(now) if row.waiting), None)
         if row is None:
             return None
         wait = self.waits(now).get(row.number)
-        # Before the policy's first merge, the wait for expected members has no deadline. Such a wait must not block a
-        # top-up: the first merge may need that top-up, so the wait would never end.
+        # Request no extra vector while this round waits for hospitals in `expectedMembers`, whose uploads may make it
+        # needless. The exception is a wait without a deadline: its clock starts at the policy's first merge, and that
+        # merge may need the extra vector.
         if wait and wait.until:
             return None
-        if self.policy.spec.suspend or self.resting_chain:  # a top-up would not be merged anyway
+        if self.policy.spec.suspend or self.resting_chain:  # an extra vector would not be merged anyway
             return None
-        # If vectors are waiting for the next update, they may complete the cohort then, without any top-up.
+        # Uploads that are put off until the next update (cycle of merging and retraining) may supply the missing
+        # vectors then. So request no extra vector now.
         if self._is_between_updates(now) or self.admission.with_late_vector:
             return None
         uploaders = row.spare.union(row.waiting)
@@ -139,10 +147,10 @@ class TrainingPlan:
         return OpenCohort(self._request(row, Purpose.TOP_UP), missing, self._members - uploaders)
 
     def trainers(self, generation: int, now: datetime) -> set[str]:
-        """Return the hospitals from which a vector of one generation can be expected.
+        """Return the hospitals that may soon upload a vector for training round `generation`.
 
-        These are the hospitals that are asked to train it, and those that may be asked for an extra vector (a top-up).
-        Hospitals whose agent declines the training are left out.
+        These are the hospitals that are asked to train in that round, and those that may be asked for an extra vector
+        to keep a merge anonymous. Hospitals whose agent declines the training are left out.
         """
         asked = {name for name, request in self.requests(now).items() if request.generation == generation}
         cohort = self.open_cohort(now)
@@ -151,13 +159,13 @@ class TrainingPlan:
         return {name for name in asked if not self.decline_cause(name, generation)}
 
     def decline_cause(self, hospital: str, generation: int) -> str:
-        """Return why a hospital's agent declines a training, or an empty string."""
+        """Return why a hospital's agent declines to train in round `generation`, or "" if it does not decline."""
         agent = self.admission.agents.get(hospital)
         return agent.training_decline_cause(generation) if agent else ""
 
     @cached_property
     def unretrained(self) -> set[str]:
-        """The hospitals that have trained the base model on their current data, but not yet a merged model."""
+        """The hospitals that have fine-tuned the base model on their current data, but not yet a merged model."""
         retrained = {
             vector.spec.hospital: vector.spec.sequence
             for vector in self.table.vectors.oldest_first
@@ -167,59 +175,61 @@ class TrainingPlan:
         return {name for name, vector in first.items() if retrained.get(name, 0) < vector.data_sequence}
 
     def waits(self, now: datetime) -> dict[int, Wait]:
-        """Return the waits for expected members that are still running, by the number of the generation that waits."""
-        # No real wait ends later than this. A later deadline comes from a wrong clock, and that wait is ignored.
+        """Return the unexpired waits for uploads from hospitals in `expectedMembers`, by training round."""
+        # A wait that is still running at `latest` is impossibly long. It comes from a wrong clock, so ignore it.
         latest = now + self.policy.spec.generations.max_wait + MAX_CLOCK_SKEW
         waits = {number: wait for number, wait in self._deadlines.items() if not wait.is_running(latest)}
-        # In a policy's first update, the ten-day wait replaces generation 0's one-day wait, even after the ten days.
-        # Otherwise an upload after the deadline would start another day of waiting for the missing hospitals.
+        # A new policy waits ten days for its expected hospitals ("founders"), instead of round 0's usual one day.
+        # Replace the usual wait even after the ten days, or a later upload would start another day of waiting.
         if founders := self.missing_founders(now):
             waits[0] = founders
         return {number: wait for number, wait in sorted(waits.items()) if wait.is_running(now)}
 
     def missing_founders(self, now: datetime) -> Wait | None:
-        """Return the first update's wait for the expected members (founders) that have not uploaded, or None.
+        """Return a new policy's ten-day wait for the hospitals in `expectedMembers` that have not uploaded yet.
 
-        The wait is returned even after its deadline. `awaits_founders` tells whether it is still running.
+        The wait is returned even after its deadline. Return None if no hospital is missing, or if
+        `may_wait_for_founders` rules out such a wait.
         """
         may_wait = self.rows and may_wait_for_founders(self.admission, self.table, now)
         hospitals = self._awaited_hospitals(self.rows[0]) if may_wait else set()
         return Wait(tuple(sorted(hospitals)), founders_deadline(self.admission)) if hospitals else None
 
     def awaits_founders(self, now: datetime) -> bool:
-        """Whether the policy's first update is still waiting for an expected member that has not uploaded yet."""
+        """Whether a new policy is still waiting for the first upload of a hospital in its `expectedMembers`."""
         founders = self.missing_founders(now)
         return founders is not None and founders.is_running(now)
 
     def takes_corrections(self, now: datetime) -> bool:
-        """Whether the running update accepts a member's new data, although its first vectors are already merged.
+        """Whether a hospital's vector with new data may be merged now, instead of waiting for the next training cycle.
 
-        A policy's first update does so while it waits for expected members, because the next update may be ten days
-        away. But the policy's minimum interval must be over, and so must `corrections_held_until`. Otherwise hospitals
-        that add images daily would train daily, and each merge would be replaced before its head is fitted.
+        This is allowed while a new policy waits for its expected hospitals, because the next cycle may be ten days
+        away. To keep hospitals from training daily, two delays must be over first: the policy's minimum interval
+        between cycles (`next_start.not_before`), and `corrections_held_until`.
         """
         return self.awaits_founders(now) and not (self.next_start.not_before(now) or self.corrections_held_until(now))
 
     def corrections_held_until(self, now: datetime) -> datetime | None:
-        """Return until when new data wait for the last merge to be served with its final head; None if they do not.
+        """Return until when a hospital's new data must wait, so that the last merged model can be finished first.
 
-        This applies only while the first update waits for expected members. The wait needs a limit, because that model
-        may never be served, for example if the release gate holds it back.
+        The wait ends early once that model is served with its final classification head. It applies only while a new
+        policy waits for its expected hospitals (`awaits_founders`). Return None if there is no wait.
         """
         update = self.admission.update
         if update is None or not self.awaits_founders(now):
             return None
         served = newest_served(self.table.versions.values())
         is_served = served and served.has_final_head and served.spec.backbone_id == update.first_backbone
-        # Hospitals get one day to send their feature statistics, and another day to evaluate the model.
+        # Allow `max_wait` (a day) twice: for hospitals to send the statistics that the classification head is fitted
+        # on, and for them to evaluate the model.
         until = update.merged_at + 2 * self.policy.spec.generations.max_wait
         return None if is_served or now >= until else until
 
     def uploads_in_vain(self, hospital: str, now: datetime) -> bool:
-        """Whether a hospital has trained the base model twice without a merge, during the first update's ten-day wait.
+        """Whether a hospital's last two fine-tunings of the base model are both unmerged, so a third would be wasted.
 
-        A new vector is never merged alone, and during that wait no other hospital is asked to train a vector to go with
-        it. So the hospital may replace its vector once, to correct a mistake, but should not train in vain every day.
+        This applies only during a new policy's ten-day wait for its expected hospitals. For anonymity, a vector is not
+        merged alone, and during that wait no other hospital is asked to train a vector to go with it.
         """
         first_vectors = self.table.in_generation(self.table.vectors.oldest_first, 0)
         names = [vector.name for vector in first_vectors if vector.spec.hospital == hospital]
@@ -227,10 +237,10 @@ class TrainingPlan:
         return are_both_unmerged and self.awaits_founders(now) and founders_deadline(self.admission) is not None
 
     def is_founding(self, now: datetime) -> bool:
-        """Whether the policy lists expected members, and its first update is still running and not overdue.
+        """Whether a policy with `expectedMembers` is in its first cycle of merging and retraining, and not overdue.
 
-        Unlike `awaits_founders`, this stays true after the last founder has uploaded. It also stays true for one day
-        after the ten-day deadline, so that hospitals have time for the trainings that follow.
+        The cycle is overdue one day after the ten-day deadline for those hospitals' uploads. Unlike `awaits_founders`,
+        this stays true after they have all uploaded.
         """
         spec = self.policy.spec
         if not (spec.expected_members and may_wait_for_founders(self.admission, self.table, now)):
@@ -239,18 +249,18 @@ class TrainingPlan:
         return deadline is None or now < deadline + spec.generations.max_wait
 
     def merge_held_until(self, generation: int, now: datetime) -> datetime | None:
-        """Return until when a generation's merge is delayed for missing expected members, or None if it is not delayed.
+        """Return until when a training round's merge waits for hospitals in `expectedMembers`, or None if it does not.
 
-        New vectors are merged only in groups of `min_cohort_size`. The merge is delayed only if fewer members than that
-        are missing, because merging their vectors later would cost another hospital an extra training.
+        It waits only if fewer than `min_cohort_size` hospitals are missing. So few vectors could not be merged
+        anonymously later, unless another hospital trained an extra vector to go with them.
         """
         wait = self.waits(now).get(generation)
         if wait is None or len(wait.hospitals) >= self.table.min_cohort_size:
             return None
         if generation or not self.missing_founders(now):
             return wait.until
-        # In the first update, retraining waits ten days for expected members, but clients need a model meanwhile. So
-        # the merge waits only the ordinary `waitSeconds`, counted from the first vector that is not released yet.
+        # A new policy waits up to ten days for its expected hospitals, but clients need a model meanwhile. So delay the
+        # merge only by `max_wait` (a day), counted from the arrival of the earliest new vector.
         arrived_at = self._first_arrival_since(self.rows[0], self.table.released_names)
         if arrived_at is None or arrived_at > now + MAX_CLOCK_SKEW:
             return None
@@ -259,21 +269,21 @@ class TrainingPlan:
 
     @property
     def rows(self) -> Sequence[TableRow]:
-        """The rows of the slot table, one per generation, for which hospitals may be asked to train.
+        """The policy's vectors, as one row per training round.
 
-        There are none while a model from DataVector 0.15 or older is kept unchanged (see `chains`).
+        Empty while the policy keeps a model that DataVector 0.15 or older built (`resting_chain`).
         """
         return () if self.resting_chain else self.table.generations
 
     @cached_property
     def withheld_vectors(self) -> tuple[DataVector, ...]:
-        """The vectors that are left out of the model so that no vector can be singled out. They must be replaced."""
+        """The vectors that must be replaced, because merging them again would reveal a single hospital's vector."""
         return tuple(vector for row in self.rows for vector in row.withheld.values())
 
     def replaced_sequence(self, hospital: str, generation: int) -> int:
-        """Return the sequence number of a hospital's newest vector of one generation, or 0 if it has none.
+        """Return the sequence number of a hospital's newest vector in training round `generation`, or 0 if it has none.
 
-        That is the vector which the hospital's next training for this generation would replace.
+        The hospital's next upload for that round would replace this vector.
         """
         vectors = self.table.in_generation(self.table.vectors.newest, generation)
         return max((vector.spec.sequence for vector in vectors if vector.spec.hospital == hospital), default=0)
@@ -281,17 +291,17 @@ class TrainingPlan:
     # --- Requests
 
     def _is_between_updates(self, now: datetime) -> bool:
-        """Whether the last update has ended, and the next is still collecting or waits for the minimum interval.
+        """Whether one update (cycle of merging and retraining) has ended, and the next is not ready to merge yet.
 
-        Retraining would be wasted at such a time: the vector would have to wait for the next update, whose new first
-        vectors would make it stale.
+        The next update is either collecting uploads, or waiting for the policy's minimum interval. Retraining from the
+        current model would be wasted now, because that update is about to replace the model.
         """
         admission = self.admission
         return admission.is_closed and (admission.stage is Stage.COLLECTING or bool(self.next_start.not_before(now)))
 
     @cached_property
     def _members(self) -> frozenset[str]:
-        """The hospitals that can be asked to train: they have a vector of generation 0, and none in quarantine."""
+        """The hospitals that can be asked to train: all that fine-tuned the base model, except quarantined ones."""
         quarantined = {
             vector.spec.hospital
             for row in self.table.generations
@@ -301,26 +311,27 @@ class TrainingPlan:
 
     @cached_property
     def _lost_top_ups(self) -> set[str]:
-        """The hospitals whose newest vector of generation 0 is a top-up, if the store has lost that vector's file.
+        """The hospitals that must train again, because the aggregator has lost the file of their top-up.
 
-        A top-up is an extra vector that the aggregator asked for. Agents keep no copy, so they must train again.
+        A top-up is an extra vector, requested so that another hospital's vector is not merged alone. Agents keep no
+        copy of it. Only each hospital's newest vector trained from the base model is checked.
         """
         vectors = self.table.in_generation(self.table.vectors.oldest_first, 0)
         newest = {vector.spec.hospital: vector for vector in vectors}
         return {name for name, vector in newest.items() if vector.spec.top_up_of and not vector.status.stored_at}
 
     def _open_generations(self, now: datetime) -> list[TableRow]:
-        """Return the rows of the generations for which hospitals may be asked to train now.
+        """Return the generations (training rounds) for which hospitals may be asked to train now.
 
-        Generation 0 is always open. A later generation opens once the previous generation is merged, has enough
-        hospitals, and no longer waits for expected members.
+        Generation 0, which starts from the base model, is always included. A later generation is included once the
+        previous one is merged, has enough hospitals, and no longer waits for hospitals in `expectedMembers`.
         """
         spec = self.policy.spec
         min_hospitals = spec.generations.min_hospitals or spec.trigger.min_hospitals
         waits = self.waits(now)
         rows = [self.table.generations[0]]
-        # During the first update, a vector of generation 0 still waits for another vector to be merged with. That merge
-        # will change the model, so any retraining that started now would have to be repeated.
+        # In a new policy, ask for no retraining while a vector of round 0 is waiting to be merged. That merge will
+        # change the model that hospitals retrain from, so they would have to retrain again.
         if rows[0].waiting and self.is_founding(now):
             return rows
         for row in self.table.generations[1 : len(self.built) + 1]:
@@ -341,21 +352,20 @@ class TrainingPlan:
 
     def _is_allowed(self, request: TrainingRequest) -> bool:
         start = request.start_version
-        # While a model from DataVector 0.15 or older is kept, ask only for the retraining that the older release would
-        # have asked for. An upgrade alone must not cost hospitals a training.
+        # `resting_chain` is a model that DataVector 0.15 or older built. While the policy keeps it, ask only for the
+        # retraining that the old software would have asked for, so that upgrading costs hospitals no extra training.
         if chain := self.resting_chain:
             is_from_chain = start is not None and start.name in (chain.name, chain.spec.start)
             return is_from_chain and request.purpose is Purpose.EMPTY_SLOT
         return request.purpose is Purpose.EMPTY_SLOT or not self.policy.spec.suspend
 
-    # --- Waiting for expected members
+    # --- Waiting for uploads from the hospitals that the policy lists in `expectedMembers`
 
     @cached_property
     def _deadlines(self) -> Mapping[int, Wait]:
-        """Each generation's ordinary wait for expected members, whether or not it has expired.
+        """The wait for missing hospitals in `expectedMembers`, by training round. Expired waits are included.
 
-        The wait lasts `waitSeconds` from the generation's first new vector. `waits` adds the first update's ten-day
-        wait.
+        Each wait lasts `max_wait`, counted from the arrival of the round's earliest new vector.
         """
         waits = {}
         for row in self.rows if self.policy.spec.expected_members else ():
@@ -365,9 +375,9 @@ class TrainingPlan:
         return waits
 
     def _awaited_hospitals(self, row: TableRow) -> set[str]:
-        """Return the expected members from which a generation still lacks a vector.
+        """Return the hospitals in `expectedMembers` that still owe a vector for the training round of `row`.
 
-        A member is not waited for if it has withdrawn its vectors, or if its agent declines the training.
+        Hospitals that have withdrawn their vectors are left out. After round 0, so are hospitals that decline to train.
         """
         if row.number == 0:
             return self.missing_members - {vector.spec.hospital for vector in self.table.vectors}
@@ -378,10 +388,10 @@ class TrainingPlan:
 
     @cached_property
     def missing_members(self) -> set[str]:
-        """The expected members that have no vector, or have withdrawn all their vectors.
+        """The hospitals in the policy's `expectedMembers` that have sent no vector, or have withdrawn every vector.
 
-        Guests (which send only differentially private statistics) are left out, because they send no vector. So are
-        hospitals that are known only to evaluate.
+        Two kinds of hospital are left out, because no vector is expected from them: guests, which send only
+        differentially private statistics, and hospitals that have sent only evaluation results.
         """
         missing = set(self.policy.spec.expected_members or ())
         missing -= {vector.spec.hospital for vector in self.table.vectors.oldest_first}
@@ -393,10 +403,10 @@ class TrainingPlan:
         return missing
 
     def _first_new_arrival(self, row: TableRow) -> datetime | None:
-        """Return when a generation's wait began: the arrival of its first vector that has not been used yet.
+        """Return when the earliest new vector of a training round (`row`) arrived, or None if it has no new vector.
 
-        A vector is used once a hospital has retrained from a model that contains it. Nobody retrains from the last
-        generation, so a vector of that generation is used once it is released. None if there is no unused vector.
+        A vector is new until some hospital has retrained from a model that contains it. In the last round, which nobody
+        retrains from, a vector is new until a model that contains it is released.
         """
         table = self.table
         used_names = table.released_names
@@ -406,9 +416,9 @@ class TrainingPlan:
         return self._first_arrival_since(row, used_names)
 
     def _first_arrival_since(self, row: TableRow, used_names: frozenset[str]) -> datetime | None:
-        """Return the earliest arrival among a generation's vectors that are newer than all vectors in `used_names`.
+        """Return the earliest arrival time among the vectors of `row` that came after all those in `used_names`.
 
-        Hospitals in `row.spare` are ignored: their unmerged vector repeats a training on the same data. The result is
+        The hospitals in `row.spare` are ignored, because their latest upload only repeats an earlier training. Return
         None if no vector qualifies.
         """
         vectors = self.table.in_generation(self.table.vectors.oldest_first, row.number)

@@ -1,7 +1,6 @@
-"""Erases a hospital's evaluation results from versions, after the hospital has withdrawn them.
+"""Erases a hospital's evaluation results from model versions, after the hospital has withdrawn those results.
 
-If the hospital has only evaluated a version, and has not contributed to it, the version is not revoked. Its weights do
-not depend on that hospital's data.
+Withdrawing results does not by itself revoke a model, because its weights do not depend on them.
 
 Tests: tests/aggregator/control/planning/test_release_gate.py.
 """
@@ -15,30 +14,31 @@ from aggregator.control.planning.actions import Action, RecordEvaluations, SaveS
 from aggregator.resources.policy import ReleaseGate
 from aggregator.resources.version import RESULTS_WITHDRAWN, Evaluation, ModelVersion, Phase, newest_served
 
-NEEDS_APPROVAL = "NeedsApproval"  # a reason of the condition RESULTS_WITHDRAWN
+NEEDS_APPROVAL = "NeedsApproval"  # as the reason of RESULTS_WITHDRAWN: serve this model only after manual approval
 
 
 def plan_result_erasure(
     version: ModelVersion, hospitals: Set[str], gate: ReleaseGate | None, ready: Collection[ModelVersion], now: datetime
 ) -> Action:
-    """Return the next action towards erasing these hospitals' evaluation results from a version.
+    """Return the next action towards erasing these hospitals' evaluation results from a model version.
 
-    A Ready version takes several calls. The first actions set the condition RESULTS_WITHDRAWN, and the last action
-    erases the results.
+    A version in the phase Ready takes several calls. The first actions set the status condition RESULTS_WITHDRAWN on
+    the affected versions. The last action, `RecordEvaluations`, erases the results.
 
     Args:
+        gate: The policy's quality criteria for serving a version, or None if it has none.
         ready: All Ready versions of the same policy.
     """
     evaluation = version.status.evaluation or Evaluation()
-    # A version that is not Ready has no release for clients, and `retention` erases the files of retired versions. So
-    # only remove the results from its status.
+    # If the version is not Ready, only its status needs to change. Clients cannot download such a version, and the
+    # module `retention` erases the files of retired versions.
     if version.status.phase is not Phase.READY:
         remaining = {name: score for name, score in evaluation.hospitals.items() if name not in hospitals}
         without = Evaluation(site=evaluation.site, hospitals=remaining)
         return SaveStatus(version.with_status(evaluation=without), is_silent=True)
 
-    # The withdrawn results may be the reason why the release gate holds a version back. Erasing bad results must not
-    # let that version pass, so it needs manual approval from now on.
+    # A model may be failing the quality criteria (`gate`) because of the withdrawn results. Erasing bad results must
+    # not let that model pass, so require manual approval for it from now on.
     if gate and not hospitals.isdisjoint(evaluation.hospitals):
         for held in _judged_by_results_of(version, gate, ready):
             if not approval_reason(held):
@@ -50,11 +50,11 @@ def plan_result_erasure(
 def _judged_by_results_of(
     version: ModelVersion, gate: ReleaseGate, ready: Collection[ModelVersion]
 ) -> Iterator[ModelVersion]:
-    """Yield the held-back versions whose verdict at the release gate depends on the evaluation results of `version`.
+    """Yield the unserved models for which passing the release `gate` depends on the evaluation results of `version`.
 
-    Usually that is at most `version` itself. The exception is the served version, if the gate checks sensitivity or
-    specificity. Those are measured at the served version's threshold, which is chosen from its results. Its results
-    then affect the verdict on every held-back version.
+    Usually that is at most `version` itself. But the gate measures sensitivity and specificity at a threshold that is
+    chosen from the served model's results. So if `version` is that model and the gate checks one of those metrics, all
+    unserved models in `ready` with enough evaluations are affected.
     """
     has_criterion_at_threshold = any(criterion.measure != "auroc" for criterion in gate.demands)
     gives_threshold = has_criterion_at_threshold and version == newest_served(ready)
@@ -70,7 +70,7 @@ def _mark(version: ModelVersion, reason: str, now: datetime) -> Action:
 
 
 def approval_reason(version: ModelVersion) -> str:
-    """Return why a version needs manual approval after a withdrawal of results, or "" if it does not."""
+    """Return why a model needs manual approval after a hospital withdrew evaluation results, or "" if it does not."""
     if version.condition(RESULTS_WITHDRAWN).reason != NEEDS_APPROVAL:
         return ""
     return "it waits for manual approval, because results were withdrawn while it was held back"
