@@ -1,8 +1,8 @@
-"""Decides which uploads the current update may use, and which must wait for the next update.
+"""Decides which uploads may be merged now, and which must wait for the next update.
 
-An upload that the current update may use is *admitted*, and an upload that must wait is *deferred*. The planner merges
-only admitted uploads. Otherwise a steady stream of new data would restart the training again and again, and no model
-would ever be finished.
+An *update* is a policy's cycle of merging and retraining. An upload that the current update may use is *admitted*, and
+an upload that must wait is *deferred*. Without this cut-off, a steady stream of new data would restart the training
+again and again, and no model would ever be finished.
 
 Tests: tests/aggregator/control/planning/test_updates.py, tests/aggregator/control/planning/test_update_start.py.
 """
@@ -24,16 +24,16 @@ from aggregator.store.updates import AgentStatus, Stage, Update
 
 @dataclass(frozen=True)
 class Admission:
-    """Splits a policy's vectors into those that the current update may merge, and those that wait for the next.
+    """Splits a policy's vectors into those that may be merged now, and those that arrived too late and must wait.
 
     Attributes:
-        update: The policy's latest update. None before the first update with the current base model, in which case
-            nothing is deferred.
+        update: The policy's latest update (cycle of merging and retraining). None before the first update with the
+            current base model. No vector waits in that case.
         agents: What each hospital's agent has done and declined, by hospital.
         vectors: All vectors of the policy's base model.
-        versions: The policy's versions of that base model that are not Revoked, by name.
-        marks: The vectors that were retrained to erase a patient, as {vector name: sequence number}. Such a vector
-            replaces its hospital's vectors up to that sequence number. See `erasures`.
+        versions: The policy's merged models of that base model, by name. Revoked ones are left out.
+        marks: {name of a vector: n}, for each vector that was trained to erase a patient. The vector's hospital will
+            withdraw its own older vectors, up to sequence number n. See `erasures`.
     """
 
     policy: MergePolicy
@@ -45,10 +45,10 @@ class Admission:
 
     @property
     def stage(self) -> Stage:
-        """The stage that the update is really in, which can be ahead of its saved record.
+        """The stage of the current update (training cycle). Normally this is the saved `update.stage`.
 
-        Collecting is over as soon as the last awaited hospital has answered, even if the planner has not saved that
-        yet. A policy without an update counts as MERGING, the stage that admits every upload.
+        It is MERGING in two more cases: there is no update yet, or the saved stage is COLLECTING but no hospital's
+        answer is awaited any more. During MERGING, every upload may be merged.
         """
         if self.update is None or (self.update.stage is Stage.COLLECTING and not self.awaited(self.unanswered)):
             return Stage.MERGING
@@ -56,10 +56,10 @@ class Admission:
 
     @cached_property
     def current_model(self) -> ModelVersion | None:
-        """The version that counts as the policy's present model, which is normally the served version.
+        """The merged model that clients get, or a stand-in if they get none. None if no model is Ready.
 
-        If the release gate has held back every version so far, the newest Ready version with a final head counts
-        instead. If no version has a final head, the newest Ready version counts.
+        A stand-in is used if the policy's quality check (`spec.gate`) has held back every model. It is the newest Ready
+        model, preferring those with a final head (a classifier fitted on hospitals' feature statistics).
         """
         versions = self.versions.values()
         served = newest_served(versions)
@@ -76,9 +76,9 @@ class Admission:
 
     @cached_property
     def deferred(self) -> tuple[DataVector, ...]:
-        """The vectors that arrived too late for the current update, and wait for the next.
+        """The vectors that arrived too late for the current update (training cycle), and wait for the next.
 
-        A withdrawn vector is never deferred, because a withdrawal must take effect at once.
+        Withdrawn vectors are never included, because a withdrawal must take effect at once.
         """
         if self.stage is Stage.MERGING:
             return ()
@@ -87,7 +87,8 @@ class Admission:
     def _is_deferred(self, vector: DataVector) -> bool:
         if not vector.status.stored_at or vector.name in self._taken:
             return False
-        # A late vector trained from the base model would change the first merge, from which all hospitals retrain.
+        # This vector was trained from the base model. Merging it now would change the model from which all hospitals
+        # are retraining, so it must wait.
         if vector.spec.start is None:
             return True
         is_of_this_policy = vector.spec.start in self.versions
@@ -103,19 +104,19 @@ class Admission:
 
     @cached_property
     def is_closed(self) -> bool:
-        """Whether even retrained vectors and feature statistics must wait for the next update.
+        """Whether all new vectors and feature statistics must wait, because the policy is between two training cycles.
 
-        They must wait from the end of one update until the next update has finished collecting. They never wait while
-        the policy has no final model, because late uploads may complete that model.
+        That period lasts from the end of one cycle until the next leaves the COLLECTING stage. Exception: if the policy
+        has no finished model yet (`has_final_model`), this is False, because a late upload may complete the model.
         """
         return self.has_final_model and self.stage in (Stage.ENDED, Stage.COLLECTING)
 
     @cached_property
     def _taken(self) -> set[str]:
-        """The names of the vectors, and the digests of the feature statistics, that are already admitted.
+        """The uploads that are already accepted for merging, as vector names and digests of feature statistics.
 
-        These are the inputs in the update's record, and the inputs of all Ready versions. The Ready versions matter
-        after a rollback, during which an older DataVector may have merged uploads without recording them.
+        Most are listed in `update.inputs`. The inputs of Ready models are added, because after a software downgrade an
+        older DataVector may have merged uploads without listing them there.
         """
         taken = set(self.update.inputs if self.update else ())
         for version in self.versions.values():
@@ -127,25 +128,25 @@ class Admission:
 
     @cached_property
     def admitted_erasures(self) -> Mapping[str, set[str]]:
-        """The patient erasures that this update works on, as {hospital: names of the old vectors to be withdrawn}.
+        """The patient erasures in progress, as {hospital: names of the old vectors that it will withdraw}.
 
-        An erasure appears here once the update may use the vector that was retrained without the patient. It disappears
-        once the hospital has withdrawn the old vectors.
+        To erase a patient, a hospital first uploads a replacement vector, trained without that patient. The hospital is
+        listed from the time the replacement is in `admitted` until it has withdrawn the old vectors.
         """
         return listed_by(self.admitted, self.vectors, self.marks)
 
     @cached_property
     def deferred_erasures(self) -> set[str]:
-        """The hospitals that have sent a vector retrained without an erased patient, too late for the current update.
+        """The hospitals that have sent a vector to erase a patient, but too late for the current training cycle.
 
-        A hospital is left out while its previous erasure is still open. Otherwise one hospital could restart the update
-        for ever, by sending one replacement after another.
+        Such a vector normally restarts the cycle. So a hospital is left out while its previous erasure is unfinished
+        (`admitted_erasures`). Otherwise it could cause endless restarts, by sending one such vector after another.
         """
         return listed_by(self.deferred, self.vectors, self.marks).keys() - self.admitted_erasures.keys()
 
     @cached_property
     def unreplaced_erasures(self) -> set[str]:
-        """The hospitals in `admitted_erasures` whose old vectors, with the patient, are still in the current model."""
+        """The hospitals that are erasing a patient, and whose old vectors are still in `current_model`."""
         in_model = self.current_model.vector_names if self.current_model else frozenset()
         return {hospital for hospital, listed in self.admitted_erasures.items() if listed & in_model}
 
@@ -153,26 +154,27 @@ class Admission:
 
     @cached_property
     def members(self) -> set[str]:
-        """The hospitals that take part in the update: it has accepted their vector trained from the base model.
+        """The hospitals that take part in the training: a vector that they trained from the base model was accepted.
 
-        A quarantined vector counts too, so that its hospital's next upload is not mistaken for a new hospital joining.
+        A quarantined vector (an outlier that awaits review) counts too. Otherwise its hospital would be mistaken for a
+        newcomer at its next upload.
         """
         vectors = (*self.admitted.usable, *self.admitted.quarantined)
-        # Add the members in the update's record, because a member can lose its only accepted vector. An unmerged vector
-        # is erased when a newer one arrives, even if the newer one must wait for the next update.
+        # Also count the saved `update.members`, because a member may be missing from `vectors`. That happens if it
+        # uploads again before its vector is merged: the old vector is erased, and the new one may not be admitted yet.
         recorded = self.update.members if self.update else ()
         return {vector.spec.hospital for vector in vectors if not vector.spec.start}.union(recorded)
 
     @property
     def joiners(self) -> set[str]:
-        """The new hospitals: they have uploaded a vector, but no update has accepted it yet."""
+        """The hospitals that are about to join: they have uploaded a vector, but are not among the `members` yet."""
         return self.with_new_data - self.members
 
     @cached_property
     def with_new_data(self) -> set[str]:
-        """The hospitals that have trained the base model on new data, and whose vector waits for the next update.
+        """The hospitals that have trained the base model on new data, too late for the current training cycle.
 
-        A late top-up (an extra vector that the aggregator asked for) does not count, because it has no new data.
+        A vector does not count if it was trained on the same data as an accepted one (`known`).
         """
         known = {_data_edition(vector) for vector in self.admitted if not vector.spec.start}
         first_vectors = (vector for vector in self.deferred if vector.is_usable and not vector.spec.start)
@@ -180,12 +182,15 @@ class Admission:
 
     @cached_property
     def with_late_vector(self) -> set[str]:
-        """The hospitals whose retrained vector arrived after the update had ended, and waits for the next update."""
+        """The hospitals whose vector, retrained from a merged model, arrived too late and waits for the next cycle."""
         return {vector.spec.hospital for vector in self.deferred if vector.spec.start}
 
     @cached_property
     def uploaders(self) -> set[str]:
-        """The hospitals that have trained the base model for this update. The upload that began the update counts."""
+        """The hospitals that have uploaded a vector trained from the base model during this update (training cycle).
+
+        An upload up to MAX_CLOCK_SKEW before the start counts too, such as the upload that triggered the update.
+        """
         if self.update is None:
             return set()
         since = self.update.started_at - MAX_CLOCK_SKEW
@@ -199,18 +204,19 @@ class Admission:
 
     @cached_property
     def unanswered(self) -> set[str]:
-        """The contributing hospitals that have not yet told this update whether they have new images.
+        """The hospitals that have not yet told the current update (training cycle) whether they have new images.
 
-        A hospital answers by uploading a vector trained from the base model, or by polling if it has none to send.
+        A hospital says yes by uploading a vector trained from the base model. It says no by polling with nothing to
+        send, which sets `agent.answered`. Hospitals without any usable vector are left out.
         """
         number = self.update.number if self.update else 0
         silent = {name for name, agent in self.agents.items() if agent.answered != number}
         return silent.intersection(vector.spec.hospital for vector in self.vectors.usable) - self.uploaders
 
     def awaited(self, hospitals: set[str]) -> set[str]:
-        """Return those of the `hospitals` for which a step should wait, even though it could finish without them.
+        """Return those of `hospitals` that are worth waiting for.
 
-        If the policy lists `expectedMembers`, only the listed hospitals are kept. Otherwise all are kept.
+        If the policy lists `expectedMembers`, these are only the listed hospitals. Otherwise they are all `hospitals`.
         """
         expected = self.policy.spec.expected_members or hospitals
         return hospitals.intersection(expected)
@@ -223,10 +229,10 @@ class Admission:
 
     @cached_property
     def present(self) -> set[str]:
-        """The hospitals that have connected during this update, apart from those that have withdrawn all their vectors.
+        """The hospitals that connected during this update (training cycle), unless they withdrew all their vectors.
 
-        An update that only repairs the model may begin without warning, for example after a withdrawal. Connections
-        since the last regular update then count too.
+        An update that only repairs the model may start at short notice, for example after a vector is lost. Then
+        earlier connections count too, back to the last non-urgent update, whose number is `update.follows`.
         """
         number = self.update.number if self.update else 0
         first = (self.update.follows or number) if self.update and self.update.is_repair else number
@@ -235,5 +241,5 @@ class Admission:
 
 
 def _data_edition(vector: DataVector) -> tuple[str, int]:
-    """Identify the data on which a vector was trained. Repeating a training on the same data gives the same value."""
+    """Return a key for the data on which a vector was trained. Training again on that data gives the same key."""
     return vector.spec.hospital, vector.data_sequence

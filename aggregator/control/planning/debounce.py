@@ -1,9 +1,9 @@
 """Debounces uploads: delays a policy's next merge until uploads have paused, so that one merge covers them all.
 
-This delay is the last condition that `versions._start_merge_when_due` checks.
+Called by `versions._start_merge_when_due`, as its last check before it starts a merge.
 
-After a restore or a long outage, the aggregator may have missed withdrawals. Merges then also wait for a grace period,
-in which hospitals send their withdrawals again.
+After a restore from a backup or a long outage, the aggregator may have missed withdrawals of consent. Merges then also
+wait for a grace period, in which hospitals send their withdrawals again.
 
 Tests: tests/aggregator/control/planning/test_policy_state.py.
 """
@@ -19,16 +19,21 @@ from aggregator.resources.version import Phase
 
 
 def merge_due_at(state: PolicyState, now: datetime) -> datetime | None:
-    """Return when the policy's next version is to be built, or None if it is to be built immediately.
+    """Return when the policy's next merge is due, or None if it need not wait.
 
-    - New vectors or feature statistics are merged once no further upload has arrived for quietPeriodSeconds.
-    - If uploads keep coming, the merge starts maxWaitSeconds after enough hospitals had uploaded.
-    - New vectors may also wait for hospitals in `expectedMembers` that have not uploaded yet. They do so if those
-      hospitals are too few to be merged anonymously on their own later.
-    - A merge without any new upload does not wait. That happens, for example, after a change of the policy.
-    - A merge does not wait if the policy has no Ready or Pending version, and minHospitals is met even without the new
-      vectors. That can happen after a withdrawal. This rule does not apply if all the policy's versions are Failed.
-    - After a restore or a long outage, every merge waits until hospitals have had time to resend their withdrawals.
+    Normally the merge is due once nothing has been uploaded for quietPeriodSeconds. If uploads keep coming, it is due
+    maxWaitSeconds after enough hospitals had uploaded.
+
+    The merge waits longer:
+
+    - if a few hospitals in `expectedMembers` have yet to upload (see `TrainingPlan.merge_held_until`);
+    - after a restore or a long outage, until hospitals have had time to resend their withdrawals of consent.
+
+    The merge skips the quiet period:
+
+    - if it uses no new upload, for example after a change of the policy;
+    - if the policy has no Ready or Pending model, and the older vectors alone meet minHospitals. That can happen after
+      a withdrawal. It does not apply if all the policy's models are Failed.
     """
     due_at = _debounced_time(state, now)
     if now < state.replay_grace_until:
@@ -37,7 +42,10 @@ def merge_due_at(state: PolicyState, now: datetime) -> datetime | None:
 
 
 def _debounced_time(state: PolicyState, now: datetime) -> datetime | None:
-    """Return when the next merge is due by the rules of `merge_due_at`, ignoring the grace period after a restore."""
+    """Return when the next merge is due, or None for "at once". `merge_due_at` lists the rules.
+
+    The grace period after a restore or an outage is not applied here. The caller adds it.
+    """
     trigger = state.policy.spec.trigger
     quiet_period = timedelta(seconds=trigger.quiet_period_seconds)
     max_wait = timedelta(seconds=trigger.max_wait_seconds)
@@ -49,9 +57,9 @@ def _debounced_time(state: PolicyState, now: datetime) -> datetime | None:
         return None
 
     if arrival_count:
-        # For anonymity, a merge needs new vectors from at least `min_cohort_size` hospitals. Count the maximum wait
-        # from the upload that reached this number. The first of those uploads may be weeks old. Counting from it would
-        # start the merge at once, without any quiet period.
+        # For anonymity, a merge needs new vectors from at least `min_cohort_size` hospitals. So count `max_wait` from
+        # the upload that reached this number, not from the first upload. The first may be weeks old, and the merge
+        # would then start without any quiet period.
         cohort_size = min(state.min_cohort_size, arrival_count)
         wait_start = _nth_time(state.arrival_wait_starts, cohort_size - 1, now)
         if not state.start:
@@ -61,8 +69,8 @@ def _debounced_time(state: PolicyState, now: datetime) -> datetime | None:
         held_until = state.training_plan.merge_held_until(state.arrivals[0].spec.generation, now)
         return max(due_at, held_until or due_at)
 
-    # No vector is new, so the merge would only refit the classification head on new feature statistics. Debounce those
-    # uploads in the same way. They come from hospitals and from guests (participants that send no vectors).
+    # No vector is new, so the merge would only refit the classification head on newly uploaded feature statistics. Wait
+    # for a pause in those uploads too. (Guests are participants that send statistics but no vectors.)
     used_digests = {
         upload.digest
         for version in state.versions

@@ -1,6 +1,6 @@
-"""Checks whether the hospitals have enough images for a *final head*.
+"""Checks whether the hospitals have enough images to fit the model's *final head*.
 
-A final head is a classification layer that is fitted on the feature statistics that hospitals upload.
+A final head is a classification layer that is fitted on statistics of the features of the hospitals' images.
 """
 
 from __future__ import annotations
@@ -16,16 +16,19 @@ MIN_HOSPITALS_FOR_HEAD = 2  # a head is never fitted on the feature statistics o
 
 
 def degrees_of_freedom(classes: Classes) -> int:
-    """Return how many feature dimensions a head needs to separate all classes: k - 1 per softmax of k classes."""
+    """Return how many feature dimensions a linear classifier needs to separate all classes.
+
+    That is k - 1 for k exclusive classes. A multi-label task needs one per (absent, present) pair of classes.
+    """
     return len(classes) // 2 if classes.is_multilabel else len(classes) - 1
 
 
 def missing_statistics_reason(base: BaseModelFolder, image_counts: Collection[int]) -> str:
-    """Explain why the hospitals are too small to be asked for feature statistics; return "" if they are large enough.
+    """Return a message if all hospitals have too few images to fit the classification head; otherwise return "".
 
-    For privacy, a hospital with few images may send statistics of only a few feature dimensions. At least one hospital
-    must be allowed enough dimensions to separate all classes. That requirement is dropped if the base model has a
-    reference set (the aggregator's own labelled images).
+    The head is fitted on statistics of image features. For privacy, the fewer images a hospital has, the fewer feature
+    dimensions its statistics may cover. The largest hospital must be allowed enough dimensions to separate all classes.
+    This is not required if the aggregator has labelled images of its own (`base.reference_summary`).
 
     Args:
         image_counts: The number of training images at each hospital.

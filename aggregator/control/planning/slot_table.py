@@ -1,18 +1,18 @@
-"""The slot table, which says which vectors make up a policy's model.
+"""Chooses the vectors that make up a policy's model.
 
-The table has one *slot* for each hospital and generation (training round). Each slot holds one vector.
+The model is built in *generations* (rounds of training). In each, hospitals train from the previous generation's model:
 
     model[g] = model[g - 1] + merge(the vectors of generation g)        model[-1] = the base model
 
-A hospital's newer vector replaces the older vector in its slot. For anonymity, that happens only together with new
-vectors of other hospitals (see `anonymity_cohorts`). If there are too few, a hospital is asked for a *top-up*: it
-repeats its training on the same data with a new seed, only to supply one more new vector.
+The *slot table* has one slot for each hospital and generation. A slot holds at most one vector.
 
-When model[g - 1] changes, the vectors of generation g stay in their slots until they are replaced, although they were
-trained from the older model. So an absent hospital delays nobody.
-
-The exception is a patient's erasure (see `erasures`). Once the vector without the patient is merged, all vectors that
-were retrained from a model with the patient's data leave their slots.
+- A hospital's new vector replaces the old one in its slot. For anonymity, this waits until other hospitals have new
+  vectors too (see `anonymity_cohorts`). If too few do, a hospital is asked for a *top-up*: one more vector, trained on
+  the same data with a new seed.
+- When model[g - 1] changes, the vectors of generation g stay in their slots until they are replaced. So a hospital that
+  is offline and cannot retrain delays nobody.
+- Erasing a patient does empty slots (see `erasures`). Once the vector trained without the patient is merged, every
+  vector that was trained from a model with the patient's data is dropped.
 """
 
 from __future__ import annotations
@@ -30,20 +30,20 @@ from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, current_vectors
 from datavector.artifacts.base_model import BaseModelFolder
 
-# A hospital is asked to retrain if its starting model is out of date: that model lacks at least this share of the
-# vectors that are now merged in an earlier training round.
+# A hospital must retrain if the merged model that it trained from is out of date. A model is out of date once it lacks
+# at least this share of the current vectors of one of its training rounds.
 STALE_SHARE = Fraction(1, 5)
 
 VectorsByHospital = Mapping[str, DataVector]
 
 
 def last_generation(policy: MergePolicy, base: BaseModelFolder) -> int:
-    """Return the number of a policy's last generation (training round). 0 means no retraining from a merged model.
+    """Return how many times hospitals retrain from a merged model. Each such round is called a generation.
 
-    This is normally the policy's setting `generations.most`. It is 0 if `base.trained`, the list of trainable modules,
-    is empty. An empty list means that every tensor is trainable, for example in torchvision's CNNs. Such a model is not
-    retrained, because it has BatchNorm statistics or changes too much in training. timm's CNNs are retrained, because
-    their BatchNorm statistics are frozen.
+    This is the policy's `generations.most`, or 0 if the base model is trained in full, as torchvision's CNNs are. Such
+    models are unsuited to retraining: their BatchNorm statistics change, or their weights change too much.
+
+    `base.trained` lists the trainable modules. An empty list means that the model is trained in full.
     """
     return policy.spec.generations.most if base.trained else 0
 
@@ -52,15 +52,16 @@ def last_generation(policy: MergePolicy, base: BaseModelFolder) -> int:
 class TableRow:
     """The vectors of one generation (training round), grouped by whether they can be merged. The keys are hospitals.
 
+    For anonymity, a vector is only merged together with new vectors of other hospitals.
+
     Attributes:
-        number: The generation.
+        number: The generation. Generation 0 is trained from the base model.
         merged: The vectors that belong in the model now.
-        waiting: New vectors that cannot be merged yet. Too few other hospitals have a new vector, so a merge would
-            reveal them.
-        withheld: Vectors that were released before, but must now be left out, because releasing them again would reveal
-            a hospital. That happens when a vector that was released together with them is withdrawn.
-        spare: The hospitals with an unused top-up (a training repeated with a new seed, so that enough vectors are new
-            for an anonymous merge). The top-up arrived too late to be needed, and counts towards the next merge.
+        waiting: New vectors that cannot be merged yet, because too few other hospitals have a new vector.
+        withheld: Vectors that were in a published model, but must now be left out. For example, A and B were merged and
+            B is withdrawn. Publishing A without B would reveal B by subtraction.
+        spare: The hospitals with an unused extra vector, which repeats their training with a new seed. It can provide
+            anonymity for another hospital's next vector.
         stale: The hospitals that should retrain, because their newest vector started from a model that is out of date.
     """
 
@@ -82,12 +83,11 @@ class SlotTable:
     """Chooses the vectors of one policy's model: at most one per hospital and generation (training round).
 
     Attributes:
-        vectors: The vectors of the policy's base model, except those that must wait for the next update (training
-            cycle).
-        versions: The versions of this policy and base model that are not Revoked, by name.
-        history: The vectors that each release of any policy added.
-        marks: {name of a replacement vector: sequence number}. To erase a patient, the vector's hospital will withdraw
-            all its vectors up to that number. See `erasures`.
+        vectors: The vectors of the policy's base model, except those that must wait for the next training cycle.
+        versions: The policy's merged models of that base model, by name. Revoked ones are left out.
+        history: For each model that any policy has published, the vectors that it added. Used to check anonymity.
+        marks: {name of a vector: n}, for each vector that was trained to erase a patient. The vector's hospital will
+            withdraw its own older vectors, up to sequence number n. See `erasures`.
     """
 
     vectors: VectorIndex
@@ -99,7 +99,7 @@ class SlotTable:
 
     @cached_property
     def generations(self) -> Sequence[TableRow]:
-        """One row per generation, up to the policy's last generation or the first row with nothing to merge."""
+        """One row per generation (training round), up to `last_generation` or the first row with nothing to merge."""
         rows = [self._first_row]
         while rows[-1].merged and len(rows) <= self.last_generation:
             rows.append(self._generation(rows))
@@ -111,32 +111,32 @@ class SlotTable:
 
     @cached_property
     def listed_versions(self) -> frozenset[str]:
-        """The names of the versions that contain a vector which its hospital will withdraw in order to erase a patient.
+        """The names of the merged models that contain a vector which will soon be withdrawn, to erase a patient.
 
-        The hospital first uploads a replacement vector. The versions are listed only once that replacement can be
-        merged.
+        Before it withdraws, the hospital uploads a replacement vector that was trained without the patient. A model is
+        included here only once that replacement can be merged.
         """
         listed = set[str]().union(*listed_by(self._first_row.merged.values(), self.vectors, self.marks).values())
         return frozenset(name for name, version in self.versions.items() if listed and listed & version.vector_names)
 
     def has_valid_start(self, vector: DataVector) -> bool:
-        """Whether a vector was trained from a model that this policy can still build on.
+        """Whether the model from which a vector was trained (`spec.start`) is one that this policy can still build on.
 
-        The base model is always valid. A version is invalid if it belongs to another policy, or is revoked or deleted.
-        It is also invalid if it contains a vector that is about to be withdrawn to erase a patient.
+        None means the base model, which is always valid. A merged model must belong to this policy and not be revoked.
+        It also must not contain a patient who is being erased (`listed_versions`).
         """
         start = vector.spec.start
         return start is None or (start in self.versions and start not in self.listed_versions)
 
     def in_generation(self, vectors: Iterable[DataVector], number: int) -> list[DataVector]:
-        """Return those of `vectors` that belong to generation `number`, and were trained from a valid model."""
+        """Return those of `vectors` that belong to training round `number`, and whose starting model is still valid."""
         return [vector for vector in vectors if vector.spec.generation == number and self.has_valid_start(vector)]
 
     def has_news(self, version: ModelVersion) -> bool:
-        """Whether the table has a vector to merge that justifies replacing this version.
+        """Whether some vector that is ready to merge is new enough to justify replacing the merged model `version`.
 
-        The vector must be missing from the version. If it was trained from the base model, that is enough. If it was
-        retrained from a merged model, it must also never have been released.
+        The vector must be missing from `version`. If it was trained from the base model (row 0), that is enough.
+        Otherwise it must also never have been part of a published model.
         """
         return any(
             vector.name not in version.vector_names and (not row.number or vector.name not in self.released_names)
@@ -172,18 +172,17 @@ class SlotTable:
         return TableRow(number, merged, waiting, withheld, frozenset(spare), stale_hospitals)
 
     def _is_top_up(self, vector: DataVector, in_use: DataVector, stale_names: set[str]) -> bool:
-        """Whether a hospital's newest vector only repeats the training of its merged vector, `in_use`.
+        """Whether `vector` only repeats the training that produced `in_use`, the same hospital's merged vector.
 
-        For vectors that were trained from the base model (generation 0), that means both used the same data. For
-        retrained vectors, it means that the starting model of `in_use` is still up to date, so training again added
-        nothing.
+        If both were trained from the base model (generation 0), it is a repeat if they used the same data. Otherwise it
+        is a repeat if the model from which `in_use` was trained is still up to date.
         """
         if vector.spec.generation == 0:
             return self._origin(vector) == self._origin(in_use)
         return in_use.name not in stale_names
 
     def _select(self, newest: VectorsByHospital, number: int) -> VectorsByHospital:
-        """Return the vectors to merge in generation `number`: each hospital's newest, as far as anonymity allows.
+        """Return the vectors to merge in training round `number`: each hospital's newest, as far as anonymity allows.
 
         A new vector must wait if too few other hospitals have a new vector too. Meanwhile its hospital keeps the vector
         that it has in the current model, if any.
@@ -197,21 +196,23 @@ class SlotTable:
         return _by_hospital(vector for vector in usable if vector.name in selected)
 
     def _stale_names(self, vectors: Sequence[DataVector], earlier: Sequence[TableRow]) -> set[str]:
-        """Return the names of the retrained vectors that started from a model that is now out of date.
+        """Return the names of those `vectors` that were trained from a merged model that is now out of date.
 
-        A model is out of date for a hospital if it lacks that hospital's own current data. It is out of date for all
-        hospitals if it lacks at least STALE_SHARE of the vectors of an earlier generation.
+        That model is out of date in either of two cases:
+
+        - It lacks the current data of the vector's own hospital.
+        - It lacks at least STALE_SHARE of the vectors that are now merged in one of the `earlier` rows.
 
         Args:
-            earlier: The rows of the generations before that of `vectors`.
+            earlier: One row for each training round before the round of `vectors`.
         """
         stale = set()
         for start_name in {vector.spec.start for vector in vectors if vector.spec.start}:
             start = self.versions[start_name]
             in_start = {entry.data_vector for entry in start.summed_inputs}
             origins = {self._origin(vector) for vector in self.vectors if vector.name in in_start}
-            # A vector should start from a model of the previous generation. Only DataVector 0.15 or older produced
-            # vectors that do not.
+            # `start` should be a model of the previous training round. If it is not, treat it as out of date. Only
+            # vectors from DataVector 0.15 or older have such a start.
             is_too_old = start.spec.generation != len(earlier) - 1
             missing_hospitals = set()
             for row in earlier:
@@ -226,10 +227,10 @@ class SlotTable:
         return stale
 
     def _origin(self, vector: DataVector) -> Hashable:
-        """Return a key that is equal for two vectors if one only repeats the other's training with a new seed.
+        """Return a key for what a vector was trained from. A repeat of the training with a new seed has the same key.
 
-        For a retrained vector, the key is (hospital, ID of the backbone that it started from). For a vector that was
-        trained from the base model, the key is (hospital, number that identifies its training data).
+        If it was trained from a merged model, the key is (hospital, ID of that model's backbone). If it was trained
+        from the base model, the key is (hospital, number that identifies the training data).
         """
         spec = vector.spec
         if start := self.versions.get(spec.start or ""):

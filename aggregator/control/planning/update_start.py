@@ -1,7 +1,7 @@
-"""Decides why and when a policy's next update (training cycle) may begin.
+"""Decides why and when a policy's next update (cycle of merging and retraining) may begin.
 
-The planner, the server that answers agents, and the policy's status must agree on that. So all three read
-`PolicyState.next_start`, which holds the result of `why_begin`.
+The entry point is `why_begin`. The planner, the server that answers agents, and the policy's status all read its result
+from `PolicyState.next_start`, so that they agree.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ class UpdateStart(NamedTuple):
     """Why a policy's next update (training cycle) is needed, and how soon it may begin.
 
     Attributes:
-        reason: None while no update is needed. `min_interval` then says how long new data would have to wait.
-        interrupts: Whether the next update replaces the running update at once, instead of waiting for its end.
-        min_interval: The time that must pass after `last_start` before the next update begins.
-        is_erasure: Whether the update's purpose is to remove a patient. It then builds a model without the vectors that
-            the patient's hospital is about to withdraw.
+        reason: Why the update is needed; None if it is not.
+        interrupts: Whether it replaces the running update at once, instead of waiting for that one to end.
+        min_interval: The time that must pass after `last_start` before it begins. This can be set even without a
+            `reason`, to tell how long new data would have to wait.
+        is_erasure: Whether its purpose is to build a model without the data of an erased patient.
     """
 
     reason: UpdateReason | None
@@ -33,25 +33,24 @@ class UpdateStart(NamedTuple):
     is_erasure: bool = False
 
     def not_before(self, now: datetime) -> datetime | None:
-        """Return the time at which the minimum interval ends, or None if the interval does not delay the update now."""
+        """Return `last_start + min_interval`, the earliest time to begin; None if there is no need to wait."""
         until = self.last_start + self.min_interval
         return until if self.min_interval and self.last_start - MAX_CLOCK_SKEW <= now < until else None
 
 
 class StartFacts(NamedTuple):
-    """The present state of a policy's model. `why_begin` compares it with the last update's record to find changes.
+    """The present state of a policy's model. `why_begin` looks in it for a reason to begin a new training cycle.
 
     Attributes:
-        revoked: The names of the Revoked versions, apart from versions that are older than the served version.
-        failed: The names of the Failed versions.
-        lost: The model's inputs that are lost or quarantined.
-        choices: The policy's settings, and the vectors that administrators have accepted.
+        revoked: The names of the Revoked models, except those older than the model that clients get.
+        failed: The names of the models that failed to build.
+        lost: The current model's inputs that are lost or quarantined.
+        choices: The policy's settings, and the vectors that administrators have released from quarantine.
         first_backbone: The ID of the backbone that results from merging the vectors trained from the base model. Empty
             while one of those vectors must be left out for anonymity.
-        has_deferred_work: Whether a vector or feature statistics arrived too late, and wait for the next update. In the
-            receiver (the server that answers agents), this can wrongly be False, because it loads no feature
-            statistics. That is harmless: it reads only the minimum interval, which does not depend on this field.
-        had_other_base: Whether the last update belonged to a different base model.
+        has_deferred_work: Whether an upload arrived too late for the current cycle. The server that answers agents
+            overlooks late feature statistics here. That is harmless, because it only needs `UpdateStart.min_interval`.
+        had_other_base: Whether the last cycle used a different base model.
     """
 
     revoked: frozenset[str]
@@ -64,32 +63,33 @@ class StartFacts(NamedTuple):
 
 
 def why_begin(admission: Admission, facts: StartFacts) -> UpdateStart:
-    """Return the most urgent reason to begin another update, and how soon that update may begin."""
+    """Return the most urgent reason to begin a new update (training cycle), and how soon it may begin."""
     update = admission.update
 
-    # 1. Reasons that replace a running update, because its model is no longer wanted.
+    # 1. Reasons to begin at once: there is no update yet, or the running one builds a model that is no longer wanted.
     if update is None:
         return UpdateStart(_reason_without_record(admission, facts), interrupts=True)
     if facts.revoked - update.revoked:
         return UpdateStart(UpdateReason.WITHDRAWAL, interrupts=True)
-    # An administrator's change replaces the update only if the update's first merge has begun (it is no longer "open").
-    # Before that, the update can simply apply the change and go on.
+    # An administrator's change forces a restart only after the update has begun merging. Until then (`is_open`), the
+    # update can simply apply the change and go on.
     if not update.is_open and _has_admin_acted(update, facts):
         return UpdateStart(UpdateReason.ADMIN_ACTION, interrupts=True)
 
-    # 2. A hospital has uploaded a replacement vector in order to erase a patient. That replaces the running update too,
-    # unless that update is still working on an earlier erasure.
+    # 2. To erase a patient, a hospital has uploaded a vector trained without that patient. Begin at once, unless an
+    # earlier erased patient has yet to be removed from the model (`unreplaced_erasures`).
     has_ended = update.stage is Stage.ENDED
     if admission.deferred_erasures:
         return UpdateStart(UpdateReason.WITHDRAWAL, interrupts=not admission.unreplaced_erasures, is_erasure=True)
 
-    # 3. Reasons that wait for the running update to end, but not for the minimum interval.
-    if has_ended and facts.lost - update.lost:  # a running update repairs a loss by itself
+    # 3. A lost input or a new hospital. For these, the next update (training cycle) begins when the running one ends,
+    # without waiting for the policy's `minIntervalSeconds`.
+    if has_ended and facts.lost - update.lost:  # an update that is still running handles the loss itself
         return UpdateStart(UpdateReason.INPUT_LOST)
     if admission.joiners:
         return UpdateStart(UpdateReason.JOINING_HOSPITAL)
 
-    # 4. Routine reasons: hospitals have trained on new data, or an upload arrived too late for the last update.
+    # 4. Routine reasons: hospitals have trained on new data, or an upload came too late for the last training cycle.
     has_other_first_vectors = has_ended and facts.first_backbone != update.first_backbone
     reason = None
     if admission.with_new_data:
@@ -97,7 +97,8 @@ def why_begin(admission: Admission, facts: StartFacts) -> UpdateStart:
     elif facts.has_deferred_work or has_other_first_vectors:
         reason = UpdateReason.LATE_WORK
 
-    # 5. Routine reasons wait for the minimum interval, but only if clients have a model to use meanwhile.
+    # 5. For these routine reasons, wait for the policy's minimum interval between training cycles. Skip that wait if
+    # there is no usable model yet.
     if _lacks_first_model(update, admission):
         return UpdateStart(UpdateReason.FIRST_MODEL if reason else None)
     min_interval = timedelta(seconds=admission.policy.spec.trigger.min_interval_seconds or 0)
@@ -111,13 +112,13 @@ def _reason_without_record(admission: Admission, facts: StartFacts) -> UpdateRea
 
 
 def _has_admin_acted(update: Update, facts: StartFacts) -> bool:
-    """Whether an administrator has done something that changes the model, since `update.choices` was recorded.
+    """Whether an administrator has done something that changes the model, since `update.choices` was saved.
 
-    Three actions count: deleting the update's failed version (which asks for a retry), accepting a quarantined vector,
+    Three actions count: deleting a model that failed to build (which asks for a retry), accepting a quarantined vector,
     and changing the policy's merge settings.
     """
-    # Records written by DataVector 0.17 have no `choices`, so infer an action from its effect. If the first merge would
-    # now give another backbone although no input was lost, an administrator must have changed something.
+    # DataVector 0.17 did not save `choices`, so there is nothing to compare. Look at the effect instead: if merging
+    # would now give a different backbone although no input was lost, an administrator must have changed something.
     if update.choices is None:
         return facts.first_backbone != update.first_backbone and not facts.lost
     has_deleted_failure = bool(update.failed_version) and update.failed_version not in facts.failed
@@ -126,10 +127,11 @@ def _has_admin_acted(update: Update, facts: StartFacts) -> bool:
 
 
 def _lacks_first_model(update: Update, admission: Admission) -> bool:
-    """Whether the policy has no usable model yet. The minimum interval between updates then does not apply.
+    """Whether the policy has no usable model yet, so that the next training cycle should begin without delay.
 
-    A model without a final head (one fitted on hospitals' feature statistics) still counts as usable, unless the last
-    update failed or timed out. Small consortia never get a final head, and the interval must apply to them too.
+    A model without a final head (a classifier fitted on hospitals' feature statistics) is unusable only if the last
+    cycle failed or timed out. Otherwise small consortia, which never get a final head, would never pause between
+    cycles.
     """
     model = admission.current_model
     was_cut_short = update.outcome in (Outcome.FAILED, Outcome.TIMED_OUT)

@@ -1,6 +1,6 @@
-"""Moves a policy's update through its stages, as a pure function of the policy's state and the time.
+"""Moves a policy's *update* (cycle of merging and retraining) through its stages. All functions here are pure.
 
-Called by `planner.plan_round`. `update_start` says when an update may begin, and `update_steps` what it waits for.
+Called by `planner.plan_round`. `update_start` decides when an update may begin, and `update_steps` what it waits for.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from aggregator.store.updates import REPAIRS, Stage, Update
 
 
 def plan_update(state: PolicyState, now: datetime) -> list[Action]:
-    """Return the action that saves the update's progress, or no action if its record is up to date.
+    """Return an action that saves the progress of the policy's update (training cycle), or [] if nothing has changed.
 
-    This runs before the policy's merges are planned, because the update's stage decides which uploads they may use.
+    Call this before planning the policy's merges, because the update's stage decides which uploads may be merged.
     """
     has_inputs = state.base is not None and bool(state.vectors)
     is_paused = state.spec_error or now < state.replay_grace_until
@@ -30,7 +30,7 @@ def plan_update(state: PolicyState, now: datetime) -> list[Action]:
         return []
     recorded = state.update
     changes = []
-    for _ in Stage:  # repeat, because an update can pass through several stages at once
+    for _ in Stage:  # repeat, because several stage changes can be due at once
         if (update := _advance(state, now)) is None:
             break
         state = replace(state, update=update)
@@ -39,34 +39,35 @@ def plan_update(state: PolicyState, now: datetime) -> list[Action]:
 
 
 def _advance(state: PolicyState, now: datetime) -> Update | None:
-    """Return the update's record after its next change, or None if nothing changes.
+    """Return the policy's update (training cycle) after one more change, or None if no change is due.
 
-    The stages are COLLECTING -> MERGING -> FINISHING -> ENDED. An update that does not ask members for new images
-    begins at MERGING. An update goes back to MERGING if its first vectors (those trained from the base model) change.
+    The stages are COLLECTING -> MERGING -> FINISHING -> ENDED. COLLECTING, which asks hospitals for new images, may be
+    skipped. FINISHING returns to MERGING if the vectors trained from the base model must be merged again.
     """
     admission = state.admission
     update = admission.update
     if update is None:
         return _begin(state, now)
 
-    # 1. Forget a failed version shortly before its retention period ends. Deleting a failed version is how an
-    # administrator asks for a retry, and the automatic deletion must not be mistaken for that.
+    # 1. Forget a failed model shortly before it is deleted for its age. An administrator asks for a retry by deleting
+    # that model, so the automatic deletion would otherwise look like such a request.
     if update.failed_version:
         may_be_deleted_at = update.ended_at + timedelta(days=state.policy.spec.retention_days) - MAX_CLOCK_SKEW
         if now >= may_be_deleted_at:
             return update.model_copy(update={"failed_version": ""})
 
-    # 2. A withdrawal, an erasure or an administrator's action replaces the update, whose model is no longer wanted.
+    # 2. Abandon this update and begin a new one if its model is no longer wanted, for example after a withdrawal.
     start = state.next_start
     if start.interrupts:
         return _begin(state, now)
 
-    # 3. A record from DataVector 0.17 lacks the policy's settings and the vectors that administrators released from
-    # quarantine. Add them, so that later changes are noticed.
+    # 3. DataVector 0.17 did not save `choices` (the policy's settings, and the vectors released from quarantine). Fill
+    # them in, so that an administrator's later changes can be detected.
     if update.choices is None:
         return update.model_copy(update={"choices": state.admin_choices})
 
-    # 4. Record the policy's first merge, which starts the ten-day wait for expected members.
+    # 4. Save the time of the policy's first merge. The ten-day wait for the hospitals in `expectedMembers` counts from
+    # then.
     if update.is_first and state.table.versions and wait_start(update) is None:
         return update.model_copy(update={"first_merged_at": now})
 
@@ -79,31 +80,31 @@ def _advance(state: PolicyState, now: datetime) -> Update | None:
         case Stage.MERGING:
             return _close(update, state, now)
         case _ if state.collected_backbone != update.first_backbone:
-            return merging  # a first vector was quarantined or lost, so merge the remaining ones
+            return merging  # the vectors to merge have changed, for example because one was quarantined
         case Stage.COLLECTING:
             have_all_answered = admission.stage is Stage.MERGING
             return merging if have_all_answered or current_step(state, now) is None else None
         case Stage.FINISHING if admission.with_new_data and state.training_plan.takes_corrections(now):
-            is_joining = bool(admission.joiners)  # a joining hospital does not restart the minimum interval
+            is_joining = bool(admission.joiners)  # a newcomer does not restart the `minIntervalSeconds` timer
             return merging if is_joining else merging.model_copy(update={"interval_start": now})
         case Stage.FINISHING:
-            # If clients had no final model when this update began, merge a joining hospital's vector at once. Otherwise
-            # finish this update first, because a restart would keep clients on the old model for longer.
+            # If clients had no finished model when this update (training cycle) began, merge a new hospital's vector at
+            # once. Otherwise finish first, because merging again would keep clients on their old model for longer.
             takes_joiner = admission.joiners and not update.replaces_final_model
             return merging if takes_joiner else _end(update, state, now)
 
 
 def _begin(state: PolicyState, now: datetime) -> Update:
-    """Return the record of the policy's next update, in its first stage."""
-    assert state.base  # noqa: S101  there are vectors
+    """Return the policy's next update (training cycle), in its first stage."""
+    assert state.base  # noqa: S101  `plan_update` returns early if there is no base model
     admission = state.admission
     start = state.next_start
-    # Asking members for new images takes time. An update can afford that only if clients have a final model, and no
-    # withdrawal, erasure or repair makes the new model urgent.
+    # The COLLECTING stage asks hospitals for new images, which takes time. Allow it only if clients have a finished
+    # model to use meanwhile, and the new model is not urgent.
     is_urgent = start.interrupts or start.is_erasure or start.reason is UpdateReason.INPUT_LOST
     can_wait = admission.has_final_model and not is_urgent
-    # If only a joining hospital has uploaded, do not ask all members for new images. But do ask if the policy has a
-    # minimum interval between updates: the members' next chance would be a whole interval away.
+    # Ask the existing hospitals for new images if one of them has sent new data; a newcomer's upload is not enough.
+    # Also ask if the policy has a minimum interval between training cycles, because their next chance is far away.
     has_member_sent_data = bool(admission.with_new_data - admission.joiners)
     asks_members = has_member_sent_data or state.policy.spec.trigger.min_interval_seconds
     update = Update(
@@ -121,21 +122,22 @@ def _begin(state: PolicyState, now: datetime) -> Update:
         return update
     carried_over = {name: getattr(previous, name) for name in ("first_backbone", "inputs", "members")}
     carried_over["follows_no_merge"] = previous.is_first and wait_start(previous) is None
-    # An urgent update begins without warning, so few hospitals may be connected. Remember the last regular update:
-    # `Admission.present` may also count the hospitals that connected during that update.
+    # An urgent update (training cycle) starts at short notice, so few hospitals may have connected yet. Save the number
+    # of the last non-urgent update, so that `Admission.present` can count the connections since then.
     if is_urgent:
         carried_over["follows"] = previous.follows or previous.number
-    # This update collects no new images, so it must not restart the minimum interval. Otherwise members' new images
-    # would have to wait a second interval.
+    # An erasure or a repair collects no new images, so it must not restart the minimum interval between training
+    # cycles. Otherwise hospitals with new images would have to wait for a second interval.
     if start.is_erasure or start.reason in REPAIRS:
         carried_over["interval_start"] = previous.interval_start or previous.started_at
     return update.model_copy(update={**carried_over, "number": previous.number + 1})
 
 
 def _close(update: Update, state: PolicyState, now: datetime) -> Update | None:
-    """Move the update to FINISHING once the merge of its first vectors has begun; until then, return None.
+    """Return the update (training cycle) in stage FINISHING, or None if it must stay in MERGING.
 
-    The returned record lists the vectors and hospitals that the update has accepted so far.
+    It moves on once the merge of the vectors trained from the base model has begun. The result lists the vectors
+    (`inputs`) and hospitals (`members`) that are accepted so far.
     """
     backbone = state.collected_backbone
     begun = (version for version in state.table.versions.values() if version.status.phase is not Phase.SUPERSEDED)
@@ -153,9 +155,9 @@ def _close(update: Update, state: PolicyState, now: datetime) -> Update | None:
 
 
 def _end(update: Update, state: PolicyState, now: datetime) -> Update | None:
-    """Return the record of the ended update, or None if the update must go on.
+    """Return the update (training cycle) in stage ENDED, or None if it must go on.
 
-    An update ends when clients get its final model, or when it has nothing left to wait for.
+    It ends when its finished model replaces the clients' previous one, or when it has nothing left to wait for.
     """
     result = _served_result(update, state)
     is_unfinished = result is None and (current_step(state, now) or plan_gate(state, now))
@@ -170,9 +172,9 @@ def _end(update: Update, state: PolicyState, now: datetime) -> Update | None:
     outcome = Outcome.SERVED if result else _outcome(update, state, now)
     failed_version = state.desired_version.name if outcome is Outcome.FAILED else ""
     changes = {"outcome": outcome, "ended_at": now, "failed_version": failed_version, "lost": state.lost_inputs}
-    # Some uploads may have arrived after the served model was built. Remove them from the update's inputs, or they
-    # would produce a second model. This needs a loop: without a late vector, the planner wants the served backbone
-    # again. Late feature statistics of that backbone then become inputs, and must be removed too.
+    # Remove from `inputs` the uploads that came too late for the served model (`result`). Otherwise they would trigger
+    # another merge. Repeat, because removing a late vector changes the backbone of `desired_version`, and that backbone
+    # may have late feature statistics of its own.
     while True:
         ended = update.model_copy(update={**changes, "stage": Stage.ENDED, "inputs": update.inputs | inputs})
         late = _input_names(replace(state, update=ended).desired_version) - _input_names(result) if result else set()
@@ -182,10 +184,10 @@ def _end(update: Update, state: PolicyState, now: datetime) -> Update | None:
 
 
 def _served_result(update: Update, state: PolicyState) -> ModelVersion | None:
-    """Return this update's final model if it has replaced an earlier final model for clients; otherwise None.
+    """Return the finished model that clients now get from this update (training cycle), or None if there is none yet.
 
-    For an update that builds a policy's first final model, the result is always None. Such an update goes on while it
-    has steps left, because retraining may still improve the model.
+    Always None if clients had no finished model before the update. Such an update should not end at its first result,
+    because retraining may still improve the model.
     """
     newest = newest_ready(state.versions)
     if newest is None or not update.replaces_final_model:
@@ -195,7 +197,7 @@ def _served_result(update: Update, state: PolicyState) -> ModelVersion | None:
 
 
 def _outcome(update: Update, state: PolicyState, now: datetime) -> Outcome:
-    """Return how an update has turned out, once it has nothing left to wait for."""
+    """Return the outcome of an update (training cycle) that has nothing left to wait for."""
     version = state.existing_version if state.hospitals else None
     if version and version.status.phase is Phase.FAILED:
         return Outcome.FAILED
