@@ -1,10 +1,10 @@
-"""Reads what older agents have recorded about their images, so that an upgrade is not mistaken for an exclusion.
+"""Reads the image lists of older agents, so that images do not seem to have lost consent after a software upgrade.
 
-The old digests cannot be converted to today's pixel digests. So the agent hashes the current files in the old way, and
-looks for the old digests among the results.
+Older agents hashed files, whereas today's agent hashes pixels. To compare the two, this module hashes the hospital's
+current files in the old way.
 
-Version 0.19 kept a roster (a list of the images in use), with digests of excerpts of each file. Earlier versions kept
-no such list. For them, only the file name of the image cache shows which images they used.
+Version 0.19 listed its images in `roster.json`. Earlier versions kept no list, so only the file name of their image
+cache shows which images they used.
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ EXCERPT_BYTES = 1 << 14  # version 0.19 hashed this many bytes from each of a fi
 
 
 class LegacySample(NamedTuple):
-    """An image or a case as version 0.19 stored it in `roster.json`. `content` is "" if its files were unreadable."""
+    """An image, or a group of images that are classified together, as version 0.19 stored it in `roster.json`.
+
+    `content` is a digest of excerpts of its files, or "" if they were unreadable.
+    """
 
     name: str
     stamp: str
@@ -44,7 +47,10 @@ class LegacySample(NamedTuple):
 
 
 def upgrade_fields(content: bytes) -> dict[str, Any] | None:
-    """Convert a roster file of version 0.19 to the fields of today's `Roster`. Return None for any other format."""
+    """Convert the content of a `roster.json` (the list of images in use) from version 0.19's format to today's.
+
+    Return the fields for a `Roster`, or None if the file is not in version 0.19's format.
+    """
     if not content.startswith(b'{"format":"datavector-roster/1"'):
         return None
     old = json.loads(content)
@@ -59,9 +65,10 @@ def upgrade_fields(content: bytes) -> dict[str, Any] | None:
 
 
 def upgrade_samples(samples: Sequence[LegacySample], listings: Sequence[Listing]) -> list[Sample]:
-    """Convert the samples that version 0.19 stored to today's form, by finding each in the current data, `listings`.
+    """Convert the images that version 0.19 stored (`samples`) to today's format, which needs pixel digests.
 
-    A sample that is not found gets a pixel digest that matches no image, so that it counts as excluded.
+    Each sample takes its digests from the matching entry of `listings`, the hospital's current data. A sample without a
+    match gets a digest that fits no image, so the agent stops using it.
     """
     matches = dict[int, Listing]()
     free = {number: _describe(listing) for number, listing in enumerate(listings)}
@@ -88,9 +95,9 @@ def upgrade_samples(samples: Sequence[LegacySample], listings: Sequence[Listing]
 
 
 def count_known_damage(samples: Sequence[LegacySample], matching: Matching, unreadable: Set[Path]) -> int:
-    """Count the `unreadable` files that version 0.19 had already recorded with the same name and content.
+    """Count the files in `unreadable` that have not changed since version 0.19 stored them in `samples`.
 
-    Those files have not changed since, so an image that is missing now cannot have been moved into them.
+    The caller suspects that missing images were moved into unreadable files. It can rule out these unchanged files.
     """
     known = {(sample.name, sample.content) for sample in samples}
     files = set[Path]()
@@ -102,11 +109,10 @@ def count_known_damage(samples: Sequence[LegacySample], matching: Matching, unre
 
 
 def with_legacy_filter(data: Data) -> Data:
-    """Return data settings that treat `data.filter` as version 0.19 did, where it only selected rows.
+    """Return a copy of the settings in which `data.filter` works as it did in version 0.19.
 
-    With these settings, a manifest row that fails the filter is just skipped. Its images are still used if other rows
-    list them. The exception is a filter column that is also in `data.consent`: it keeps today's meaning, so a failing
-    row excludes its images.
+    Today, a manifest row that fails the filter bans its images, even if other rows list them too. In 0.19, the row was
+    merely skipped, as with `data.select`. Columns that are also in `data.consent` keep today's behaviour.
     """
     consent_columns = {*map(normalize_name, data.consent)}
     stated = {column: values for column, values in data.filter.items() if normalize_name(column) in consent_columns}
@@ -151,10 +157,10 @@ def _hash_excerpts(path: Path) -> str:
 
 
 def has_cached_only(records: Sequence[ImageRecord], input: Input, cache: Path) -> bool:
-    """Whether the image cache of an agent before 0.19 proves that all of that agent's images are still in `records`.
+    """Whether `records` still contain every image that an agent older than 0.19 put into its image cache.
 
-    The cache's file name is a hash of its list of images, so compute that hash again and compare. Try all of `records`
-    first. Images may have been added since, so also try only the files that are older than the cache.
+    That agent named its cache file after a hash of its image list. So hash the images of `records` in the same way, and
+    compare. Because images may have been added since, also try only the files that are older than the cache.
     """
     preprocessing = [input.size, input.values, input.window, input.percentiles, input.fit]
     with suppress(OSError):

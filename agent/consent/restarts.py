@@ -1,7 +1,7 @@
-"""Counts how many times in a row a training had to start again because one of its images was excluded.
+"""Counts how many times in a row a training had to restart because the hospital excluded one of its images.
 
-If the time between exclusions is shorter than a training, no training ever finishes. The count lets the agent warn the
-hospital, and tell the aggregator not to wait for this hospital's vector.
+If patients keep withdrawing consent, the training may never finish. After MAX_RESTARTS restarts, the agent warns the
+hospital, and tells the aggregator not to wait for this training.
 """
 
 from __future__ import annotations

@@ -1,11 +1,12 @@
-"""The states of a roster (the list of images that the agent works with).
+"""The states of a roster, which is the list of images that the agent works with.
 
     Untrained --> TrainingBegun --> Trained
                        |               |        a training image is excluded
                        v               v
                    Abandoned       Outdated
 
-A new roster begins as Untrained. The state says how far training has got, and whether the vector may be sent.
+A new roster begins as Untrained. The state says how far the training on its images has got, and whether the resulting
+vector (weight difference) may be uploaded.
 """
 
 from __future__ import annotations
@@ -16,10 +17,9 @@ from typing import Literal
 
 @dataclass(frozen=True)
 class Untrained:
-    """No training has begun on these images.
+    """No training has begun on the images that the agent has chosen.
 
-    A hospital that never trains stays in this state. It may only evaluate models, or be a guest, which sends only
-    differentially private statistics.
+    A hospital that never trains, such as one that only evaluates models, stays in this state.
     """
 
     name: Literal["untrained"] = "untrained"
@@ -27,16 +27,16 @@ class Untrained:
 
 @dataclass(frozen=True)
 class TrainingBegun:
-    """The first training on these images has begun, but has not produced a vector yet."""
+    """The agent has begun to fine-tune the base model on its chosen images, but has not finished."""
 
     name: Literal["training"] = "training"
 
 
 @dataclass(frozen=True)
 class Abandoned:
-    """A training image was excluded before the first training finished.
+    """While the agent was fine-tuning the base model, the hospital excluded one of the training images.
 
-    Before the next training, the agent must choose its images anew.
+    The agent must make a new list of images before it trains again.
     """
 
     name: Literal["abandoned"] = "abandoned"
@@ -44,12 +44,12 @@ class Abandoned:
 
 @dataclass(frozen=True)
 class Trained:
-    """A vector has been trained on these images, starting from the base model. It may be sent.
+    """The agent has fine-tuned the base model on its chosen images, and may upload the resulting vector.
 
     Attributes:
         vector: the vector's SHA-256.
-        last_update: the number of the latest update in which the agent has used these images; 0 if there is none. An
-            update is one cycle of merging and retraining at the aggregator.
+        last_update: the aggregator numbers its cycles of merging and retraining ("updates"). This is the latest cycle
+            in which the agent used these images, or 0 if there is none.
     """
 
     vector: str
@@ -59,14 +59,13 @@ class Trained:
 
 @dataclass(frozen=True)
 class Outdated:
-    """A vector was trained on these images, and one of its training images was excluded afterwards.
+    """The agent has trained a vector, but the hospital has since excluded one of the training images.
 
-    The agent never sends that vector again. If the aggregator already has it, it stays in use until it is replaced.
+    The agent never uploads that vector again. A copy that the aggregator already has stays in use until it is replaced.
 
     Attributes:
-        kept_for_update: the number of the last update that may use this vector; 0 while that number is unknown. An
-            update is one cycle of merging and retraining at the aggregator. For a later update, the agent trains a new
-            vector.
+        kept_for_update: the aggregator numbers its cycles of merging and retraining ("updates"). This is the last cycle
+            that may use the vector, or 0 if not known yet. For a later cycle, the agent trains a new vector.
     """
 
     vector: str
@@ -78,7 +77,7 @@ RosterState = Untrained | TrainingBegun | Abandoned | Trained | Outdated
 
 
 def after_check(state: RosterState, update: int, *, has_lost_training_image: bool) -> RosterState:
-    """Return the state that follows `state` after a consent check.
+    """Return the new `state`, after the agent has checked which of its images still have consent.
 
     `update` is the number of the aggregator's latest cycle of merging and retraining, or 0 if it is unknown.
     """

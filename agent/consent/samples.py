@@ -1,7 +1,7 @@
 """Finds the agent's images again in the hospital's current data, even if file names or patient IDs have changed.
 
-A *sample* is an image or a case as the agent has stored it in its roster (the list of images that it works with). A
-*listing* is an image or a case as the data list it now. A sample that matches no listing counts as excluded.
+A `Sample` is what the agent stored earlier about an image, or about a group of images that are classified together. A
+`Listing` is an entry of the current data. The agent stops using a sample that matches no listing.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ NO_PATIENT = short_digest("")
 
 
 class Sample(NamedTuple):
-    """An image or a case, as stored in `roster.json`. File names, patient IDs and labels are stored only as digests.
+    """What the agent stores in `roster.json` about one image, or one group of images that are classified together.
+
+    File paths, patient IDs and labels are stored only as digests.
 
     Attributes:
-        images: two digests for each image, in training order. One is of the pixels, and the other is of the metadata
-            that affect decoding.
-        files, patient: the file paths and the patient ID at the last check. They tell identical images apart, and
-            identify an image whose file cannot be read.
-        labels, listed_split: the labels and the split that the hospital's data stated when the agent chose its images.
-        split: the split that the agent has assigned; "" if the sample is in no split.
-        copies: how many records in the data had exactly these pixels at the last check.
-        is_edited: whether an image now decodes differently than when the agent chose its images.
+        images: for each image, a digest of its pixels and a digest of the metadata that affect its decoding.
+        files, patient: the file paths and the patient ID, as of the last consent check.
+        labels, listed_split: the labels and the split that the hospital's data stated when the agent chose this sample.
+        split: the split that the agent has assigned ("train", "val" or "test"); "" if none.
+        copies: how many entries of the hospital's data had exactly these pixels at the last consent check.
+        is_edited: whether an image now decodes differently than when the agent chose this sample.
     """
 
     images: tuple[tuple[str, str], ...]
@@ -57,10 +57,10 @@ class Sample(NamedTuple):
 
 
 class Listing(NamedTuple):
-    """An image or a case as the hospital's data list it now.
+    """One entry of the hospital's current data: an image, or a group of images that are classified together.
 
-    `record` is its entry in the dataset's index, with pixel digests. `sample` is the same entry converted to a
-    `Sample`, so that it can be compared with the stored samples.
+    `record` is the entry as the dataset provides it. `sample` is the same entry converted to a `Sample`, for comparison
+    with the samples that the agent stored earlier.
     """
 
     record: ImageRecord
@@ -85,13 +85,13 @@ def _describe(record: ImageRecord, copies: int) -> Sample:
 
 @dataclass(frozen=True)
 class Matching:
-    """The result of `match_samples`: for each stored sample, its entry in the current data (its listing).
+    """The result of looking for the images that the agent stored earlier (`samples`) in the hospital's current data.
 
     Attributes:
-        listings: for each of `samples`, in the same order, its listing, or None if it has no match.
-        unmatched: the listings that belong to no sample, such as new images.
-        is_new_export: whether the data seem to have been exported again: an image has another file name, or the
-            patients have new IDs.
+        listings: for each of `samples`, its entry in the current data, or None if it was not found.
+        unmatched: the current entries that belong to no sample, such as new images.
+        is_new_export: whether files were renamed or patients got new IDs, which suggests that the hospital has exported
+            its data again.
     """
 
     samples: Sequence[Sample]
@@ -129,10 +129,12 @@ class Matching:
 
 
 class _Rule(NamedTuple):
-    """One rule for matching stored samples to entries of the current data (listings).
+    """One rule for matching the agent's stored samples to entries of the hospital's current data.
 
-    For each sample that has no match yet, the rule finds the first unmatched listing with the same `key`. The two are
-    matched if `accepts` returns True for them. With `needs_pixels`, listings whose files cannot be read are skipped.
+    Attributes:
+        key: returns the value that must be equal for a sample and an entry to match.
+        accepts: a further condition. It is called with the stored sample and the first free entry with the same key.
+        needs_pixels: whether to skip entries whose files cannot be read.
     """
 
     key: Callable[[Sample], object]
@@ -161,11 +163,10 @@ class _Rule(NamedTuple):
 
 
 def match_samples(samples: Sequence[Sample], listings: Sequence[Listing]) -> Matching:
-    """Match each stored sample to at most one entry of the current data. An ambiguous sample gets no match.
+    """Find each of the stored `samples` in `listings`, the hospital's current data. Ambiguous samples get no match.
 
-    Pixels are trusted more than file names and patient IDs, because a hospital may number its files and patients
-    consecutively. If one patient then objects, the next export gives that patient's ID and file names to another
-    patient.
+    Pixels are trusted more than file names and patient IDs, which a hospital may number consecutively. When one patient
+    is removed, the next export then gives that patient's ID and file names to someone else.
     """
     # 1. Match the images whose pixels are unique. These matches show whether files were renamed, and how the patient
     # IDs have changed.
@@ -176,14 +177,14 @@ def match_samples(samples: Sequence[Sample], listings: Sequence[Listing]) -> Mat
     pseudonyms = Pseudonyms.of((old.patient, new.patient) for old, new in unique if old.patient != NO_PATIENT)
 
     def is_same_patient(old: Sample, new: Sample) -> bool:
-        """Whether `old` and `new`, which have the same file names, can be trusted to belong to the same patient."""
+        """Whether `old` and `new` belong to the same patient. Without a patient ID, assume so unless files moved."""
         return not has_moved_files if new.patient == NO_PATIENT else new.patient == old.patient
 
     def can_stand_in(old: Sample, new: Sample) -> bool:
         return _differs_only_in_unread_files(old, new) and is_same_patient(old, new)
 
-    # 2. Match identical images, using the strongest evidence first. If one of several identical images was excluded, a
-    # remaining copy must not be mistaken for it.
+    # 2. Match the images that have identical copies. Try the strictest rule first, so that a remaining copy is not
+    # mistaken for a copy that the hospital has removed.
     by_name = _Rule(lambda sample: (sample.content, sample.patient, sample.names), is_same_patient)
     by_patient = _Rule(lambda sample: (sample.content, sample.patient), lambda old, _: old.patient != NO_PATIENT)
     by_labels = _Rule(lambda sample: (sample.content, sample.labels), _has_all_copies)
@@ -214,13 +215,14 @@ def _has_all_copies(old: Sample, new: Sample) -> bool:
 
 
 def follow(sample: Sample, listing: Listing, unread: Set[str]) -> tuple[Sample, ImageRecord]:
-    """Update a stored sample from `listing`, its match in the current data.
+    """Refresh a stored `sample` from `listing`, its entry in the hospital's current data.
 
-    Return the updated sample, and the record that tasks use to read it. That record has the current paths and labels,
-    but keeps the sample's split and the order of its images.
+    Return the refreshed sample, and an `ImageRecord` for loading it. The `ImageRecord` has the current paths and
+    labels, but keeps the sample's split and image order.
 
     Args:
-        unread: the pixel digests of the images that tasks must skip, because the first training could not read them.
+        unread: the pixel digests of images that an earlier training could not read. The returned `ImageRecord` gives
+            them an empty `ImageId`, so that they are still skipped.
     """
     record, listed = listing
     if sample.images == listed.images:

@@ -1,11 +1,12 @@
-"""How a consent check treats files that cannot be read. A read error alone does not exclude an image.
+"""Decides whether the agent keeps using an image whose file cannot be read during a consent check.
 
-`KnownFiles` assumes that an unreadable file still holds the same image as before. But if the file is new or was
-rewritten, its content is *unknown*. The check then compares the file's name with the roster (the list of images that
-the agent works with). If the name matches an image, the file is a *stand-in* for that image. Otherwise the file is
-*stray*.
+A read error alone does not exclude an image. If the file is unchanged, the agent assumes that it holds the same image
+as before. If the file is new or was rewritten, only its name can identify it:
 
-Names are trusted only while there is no sign that a new export of the data has renumbered the files.
+- A *stand-in* has the file name of an image in use, and is assumed to hold that image.
+- A *stray* file matches no image in use.
+
+Names are not trusted if the hospital seems to have renumbered its files.
 """
 
 from __future__ import annotations
@@ -36,13 +37,12 @@ def find_read_error(matching: Matching, files: KnownFiles, max_corrupt: float) -
 
 
 def without_doubtful_stand_ins(matching: Matching, files: KnownFiles, roster: Roster) -> Matching:
-    """If any image is missing from the data, also exclude the images whose files were rewritten and are unreadable.
+    """Return `matching` with unreadable, rewritten files counted as missing, if they may now hold other images.
 
-    Those images were matched by file name alone, and a new export may have renumbered the files. For example, A was in
-    `1.dcm` and B in `2.dcm`. Now `2.dcm` is gone, and `1.dcm` is unreadable. B seems to be missing, but perhaps A lost
-    consent and B moved into `1.dcm`. The agent cannot tell, so it excludes both A and B.
+    For example, image A was in `1.dcm` and B in `2.dcm`. Now `2.dcm` is gone, and `1.dcm` is rewritten and unreadable.
+    Perhaps B was removed. Or perhaps A was removed, and B was renumbered to `1.dcm`. So both count as missing.
 
-    Nothing more is excluded if the missing images' files are still on disk, unchanged.
+    `matching` is returned unchanged if no image is missing, or if the missing images' files are still intact on disk.
     """
     newly_unknown = {path for path, version in files.unknown.items() if version not in roster.unknown_files}
     stand_ins = {position for position, _ in _once_read(matching, newly_unknown)}
@@ -57,10 +57,11 @@ def find_stray_files(matching: Matching, files: KnownFiles) -> set[Path]:
 
 
 def require_certain_exclusions(matching: Matching, stray_files: Set[Path], known_count: int) -> None:
-    """Raise ConsentUnknown if the images that seem to be missing could all be inside unreadable files.
+    """Raise ConsentUnknown if the missing images might just have been moved into files that cannot be read.
 
-    The agent then cannot tell whether those images were excluded. `stray_files` are the unreadable files that match no
-    known image. `known_count` of these files existed before the images went missing, so they cannot hold the images.
+    Args:
+        stray_files: the unreadable files that match no known image.
+        known_count: how many of `stray_files` existed before the images went missing, and so cannot hold them.
     """
     if matching.count_missing_files() <= len(stray_files) - known_count:
         count = format_count(len(stray_files), "file")
@@ -68,10 +69,7 @@ def require_certain_exclusions(matching: Matching, stray_files: Set[Path], known
 
 
 def _once_read(matching: Matching, paths: Set[Path]) -> Iterator[tuple[int, Path]]:
-    """Yield the images that were readable earlier, and whose current file is one of `paths`.
-
-    Each item is a pair: the index of the image's sample in `matching.samples`, and the file's path.
-    """
+    """Yield (index in `matching.samples`, path) for each image in `paths` that the agent was once able to read."""
     for position, listing in enumerate(matching.listings) if paths else ():
         if listing:
             matched = [path for path, _ in listing.record.image_refs if path in paths]

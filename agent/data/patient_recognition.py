@@ -11,11 +11,11 @@ from agent.data.pseudonyms import Pseudonyms
 from datavector.data import ImageRecord
 from datavector.data.image_identity import short_digest
 
-# An image that two patients share may belong to one person who was exported under two IDs. If more patients share it,
-# it is a blank or a placeholder, and identifies nobody.
+# The most patient IDs that may share an image before it is treated as a blank or a placeholder, which identifies
+# nobody. Two are allowed, because one person may have been exported under two IDs.
 MAX_OWNERS = 2
-# The hospital may have given its patients new IDs. The agent assumes that earlier IDs are still valid only if it
-# recognises at least this fraction of the current patients by their images.
+# If a smaller fraction of the current patients is recognised by their images, the agent allows for the possibility that
+# the hospital has changed all patient IDs.
 MIN_RECOGNISED_FRACTION = 0.2
 
 
@@ -33,8 +33,8 @@ class Role(Enum):
     """How a current patient was used in earlier trainings: trained on, held out for testing, or not seen."""
 
     TRAINED = auto()
-    # Every image of this patient is identical to an image that was trained on. But those images are not unique, so the
-    # training may have used another patient's copies.
+    # All of this patient's images are identical to training images, but are not unique to this patient (blanks, for
+    # example). So it is unclear whether this patient was trained on.
     TWIN = auto()
     HELD_OUT = auto()
     UNKNOWN = auto()
@@ -53,16 +53,15 @@ def group_by_patient(records: Iterable[ImageRecord]) -> Iterable[Sequence[ImageR
 
 
 class Recognition:
-    """Finds out which of the hospital's current patients were trained on, or held out, in earlier trainings.
+    """Finds out which of the hospital's current patients were trained on, or held out for testing, in the past.
 
-    The current records must already have their pixel digests.
+    `records` is the hospital's current data, and must include pixel digests.
 
     Attributes:
-        trained, held_out: the images that were trained on, and those that were held out, each with its patient's
-            current ID.
-        patients: for each role, the current patients who have it. Each patient is a list of records.
-        vanished_fraction: the fraction of the earlier training images that are gone from the data. An image counts only
-            if its patient's current ID is unknown too.
+        trained, held_out: the earlier training images and test images, each with its patient's current ID.
+        patients: the current patients, grouped by `Role`. Each patient is a list of `ImageRecord`s.
+        vanished_fraction: the fraction of the earlier training images that are gone from the data, and whose patients
+            cannot be traced either.
     """
 
     def __init__(self, trained: Set[Use], held_out: Set[Use], records: Iterable[ImageRecord]) -> None:
@@ -76,8 +75,8 @@ class Recognition:
         self._shared = {pixels for pixels, owners in self._owners.items() if len(owners) > MAX_OWNERS}
         self._shared |= self._trained_pixels & self._held_out_pixels
 
-        # One earlier patient's images may now be spread over several IDs. Prefer the ID that has the training images.
-        # `Pseudonyms.of` lets the last pair win, so the training images come last here.
+        # Map old patient IDs to current ones. If an old ID now corresponds to several, `Pseudonyms.of` keeps the last.
+        # So put `trained` last, to prefer the ID that has the training images.
         owners = self._find_owners(held_out) | self._find_owners(trained)
         pseudonyms = Pseudonyms.of((use.patient, owner) for use, owner in owners.items() if use.patient)
         self.trained = _with_current_ids(trained, owners, pseudonyms)
@@ -115,11 +114,10 @@ class Recognition:
         return owners
 
     def _find_vanished_fraction(self) -> float:
-        """Return the fraction of the earlier training images that are gone, and whose patient's current ID is unknown.
+        """Return the fraction of the earlier training images that are gone, and whose patients cannot be traced.
 
-        A missing image does not count if its patient's ID is still valid: if that patient returns, the agent recognises
-        the ID. Such losses are normal, for example, if the hospital always exports its last twelve months. But if the
-        hospital has assigned new IDs, a patient can be recognised only by an image that is still there.
+        A patient can be traced if one of their training images is still in the data. If enough patients are recognised
+        that way, the old patient IDs are assumed to be still valid, so that every patient with an ID can be traced.
         """
         distinctive = self._owners.keys() - self._shared
         recognised = {use.patient for use in self.trained if use.pixels in distinctive} - {""}
@@ -130,10 +128,9 @@ class Recognition:
 
 
 def _with_current_ids(uses: Set[Use], owners: Mapping[Use, str], pseudonyms: Pseudonyms) -> set[Use]:
-    """Return `uses` with each patient ID replaced by the current one.
+    """Return `uses` with each image's old patient ID replaced by the current one.
 
-    `owners` gives the current ID for most images. It lacks an image that is gone, or that many patients share. Such an
-    image gets the current ID of its patient's other images, from `pseudonyms`.
+    Look the image up in `owners`. If it is not there, translate its old patient ID with `pseudonyms`.
     """
     return {Use(use.pixels, owners.get(use, pseudonyms.current(use.patient))) for use in uses}
 

@@ -22,41 +22,38 @@ from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
 logger = logging.getLogger(__name__)
 
-# If more than this fraction of the earlier training images is gone, the hospital may have exported them again in
-# another format, which changes their pixels. Patients who seem new may then have been trained on.
+# Converting images to another format can change their pixels, so that the agent no longer recognises them. It suspects
+# such a conversion if more than this fraction of its earlier training images seems to be gone.
 MAX_VANISHED_FRACTION = 0.2
 USE_SEPARATOR = ":"
-# A placeholder digest. When an older agent's history is converted, some training images may be gone already, so their
-# pixels cannot be hashed. This value stands for them. It matches no image, so `has_removed_images` stays true.
+# Stands in for the pixel digests of training images that were deleted before the agent could hash their pixels. It
+# matches no image, so `has_removed_images` reports those images as removed.
 REMOVED_EARLIER = "removed"
 
 
 class TrainingHistory(BaseModel):
-    """The images and patients of this hospital's trainings. The attribute names are the keys of `taught.json`.
+    """Which images and patients this hospital has trained on, as stored in `taught.json`.
 
-    The methods need records that already have their pixel digests. Patient IDs may have changed since the history was
-    written. So call `follow` first, which returns a history with the current IDs, and compare records only with that
-    history.
+    Patient IDs may have changed since the file was written. Before comparing the history with the current data, call
+    `follow`, which returns a copy with the current IDs. Every `ImageRecord` passed in must have its pixel digests.
 
     Attributes:
-        images: each image that was used for training or validation, as "PIXELS:PATIENT" (two digests). The set also
-            holds digests in the format of older agents; see `compat.history`. Both kinds are stored under this key so
-            that they survive a rollback: an older agent would drop an unknown key.
+        images: each training or validation image, as "<pixel digest>:<patient ID digest>". The set also holds digests
+            in the format of older agents (see `compat.history`). One key holds both formats, because an older agent
+            would drop an unknown key after a downgrade.
         held_out: the images of the test split, in the same form.
-        unrevoked_pixels: the pixel digests of the training images. The set is emptied when the hospital withdraws all
-            its vectors. It is None if an older agent wrote the file.
-        labelled_pixels: one digest for each sample that the hospital had at its newest training, in any split. It
-            covers the sample's pixels and labels.
-        unrevoked, samples: the counterparts of `unrevoked_pixels` and `labelled_pixels` that older agents read.
-        whole: whether the history is complete. It is False if the file was damaged, if a vector was trained in another
-            state folder or by an agent that kept no history, or if the trained images can no longer be recognised.
+        unrevoked_pixels: the pixel digests of the images trained on since the hospital last withdrew all its vectors.
+            None if an older agent wrote the file.
+        labelled_pixels: a digest of the pixels and labels of each sample, in any split, as of the latest training.
+        unrevoked, samples: `unrevoked_pixels` and `labelled_pixels` in the format of older agents.
+        whole: False if the hospital may have trained on patients whom this history cannot identify, for example because
+            the file was damaged.
         trained: SHA-256 of the newest vector.
-        replaced: SHA-256 of the vector before the newest. If the agent was killed just after writing the history,
-            `vector.json` still names this older vector.
+        replaced: SHA-256 of the vector before the newest. After a crash, `vector.json` may still name this one.
         delivered: SHA-256 of the newest vector that the aggregator accepted.
-        seed: an offset that is added to `training.seed`. It changes when a sent vector must be replaced.
-        joins_patients: whether patients who share an image are kept in one split. It is False for a history that began
-            before 0.21, whose split must not change.
+        seed: an offset that is added to `training.seed`. It changes when an uploaded vector must be replaced.
+        joins_patients: whether patients who share an image are kept in one split. False if the history began before
+            version 0.21, so that the existing splits do not change.
     """
 
     model_config = ConfigDict(frozen=True)
@@ -97,13 +94,13 @@ class TrainingHistory(BaseModel):
         write_json(state.training_history, self.model_dump(mode="json"), mode=0o600)
 
     def follow(self, records: Sequence[ImageRecord], folder: Path) -> tuple[TrainingHistory, Recognition]:
-        """Recognise the patients of earlier trainings among `records`, which are all of the hospital's current records.
-
-        Return a copy of the history with those patients' current IDs. Also return the `Recognition`, which says for
-        each patient whether an earlier training used them, or held them out for testing.
+        """Recognise the patients of earlier trainings in `records`, the hospital's entire current data.
 
         Args:
             folder: the dataset's root.
+        Returns:
+            A copy of the history with the patients' current IDs, and a `Recognition` that says which patients were
+            trained on and which were held out for testing.
         """
         history = self._with_pixels(records, folder) if self.unrevoked_pixels is None and self.images else self
         recognition = Recognition(_read_uses(history.images), _read_uses(history.held_out), records)
@@ -117,9 +114,9 @@ class TrainingHistory(BaseModel):
         return history.model_copy(update=changes), recognition
 
     def find_splits(self, records: Sequence[ImageRecord], folder: Path) -> tuple[set[ImageRef], set[ImageRef]]:
-        """Return two sets of records: of patients who may have been trained on, and of earlier test patients.
+        """Return two subsets of `records`: patients who may have been trained on, and patients held out for testing.
 
-        Each record is represented by its first image.
+        In the result, each record is represented by the reference to its first image.
         """
         if not self.images:
             return set(), set()
@@ -130,49 +127,45 @@ class TrainingHistory(BaseModel):
         return {record.image_refs[0] for record in trained}, {record.image_refs[0] for record in held_out}
 
     def trained_patients(self) -> set[str]:
-        """Return the digests of the IDs of all patients who were trained on.
+        """Return the digests of the IDs of all patients who were trained on. `history_digests` hashes IDs for a lookup.
 
-        To test a patient, look up the result of `history_digests` in this set. The set also contains older agents'
-        digests of files. Those do no harm, because they match no patient.
+        The set may also contain file digests that older agents use. These match no patient, so they do no harm.
         """
         return {digest.rpartition(USE_SEPARATOR)[2] for digest in self.images}
 
     def last_samples(self, records: Iterable[ImageRecord]) -> list[ImageRecord]:
-        """Return those of `records` that the hospital had when it trained its newest vector.
+        """Return those of `records` that were already in the hospital's data at its latest training.
 
-        Return an empty list if any sample of that time is gone, or has another label now.
+        Return an empty list if any sample from that time has since been removed or relabelled.
         """
         digests = _label_pixels(records)
         is_complete = self.labelled_pixels <= digests.keys()
         return [record for digest, record in digests.items() if digest in self.labelled_pixels] if is_complete else []
 
     def has_removed_images(self, records: Iterable[ImageRecord]) -> bool:
-        """Whether an earlier training image is missing from `records`.
-
-        Trainings are ignored if the hospital has withdrawn all its vectors since.
-        """
+        """Whether `records` lack an image that was trained on since the hospital last withdrew all its vectors."""
         return not (self.unrevoked_pixels or frozenset()) <= _pixels(records)
 
     def reconciled(self, state: StateFolder, policy: PolicyInfo, vector: VectorInfo, previous: str) -> TrainingHistory:
-        """Return the history, corrected for earlier vectors that only the ledger or the aggregator knows about.
+        """Return a copy of the history that accounts for earlier vectors that it has not recorded.
 
-        Call this after training `vector`. If the patients of an earlier vector are unknown, the result has `whole` set
-        to False, which means that the history is incomplete.
+        Such a vector may appear in the agent's upload log (`state.ledger`), or at the aggregator (`policy`). If its
+        patients are unknown, the copy is marked as incomplete (`whole=False`).
 
         Args:
-            previous: SHA-256 of the vector that the state folder had before this training; "" if it had none.
+            vector: the vector that has just been trained.
+            previous: SHA-256 of the vector that the agent had before; "" if it had none.
         """
         history = self
-        # The previous vector was trained by an older agent, which kept no history.
+        # If this history does not know the `previous` vector, an older agent trained it without keeping a history.
         if previous not in ("", self.trained, self.replaced):
             announcements = state.ledger.announcements(vector.base_digest)
-            # That agent's images are unknown. If every earlier vector was trained on as many images as this one, assume
-            # that they were the same images. The history then still counts as complete.
+            # The images of the earlier vectors were not recorded. If their number always equalled that of `vector`,
+            # assume that they were the same images, so that the history stays complete (`whole`).
             has_same_size = all(int(earlier.get("sampleCount", 0)) == vector.sample_count for earlier in announcements)
             history = history.model_copy(update={"delivered": previous, "whole": self.whole and has_same_size})
-        # The aggregator may have a vector that this hospital trained in another state folder. That vector's patients
-        # are unknown, so the history is incomplete. The exception: it was the hospital's only vector, and this training
-        # has reproduced it exactly.
+        # The aggregator may have a vector from another installation of this hospital's agent. Its patients are unknown,
+        # so mark the history as incomplete, unless it is the hospital's only upload and equals `vector`.
         repeats_only_vector = (policy.last_vector.sha256, policy.last_vector.sequence) == (vector.sha256, 1)
         if has_foreign_vector(state, policy) and not repeats_only_vector:
             history = history.model_copy(update={"whole": False})
@@ -194,8 +187,8 @@ class TrainingHistory(BaseModel):
             "labelled_pixels": frozenset(_label_pixels(images)),
             "samples": frozenset(map(legacy.sample, images)),
         }
-        # Also store digests in the format of older agents, which need them after a rollback. Computing them opens every
-        # image, so keep the stored ones if the vector and the samples are unchanged.
+        # Also store digests in the format of older agents, in case the agent is downgraded. Computing them opens every
+        # image, so skip this if they are already stored and nothing has changed.
         if sha256 != self.trained or changes["samples"] != self.samples or not self.unrevoked:
             changes["images"] |= legacy.of(training)
             changes["held_out"] |= legacy.of(test)
@@ -203,7 +196,7 @@ class TrainingHistory(BaseModel):
         return self.model_copy(update={**changes, "trained": sha256})
 
     def after_withdrawal(self) -> TrainingHistory:
-        """Return the history after all vectors were withdrawn."""
+        """Return a copy that lists no training image as still in use, because the hospital withdrew all its vectors."""
         return self.model_copy(update={"unrevoked": frozenset(), "unrevoked_pixels": frozenset()})
 
     def _with_pixels(self, records: Sequence[ImageRecord], folder: Path) -> TrainingHistory:
@@ -240,7 +233,7 @@ def delivered_vectors(state: StateFolder) -> set[str]:
     """Return the SHA-256 of each vector whose arrival the aggregator has confirmed."""
     entries = state.ledger.entries()
     sent = {entry.sha256 for entry in entries if (entry.what, entry.state) == (EntryKind.VECTOR, "sent")}
-    # If the reply to an upload was lost, the ledger has no "sent" entry, and only the history knows of the delivery.
+    # If the reply to an upload was lost, the upload log has no "sent" entry. `TrainingHistory.delivered` covers that.
     return {*sent, TrainingHistory.read(state).delivered} - {""}
 
 
@@ -251,18 +244,18 @@ def has_ever_delivered(state: StateFolder) -> bool:
 
 
 def has_complete_history(state: StateFolder, policy: PolicyInfo, vector: VectorInfo) -> bool:
-    """Whether the agent knows every patient that this hospital has ever trained on.
+    """Whether the training history lists every patient that this hospital has ever trained on.
 
-    `vector` describes the vector that this agent has trained from the base model. It is empty if the agent sends none.
+    `vector` is the metadata of this agent's vector. It is empty if the agent uploads none.
     """
-    # If the aggregator has a vector of this hospital but this agent sends none, that vector's patients are unknown. An
-    # agent that does train needs no such test: it sets `whole` to False when it learns of an unknown vector.
+    # If this agent has no vector but the aggregator has one from this hospital, the history may lack its patients. If
+    # this agent has a vector, its training has already made that check, and stored the result in `whole`.
     is_lost = not vector.sha256 and policy.HasField("last_vector")
     return TrainingHistory.read(state).whole and not is_lost
 
 
 def has_foreign_vector(state: StateFolder, policy: PolicyInfo) -> bool:
-    """Whether the aggregator has a vector from this hospital that is unknown to this state folder."""
+    """Whether the aggregator has a vector from this hospital that this agent has no record of."""
     if not names_last_vector(policy):  # an older aggregator does not say which vector it has, only whether it has any
         return bool(policy.last_sequence) and not (state.training_history.is_file() or state.announcement.is_file())
     if not policy.HasField("last_vector"):

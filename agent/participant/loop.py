@@ -1,8 +1,7 @@
 """The agent's main loop: poll the aggregator, run the tasks that are due, sleep.
 
-A task never blocks to wait for the training hours, a free GPU or a retry. It returns to the loop instead, which keeps
-polling. So the agent learns of a revoked release within one polling interval, unless a task is busy computing or
-transferring files.
+A task that has to wait, for example for a free GPU, returns to the loop instead of blocking. The loop keeps polling
+meanwhile, so that the agent soon learns if a released model is revoked. It does not poll while a task is running.
 
 `agent.main` starts the loop. Next, `tasks` defines the tasks, and `failures` the reaction to each error.
 
@@ -70,12 +69,12 @@ class Loop:
         if self._once:
             self._agent.next_run_within = expect_next_run(self._agent.state)
         check_held_models(self._agent)
-        # Do not poll until the preflight checks have run, because they explain a wrong setting better than a failed
-        # poll does.
+        # At startup, skip the first poll, so that the preflight checks run first. If a setting is wrong, their error
+        # message is more helpful than that of a failed poll.
         polls = self.is_ready()
         while True:
-            # 1. Poll the aggregator, and act on revoked releases. Then, if a patient's erasure is due, withdraw the
-            # uploads that used this patient's images.
+            # 1. Poll the aggregator. If a patient's data are due to be erased, also withdraw the uploads that were made
+            # from that patient's images.
             participant.outcome = "none"
             self._poll_and_erase(polls=polls)
             # 2. Run the tasks that are due.
@@ -84,8 +83,8 @@ class Loop:
             must_report_first = False
             for task in participant.tasks(self._reply):
                 if task.activity is Activity.CONTRIBUTION and not polls and is_starved(self._agent.state):
-                    # This training has restarted several times in a row because images were excluded, so it may never
-                    # finish. Poll before training again, to tell the aggregator not to wait for it.
+                    # The training keeps restarting because images lose consent, and may never finish. Poll before
+                    # training again, to tell the aggregator not to wait for this hospital.
                     must_report_first = True
                     break
                 self._attempt(task)
@@ -95,8 +94,8 @@ class Loop:
                 self._agent.state.evaluation_weights.unlink(missing_ok=True)
             if was_participating:
                 self._agent.metrics.polls.labels(participant.outcome).inc()
-            # 3. Sleep until the next poll. If the contribution (training and upload) has just finished, poll at once
-            # instead, because the aggregator may now have new work.
+            # 3. Sleep until the next poll. Skip the sleep if the training and upload have just finished
+            # (`has_contributed`), because the aggregator may now have new work.
             if has_contributed:
                 self._retries.clear()
             elif self._once and not (must_report_first or self._has_unfinished_work()):
@@ -107,9 +106,9 @@ class Loop:
             polls = True
 
     def _poll_and_erase(self, *, polls: bool = True) -> None:
-        """Poll the aggregator if `polls` is set. Then withdraw the uploads that used a patient whose erasure is due.
+        """Poll the aggregator if `polls` is set, and then process the patients' requests to erase their data.
 
-        The withdrawal runs even if the poll is skipped or fails, because an erasure has a deadline.
+        The requests are processed even if the poll is skipped or fails, because they have deadlines.
         """
         self._reply = None
         if polls:
@@ -123,14 +122,14 @@ class Loop:
         agent = self._agent
         participant = self._participant
         if agent.settings.offline_dir and not isinstance(participant.phase, Participating):
-            # An offline agent queues its requests in a folder, to be carried to the aggregator. The poll must come
-            # after the vector's upload in that queue, so do not poll until the upload is queued.
+            # An offline agent writes its requests to a folder, and the aggregator later handles them in order. The
+            # vector's upload must come first, so do not poll before the phase Participating, which follows the upload.
             return
         causes = (retry.cause for activity, retry in reversed(self._retries.items()) if activity not in UNREPORTED)
         limits = participant.limits(failure=next(filter(None, causes), ""))
         agent.client.retries_while_busy = self._once
-        # In these three phases, the poll waits for a connection. In the other phases the agent can train without the
-        # aggregator, so the poll gets a single attempt.
+        # In these three phases, keep retrying until the aggregator is reachable. In the others, try only once, because
+        # the agent can train without the aggregator.
         needs_connection = isinstance(participant.phase, Uploading | Participating | StandingBy)
         with nullcontext() if needs_connection else agent.client.single_attempts():
             try:
@@ -138,7 +137,7 @@ class Loop:
                     agent, participant.policy_name, limits, participant.images_read_for, can_train=participant.can_train
                 )
             except RETRYABLE_ERRORS:
-                # The poll has failed, but the aggregator may still accept withdrawals. Send them if that is due.
+                # Even though the poll failed, try to send any pending requests to withdraw this hospital's uploads.
                 repeat_withdrawals(agent)
                 raise
             repeat_withdrawals(agent)
@@ -165,7 +164,7 @@ class Loop:
 
     def _has_unfinished_work(self) -> bool:
         phase = self._participant.phase
-        # The poll has failed, and without its reply there are no tasks to run.
+        # In this phase, the work comes from the poll's reply. If the poll failed, there is nothing to do.
         if isinstance(phase, Participating) and self._reply is None:
             return False
         is_retrying = any(retry.reaction in (Reaction.RETRY, Reaction.START_OVER) for retry in self._retries.values())
@@ -175,8 +174,8 @@ class Loop:
         """End a run with --once: tell the aggregator what was left undone, and raise the first failed task's error."""
         phase = self._participant.phase
         settings = self._agent.settings
-        # If a patient's erasure is still open, poll once more below. This run may have uploaded replacements for the
-        # vectors that used the patient. If the aggregator no longer needs those vectors, they can be withdrawn now.
+        # A patient's erasure request may be waiting until this hospital's old vectors are replaced. This run may have
+        # replaced them, so an open request is a reason to poll again below, and withdraw them if possible.
         has_open_erasure = bool(open_erasures(self._agent.state.ledger))
         errors = [retry.error for retry in self._retries.values() if retry.error]
         if self._reply and isinstance(phase, Participating):
@@ -214,14 +213,14 @@ class Loop:
             self._agent.status.clear(task.activity.name)
 
     def _react(self, activity: Activity, retry: Retry, error: Exception) -> None:
-        """React to a task's error as `failures.RULES` prescribes: retry, start over, pause, stand by or exit."""
+        """Handle a task's error. `failures.RULES` decides whether the agent retries, waits or exits, for example."""
         if isinstance(error, GpuBusy):
             error = self._diagnose_gpu(activity.value[0], retry, error)
         if isinstance(error, AlreadyWithdrawn):
             delete_retraining_files(self._agent)
-            # AlreadyWithdrawn has two possible causes: the hospital has left, or a patient's erasure has withdrawn this
-            # upload. If there is a new erasure, start over. The preflight checks then find out whether the hospital has
-            # left too.
+            # The upload was withdrawn, either because the hospital has left or because a patient's data were erased. If
+            # there is a new erasure, switch to RosterOutdated, which makes the agent start over and choose its images
+            # again.
             if self._participant.has_new_erasure:
                 error = RosterOutdated("an erasure has withdrawn what was being sent", remedy="starting again")
         if retry.needs_new_mounts(error) and restart_renews_mounts():
@@ -237,8 +236,8 @@ class Loop:
                 self._retries.clear()
                 self._participant.stand_by()
             case Reaction.EXIT:
-                # Check for revoked models before exiting, because the failed task may have run for hours without a
-                # poll.
+                # Before exiting, ask whether any model stored here has been revoked. The failed task may have kept the
+                # agent from polling for hours.
                 check_held_models(self._agent)
                 if isinstance(error, AlreadyWithdrawn):
                     self._replace_withdrawn_model()
@@ -255,8 +254,8 @@ class Loop:
         rule = find_rule(activity, error)
         if self._once:
             return rule.once
-        # `has_ever_delivered` reads the ledger (the agent's log of uploads), which may itself have caused the error. So
-        # skip that call if both reactions are the same.
+        # `member` is the reaction for a hospital that has uploaded before, and `newcomer` for one that has not. If they
+        # are the same, skip `has_ever_delivered`: it reads the upload log, which may be what caused the error.
         if rule.member is rule.newcomer:
             return rule.member
         return rule.member if has_ever_delivered(self._agent.state) else rule.newcomer
@@ -287,10 +286,9 @@ class Loop:
         self._agent.status.update(activity.name, message, level)
 
     def _replace_withdrawn_model(self) -> None:
-        """Serve the aggregator's release as it is, because the hospital's withdrawal has erased its personalised model.
+        """Replace the hospital's personalised model, which its withdrawal has erased, with the shared released model.
 
-        This method is for an agent that is about to exit. An agent that keeps running makes the same switch in its
-        loop.
+        Call this only before exiting. An agent that keeps running does the same in its main loop.
         """
         self._participant.stand_by()
         with suppress(DataVectorError, OSError), self._agent.client.single_attempts():
@@ -298,11 +296,10 @@ class Loop:
                 task.run()
 
     def _diagnose_gpu(self, name: str, retry: Retry, error: GpuBusy) -> DataVectorError:
-        """Tell a busy GPU from a task that does not fit on the GPU, and return the error to react to.
+        """Return `error` if the GPU may just be busy, or a new error if waiting for the GPU cannot help.
 
-        Return a new error if the task has failed twice in a row while no other program was using the GPU. Waiting
-        cannot fix that. Otherwise return `error`. One such failure is not enough, because another program may have
-        ended just after it.
+        Waiting cannot help if the task has failed twice in a row on an otherwise idle GPU. One failure proves nothing,
+        because another program may have freed the GPU just afterwards.
         """
         from datavector.training.device import are_gpus_idle, release_gpu_memory
 

@@ -4,9 +4,11 @@
                   ^    ^
     Preparing ----+    +--> Paused
 
-The "first vector" is the one that the hospital trains from the base model. A hospital with no vector to send goes from
-TrainingDue straight to Participating. Starting over leads from any phase to Preparing. The hospital's withdrawal leads
-to StandingBy. If the hospital rejoins, the agent goes on to Preparing.
+Not shown in the diagram:
+
+- A hospital with nothing to upload goes from TrainingDue straight to Participating.
+- The agent returns to Preparing when it must start over, for example because its images have changed.
+- If the hospital withdraws, the agent goes to StandingBy. If the hospital rejoins, the agent goes on to Preparing.
 """
 
 from __future__ import annotations
@@ -40,15 +42,14 @@ class TrainingDue(Prepared):
 
 
 class Paused(Prepared):
-    """The first vector still has to be trained, but the agent waits until `training.hours` begin."""
+    """The agent still has to fine-tune the base model, but waits for the daily time window `training.hours`."""
 
 
 @dataclass(frozen=True)
 class Uploading(Prepared):
-    """The first vector is trained, and must be uploaded next.
+    """The agent has fine-tuned the base model, and must now upload the resulting vector.
 
-    `permit` is the result of the consent check before the training, and lists the images that passed. Their consent is
-    checked again before the upload.
+    `permit` lists the images that had consent before the training. Their consent is checked again before the upload.
     """
 
     vector: VectorInfo
@@ -57,13 +58,12 @@ class Uploading(Prepared):
 
 @dataclass(frozen=True)
 class Participating(Prepared):
-    """The agent has delivered its first vector, if it sends one. It now evaluates and retrains on request.
+    """The agent's initial training and upload are done or not needed. It now evaluates and retrains on request.
 
     Attributes:
-        vector: the metadata of the delivered vector, such as its digest and image counts; empty if the hospital sends
-            no vector.
+        vector: the metadata of the uploaded vector, such as its digest and image counts; empty if there is none.
         declined_retraining: the name of a retraining request that the agent has declined, or "". The agent ignores that
-            request when later polls repeat it.
+            request if the aggregator repeats it.
     """
 
     vector: VectorInfo
@@ -73,10 +73,11 @@ class Participating(Prepared):
 
 @dataclass(frozen=True)
 class StandingBy:
-    """The hospital has withdrawn, so the agent neither trains nor evaluates, but keeps polling.
+    """The hospital has withdrawn from the federation, so the agent only polls, and neither trains nor evaluates.
 
-    `decisions` holds the hospital's withdrawals and rejoins so far. The agent runs the preflight checks again when the
-    ledger records another one, or when `time.monotonic()` passes `until`.
+    Attributes:
+        until: the `time.monotonic()` value at which the agent checks again whether it may take part.
+        decisions: the hospital's withdrawals and rejoins so far. A new one triggers that check early.
     """
 
     until: float

@@ -1,12 +1,13 @@
-"""Fine-tuning at a hospital, from the images to the uploaded data vector.
+"""Fine-tunes a model at a hospital, and uploads the *vector*: the tuned weights minus the start weights.
 
-A "first vector" is trained from the base model. `Participant._contribute` calls `build_first_vector`, and then
-`deliver_first_vector`. The module `retraining` makes the later vectors. `train_and_subtract` trains every vector; next,
-read `datavector.training.train` and `datavector.artifacts.vector`. `deliver` sends every vector; next, read
-`agent.transport.upload`.
+The "first vector" is the one trained from the base model. `Participant._contribute` calls `build_first_vector`, and
+then `deliver_first_vector`. The module `retraining` makes the later vectors.
 
-A vector's announcement (`VectorInfo`) is the metadata that is sent before the file: digest, image counts and sequence
-number. A hospital's vector with a higher sequence number replaces its older ones.
+Every vector is trained by `train_and_subtract` (next, read `datavector.training.train` and
+`datavector.artifacts.vector`), and uploaded by `deliver` (next, read `agent.transport.upload`).
+
+A vector's "announcement" (`VectorInfo`) is its metadata: digest, image counts and sequence number. A vector replaces
+the same hospital's vectors with lower sequence numbers.
 """
 
 from __future__ import annotations
@@ -61,13 +62,13 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class TrainingInputs:
-    """The results of the preflight checks: the merge policy, its base model, and the images with their splits.
+    """What a training needs: the aggregator's merge policy, its base model, and the hospital's images with splits.
 
     Attributes:
-        has_waiting_images: whether the hospital has new or changed images that are left for a later vector.
+        has_waiting_images: whether the hospital has new or changed images that are left for a later training.
         can_train: False if there are too few images to train on.
-        check_consent: called after each epoch except the last. It raises an error if the training must not go on, for
-            example because a training image was excluded.
+        check_consent: called after each epoch except the last. It raises an error to stop the training, for example if
+            a training image has lost consent.
     """
 
     policy: PolicyInfo
@@ -95,14 +96,13 @@ def build_first_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
 
 
 def _train_with_safe_seed(agent: Agent, inputs: TrainingInputs, previous: VectorInfo) -> tuple[DecodedImages, str]:
-    """Run `train_and_subtract`, with a new seed if the result replaces a vector that was already sent.
+    """Run `train_and_subtract`, with a new seed if the result will replace a vector that was already uploaded.
 
-    The new seed protects other hospitals. After a small change, such as a few corrected labels, the old seed would give
-    almost the old vector. Suppose that the next release replaces this vector and one other hospital's vector.
-    Subtracting the two releases would then cancel this hospital's part, and reveal the other hospital's.
+    With the old seed, a small change to the data would give almost the same vector. This hospital's part would then
+    cancel in the difference between two released models, which could expose another hospital's vector.
 
     Args:
-        previous: the metadata of the vector that the state folder holds before this training; empty if there is none.
+        previous: the metadata of the agent's vector from before this training; empty if there is none.
     """
     from datavector.training.train import OtherResult
 
@@ -114,16 +114,16 @@ def _train_with_safe_seed(agent: Agent, inputs: TrainingInputs, previous: Vector
     sent += filter(None, [inputs.policy.last_vector.sha256])
     last_sha256 = previous.sha256 or (sent[-1] if sent else "0")
     new_offset = int(last_sha256[:7], 16)
-    # 1. Try the seed of the previous vector, which gives the same vector again if nothing has changed. If that vector
-    # was sent, and the images or settings have changed since, OtherResult is raised before anything is trained.
+    # 1. Try the previous seed, which reproduces the previous vector if nothing has changed. Go on to step 2 on
+    # OtherResult, which means that the images or settings have changed since that vector was uploaded.
     with suppress(OtherResult):
         images, sha256 = train_and_subtract(agent, inputs, state, seed + history.seed, overwrite=not was_sent)
-        # A restored or empty state folder holds no earlier training, so OtherResult cannot signal a change. Detect the
-        # change from the result instead: the new vector differs from every vector that was sent.
+        # If the agent has lost its previous vector, for example with its disk, OtherResult is not raised. Detect a
+        # change by comparing the new vector with those already uploaded (`sent`).
         replaces_sent_vector = not previous.sha256 and bool(sent) and sha256 not in sent
         needs_new_seed = replaces_sent_vector and history.seed != new_offset
-        # `is_listed` means that a patient's erasure withdraws this very vector, so it cannot be sent again. The
-        # training gives that same vector if the erased patient was only in the test split.
+        # Also use a new seed if a patient's erasure request names this exact vector (`is_listed`), because such a
+        # vector must not be uploaded again.
         if not (needs_new_seed or is_listed(state.ledger, inputs.base.digest, sha256)):
             return images, sha256
     # 2. Train with a new seed. Save the seed first, so that an interrupted training resumes with it.
@@ -149,12 +149,11 @@ def _record_first_vector(agent: Agent, inputs: TrainingInputs, vector: VectorInf
 def train_and_subtract(
     agent: Agent, inputs: TrainingInputs, files: StateFolder, seed: int, *, overwrite: bool = True
 ) -> tuple[DecodedImages, str]:
-    """Decode the images, fine-tune from the start weights of `inputs.base`, and write the difference as a vector.
+    """Fine-tune the model `inputs.base`, and write the vector (tuned weights minus start weights) to `files.vector`.
 
     Args:
-        files: the folder to work in: the agent's state folder, or a retraining's own folder. If it holds a finished
-            training with the same inputs, that training is reused.
-        seed: replaces `training.seed`.
+        files: the folder to work in. If it holds a finished training with the same inputs, that training is reused.
+        seed: used instead of the setting `training.seed`.
         overwrite: if False, raise OtherResult when `files` holds a finished training with other images or settings.
     Returns:
         The training images, and the SHA-256 of the vector.
@@ -188,7 +187,7 @@ def train_and_subtract(
     def on_epoch(report: EpochReport) -> None:
         nonlocal has_trained
         has_trained = True
-        # The agent's main loop does not run during a training, so check the deadlines of patient erasures here.
+        # Patients' erasure requests have deadlines. Handle them here, because a training blocks the main loop.
         withdraw_due_erasures(agent)
         # Raises if the hospital has withdrawn meanwhile, which ends the training.
         agent.state.ledger.require_consent(base.digest)
@@ -234,9 +233,9 @@ def train_and_subtract(
 def _build_announcement(
     agent: Agent, inputs: TrainingInputs, images: DecodedImages, sha256: str, previous: VectorInfo
 ) -> VectorInfo:
-    """Build the announcement of the first vector: the metadata that the aggregator gets before the file.
+    """Return the metadata that the agent sends to the aggregator before it uploads the vector `sha256`.
 
-    `previous` is the announcement that the state folder held before this training.
+    `previous` is the metadata of the agent's vector from before this training; empty if there is none.
     """
     base = inputs.base
     # An unchanged vector keeps its sequence number. If the state folder has lost the vector's metadata, take the number
@@ -245,8 +244,8 @@ def _build_announcement(
     earlier = inputs.policy.last_vector if is_only_at_aggregator else previous
     is_unchanged = (earlier.sha256, earlier.base_digest) == (sha256, base.digest)
     sample_count, class_counts = disclosable_counts(images, base, agent.settings.privacy.min_class_size)
-    # If a vector is sent again, the aggregator keeps the class counts that it got the first time. A count that was
-    # hidden then (sent as 0) must therefore stay 0.
+    # A class count of 0 may hide a small class. If the same vector is sent again, keep any earlier 0, because the
+    # aggregator keeps the counts from the first upload.
     if is_unchanged:
         class_counts = [min(pair) for pair in zip(class_counts, announced_counts(earlier, base), strict=True)]
     last_sequence = max(inputs.policy.last_sequence, previous.sequence, agent.state.ledger.last_sequence(base.digest))
@@ -261,7 +260,7 @@ def _build_announcement(
 
 
 def deliver_first_vector(agent: Agent, info: VectorInfo) -> None:
-    """Upload the result of `build_first_vector`."""
+    """Upload the vector that `build_first_vector` wrote, and note its delivery in the training history."""
     state = agent.state
     delivery = deliver(agent, info, state.vector)
     if delivery and delivery.vector:
@@ -275,9 +274,9 @@ def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:
     """
     uploads = agent.metrics.uploads
     mark = erasure_mark(agent.state.ledger, info.base_digest)
-    # A patient's erasure will withdraw this hospital's vectors up to the sequence number `mark`. If this vector is
-    # newer and trained from the base model (generation 0), it replaces them, so send `mark` with it. Set the field on a
-    # copy, to keep it out of vector.json, where older agents could not read it.
+    # `mark` is the highest sequence number among the vectors that must be withdrawn to erase a patient. A newer vector
+    # trained from the base model (generation 0) replaces those vectors, so tell the aggregator. Change a copy of
+    # `info`, because older agents could not read this field if it were saved in vector.json.
     if not info.generation and 0 < mark < info.sequence:
         info = copy(info)
         info.erases_through = mark
@@ -385,7 +384,7 @@ def load_images(agent: Agent, inputs: TrainingInputs, splits: Sequence[str]) -> 
             logger.warning("left out: %s", remark)
         agent.metrics.corrupt_images.labels(split).set(len(images.corrupt))
         datasets.append(images)
-        # Delete older cache files whose images have just been copied into this split's cache.
+        # Decoding may have copied images from old cache files into a new one, so prune the cache again.
         inputs.images.prune_cache(base.input, cache)
     inputs.images.require_few_failures([corrupt for images in datasets for corrupt in images.corrupt], max_corrupt)
     return datasets

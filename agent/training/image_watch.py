@@ -10,20 +10,18 @@ from datavector.wire.v1.exchange_pb2 import NextUpdate
 
 @dataclass
 class ImageWatch:
-    """Schedules the searches for new images.
+    """Decides when the agent scans the hospital's data for new images.
 
-    An update is one cycle of merging and retraining at the aggregator. The agent searches once for each update, and
+    The aggregator works in numbered cycles of merging and retraining ("updates"). The agent scans once per cycle, and
     then daily for as long as the aggregator accepts new images.
 
     Attributes:
-        is_enabled: the setting `data.watch`. Even if it is off, the agent searches if the policy sets a minimum
-            interval between updates.
-        update: the number of the latest update, and whether it accepts new images, from the aggregator's last reply.
-        read_at: when the images were last read, in seconds.
-        has_waiting_images: whether the agent found new images at `read_at`, but had to leave them for a later vector.
-            It searches again for those, even if `data.watch` is off.
-        is_scan_unfinished: whether the last search failed. A failed search is repeated even while the aggregator does
-            not accept new images.
+        is_enabled: the setting `data.watch`. If it is off, the agent still scans if `update.is_paced` (the aggregator
+            keeps a minimum interval between cycles), or if `has_waiting_images`.
+        update: the latest cycle's number, and whether the aggregator accepts new images now.
+        read_at: the `time.monotonic()` value when the images were last read.
+        has_waiting_images: whether the agent found new images then, but had to leave them for a later training.
+        is_scan_unfinished: whether the last scan failed, and so must be repeated.
     """
 
     is_enabled: bool
@@ -37,9 +35,9 @@ class ImageWatch:
 
     @property
     def read_for(self) -> int | None:
-        """The number of the update (the aggregator's training cycle) for which the agent has looked for new images.
+        """The number of the aggregator's training cycle (`update.number`) in which the agent last looked for images.
 
-        The value is 0 if the agent still has to look, and None if it does not look for new images at all.
+        The value is 0 if the agent has yet to look for new images, and None if it does not look for them at all.
         """
         return self._read_for if self.is_enabled or self.update.is_paced or self.has_waiting_images else None
 
