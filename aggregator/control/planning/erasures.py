@@ -1,15 +1,15 @@
-"""Removes a patient from the models without interrupting service. This is called an *erasure*.
+"""Removes a patient's data from the models without interrupting service. This is called an *erasure*.
 
-The hospital first replaces its vectors, and only then withdraws them:
+Withdrawing a vector revokes every model that contains it. So the patient's hospital replaces its vectors first:
 
 1. The hospital trains a new vector from the base model, without the patient.
 2. It uploads that vector with a *mark*: a sequence number that means "I will withdraw all my vectors up to this one".
-3. `update_start` begins an update (a training cycle) that merges the new vector.
-4. `slot_table` leaves out every vector that was retrained from a model with one of the old vectors.
-5. Each poll tells the hospital's agent whether its old vectors are still in use. Once none is, it withdraws them.
+3. The aggregator merges the new vector (see `update_start`). It leaves out the old vectors, and every vector that was
+   retrained from a model containing them (see `slot_table`).
+4. The hospital's agent polls until no model in use contains the old vectors, or until its own deadline. Then it
+   withdraws them.
 
-The code calls the old vectors *listed*. The erasure is *open* until the hospital has withdrawn them. Only the
-hospital's agent knows the deadline for that withdrawal.
+The code calls the old vectors *listed*. The erasure is *open* until they are withdrawn.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from aggregator.store.updates import AgentStatus
 def listed_by(
     marked: Iterable[DataVector], vectors: Collection[DataVector], marks: Mapping[str, int]
 ) -> dict[str, set[str]]:
-    """Return the old vectors that hospitals have announced they will withdraw, as {hospital: vector names}.
+    """Return the vectors that hospitals have announced they will withdraw, as {hospital: vector names}.
 
-    To erase a patient, a hospital uploads a replacement vector together with such an announcement. Vectors that are
-    already withdrawn are left out.
+    To erase a patient, a hospital uploads a replacement vector with a *mark*: a sequence number that means "I will
+    withdraw all my vectors up to this one". Vectors that are already withdrawn are not returned.
 
     Args:
-        marked: The vectors that may be replacements. A vector without an entry in `marks` is ignored.
-        vectors: The vectors among which the old ones are looked up.
-        marks: {name of a replacement vector: the highest sequence number that its hospital will withdraw}.
+        marked: The vectors whose marks are read. A vector without a mark is ignored.
+        vectors: The vectors from which the result is chosen.
+        marks: {name of a replacement vector: its mark}.
     """
     listed: dict[str, set[str]] = {}
     for replacement in (vector for vector in marked if vector.name in marks):
@@ -54,11 +54,10 @@ def needed_vectors(
     agents: Mapping[str, AgentStatus],
     now: datetime,
 ) -> Iterator[tuple[str, str]]:
-    """Yield (base model digest, SHA-256) for each vector of a hospital that is still in use under one policy.
+    """Yield (base model digest, vector's SHA-256) for each vector of `hospital` that is part of a model still in use.
 
-    A vector is in use if the served version contains it. It is also in use if some hospital may still be serving
-    another version with that vector (see `awaited_followers`). When an agent erases a patient, it uses this list to
-    delay the withdrawal of its old vectors.
+    A model is in use if the aggregator serves it, or if some hospital may still be serving a copy of it. When
+    `hospital` erases a patient, it delays withdrawing these vectors, so that service is not interrupted.
     """
     served = newest_served(versions)
     held_names = {name for agent in agents.values() for name in agent.releases}
@@ -75,11 +74,10 @@ def awaited_followers(
     agents: Mapping[str, AgentStatus],
     now: datetime,
 ) -> set[str]:
-    """Return the hospitals that may still be serving a model that contains one of the named vectors.
+    """Return the hospitals that may still be serving a model that contains one of the vectors in `names`.
 
-    Such a hospital (a *follower*) serves a release, or a personalised model built from a release. It would lose that
-    model if the vectors were withdrawn now. Followers get the policy's `waitSeconds` to switch to a newer model. So the
-    result is empty once a model without the vectors has been served for that long.
+    Withdrawing those vectors would revoke that model, so these hospitals get time to switch to a newer one. The result
+    is empty once a newer model without the vectors has been served for `generations.max_wait`.
     """
     unrevoked = [version for version in versions if version.status.phase is not Phase.REVOKED]
     ready_at = {version.name: version.status.ready_at for version in unrevoked if version.status.ready_at}
@@ -97,10 +95,9 @@ def awaited_followers(
 
 
 def _was_served(version: ModelVersion) -> bool:
-    """Whether clients get a version now, or probably got it in the past.
+    """Whether a model version is served to clients now, or probably was in the past.
 
-    The status of a Superseded version no longer says whether it was served. Assume that it was if it has a final head
-    (one fitted on hospitals' feature statistics). `awaited_followers` counts its wait from the time a version was
-    served. If Superseded versions did not count, retiring that version would restart the wait.
+    A Superseded version's status no longer says whether it was served. Assume that it was if its classification head
+    was fitted on hospitals' feature statistics (`has_final_head`).
     """
     return version.is_served or (version.status.phase is Phase.SUPERSEDED and version.has_final_head)

@@ -1,11 +1,11 @@
-"""The observed state of one policy, and what follows from it: which vectors to merge, and which version to build.
+"""Holds what is known about one merge policy, and derives which vectors to merge and which model version to build.
 
-A policy's model is built in training rounds, called *generations*. The version of generation 0 adds hospitals' vectors
-to the base model. Each later version adds its generation's vectors to the previous version. `slot_table` chooses those
-vectors. The *desired version* is the first of these versions that is not built yet, or the last if all are built.
+A policy's model is trained in rounds, called *generations*. In generation 0, hospitals train the base model and upload
+their weight changes (*vectors*), which are merged into a model version. In each later generation, they retrain from the
+previous generation's version. `slot_table` chooses the vectors to merge.
 
-A version's name contains a hash of dicts that this module builds. Do not change their keys, or which keys are omitted.
-The names would change, so stored versions would no longer be recognised, and would be built again.
+Do not change the keys of the dicts that this module hashes, or which keys are omitted. The hash is part of a version's
+name, so stored versions would no longer be recognised, and would be built again.
 """
 
 from __future__ import annotations
@@ -48,27 +48,29 @@ from datavector.labels import MIN_TRAINING_IMAGES, Classes, has_competing_classe
 from datavector.merge import get_method
 from datavector.utils.fs import canonical_json
 
-# `indispensable_hospitals` skips its simulation for larger consortia
+# `PolicyState.indispensable_hospitals` simulates each hospital's withdrawal. That is too slow for more hospitals.
 MAX_HOSPITALS_TO_SIMULATE = 40
 
-# These fields are hashed under their former names, so that stored versions keep their names.
+# {field name: key to use when hashing it}. Model versions are named after that hash, so the keys must never change.
 HASHED_KEYS = {"is_inherited": "held", "reported_count": "told_count"}
 
 
 @dataclass(frozen=True)
 class PolicyState:
-    """Everything that the planner needs to know about one policy.
+    """A snapshot of one merge policy and its resources, from which the planner decides what to do next.
+
+    A *version* is a merged model, and its *release* is the published copy. Mappings by version use the version's name.
 
     Attributes:
         base: The policy's base model; None while it is missing from the store.
         vectors: All vectors of that base model.
         versions: The policy's versions.
-        released: The release history of all policies, as {backbone_id: {name of an added vector: hospital}}.
-        replay_grace_until: End of the grace period after a restore or a long outage, in which hospitals resend their
-            withdrawals of consent. No version is built earlier.
-        preceding_versions: The Pending versions of other policies that use the same base model, and whose policy name
-            sorts before this one. The anonymity check treats these versions as already released. Otherwise two
-            simultaneous merges could together reveal a hospital's vector.
+        released: The vectors that each past release of any policy added, as {backbone_id: {vector name: hospital}}.
+        replay_grace_until: No version is built before this time. After a restore or a long outage, that gives hospitals
+            time to resend their withdrawals of consent.
+        preceding_versions: The Pending versions of other policies that share the base model, if the other policy's name
+            sorts first. The anonymity check treats these versions as released, because two simultaneous merges could
+            together reveal a hospital's vector.
         reports: The reports of finished jobs, by version.
         feature_statistics: Hospitals' feature statistics, by backbone_id and hospital.
         guests: The feature statistics of guests (participants that send no vectors), by backbone_id and guest.
@@ -76,10 +78,11 @@ class PolicyState:
         evaluators: The hospitals that have evaluated each Ready version.
         contradictions: {Ready version: {hospital: class indices}} for the classes on which the model does clearly worse
             than chance at that hospital. Such a result suggests wrong labels.
-        with_outdated_results: The Ready versions whose release must be rewritten. A release leaves out the evaluation
-            results that `contradictions` lists, and that list has changed for these versions.
+        with_outdated_results: The Ready versions whose `contradictions` have changed. Their releases must be rewritten,
+            because a release omits the evaluation results listed there.
         versions_with_thresholds: The versions whose release has a decision threshold for at least one class.
-        evaluation_results: The evaluation results of each Ready version; loaded only if the policy has a release gate.
+        evaluation_results: The evaluation results of each Ready version. They are loaded only if the policy checks a
+            model's quality before serving it (`spec.gate`).
         thresholds: The high-sensitivity threshold of each class, for each version in `evaluation_results`.
         running: The versions with a running job.
         failures: The job failures of Pending versions, by version.
@@ -88,12 +91,12 @@ class PolicyState:
         other_bases: The other base models in the store.
         without_weights: The Ready versions whose file of merged weights is missing.
         spec_error: Why the policy's spec is invalid; empty if it is valid.
-        is_store_full: Whether the store lacks room for another vector and its version.
-        update: The record of the policy's latest update (training cycle). It may belong to the policy's former base
-            model.
+        is_store_full: Whether the store lacks room for another vector and the version built from it.
+        update: The saved progress of the policy's latest update (cycle of merging and retraining). It may belong to the
+            policy's former base model.
         agents: What each hospital's agent has done and declined.
-        marks: {name of a replacement vector: sequence number}. To erase a patient, the vector's hospital will withdraw
-            all its vectors up to that number. See `erasures`.
+        marks: {vector name: sequence number}, for each vector that was trained in order to erase a patient. Its
+            hospital will withdraw all its own vectors up to that number. See `erasures`.
     """
 
     policy: MergePolicy
@@ -133,13 +136,14 @@ class PolicyState:
         versions: Collection[ModelVersion],
         released: Mapping[str, Cohort],
     ) -> PolicyState:
-        """Build a partial state from resources alone. That is enough to work out which vectors to merge (`table`).
+        """Build a partial state from the policy, vector and version objects, without reading files or job results.
 
-        The fields that come from the store and from jobs keep their defaults. The caller fills in those that it needs.
+        That is enough to work out which vectors to merge. Fields such as `reports` and `feature_statistics` keep their
+        defaults, and the caller fills in those that it needs.
 
         Args:
             vectors: The vectors of the base model `base`, and no others.
-            versions: The versions of all policies.
+            versions: The model versions of all policies.
         """
         try:
             policy.spec.check()
@@ -169,11 +173,11 @@ class PolicyState:
         """All base models in the store, by digest."""
         return {base.digest: base for base in (*self.other_bases, self.base) if base}
 
-    # --- Existing versions
+    # --- Model versions that already exist
 
     @cached_property
     def existing_version(self) -> ModelVersion | None:
-        """The desired version's ModelVersion resource, in whatever phase it is; None if it has not been created."""
+        """The existing ModelVersion that has the name of `desired_version`, in any phase; None if there is none yet."""
         return {version.name: version for version in self.versions}.get(self.desired_version.name)
 
     @cached_property
@@ -190,10 +194,9 @@ class PolicyState:
 
     @property
     def _replaced_names(self) -> set[str]:
-        """The names of the versions that became Ready before the served version did.
+        """The names of the model versions that became Ready earlier than the version that clients get now.
 
-        Clients no longer get these versions, so revoking one of them is no reason to build a new model. They are
-        revoked, for example, when a hospital withdraws old vectors that it has already replaced.
+        Clients no longer get these versions, so revoking one of them is no reason to build a new model.
         """
         served = newest_served(self.ready)
         served_ready_at = (served.status.ready_at if served else None) or UNIX_EPOCH
@@ -202,7 +205,10 @@ class PolicyState:
 
     @cached_property
     def held_at_gate(self) -> tuple[ModelVersion, ...]:
-        """The Ready versions that are newer than the served version, but that `release_gate` keeps from clients."""
+        """The Ready model versions that are newer than the one that clients get, but are held back from clients.
+
+        The module `release_gate` decides which versions to hold back.
+        """
         held = [version for version in self.ready if not version.is_served]
         served = newest_served(self.ready)
         served_ready_at = served.status.ready_at if served else None
@@ -210,7 +216,7 @@ class PolicyState:
             return tuple(held)
         return tuple(version for version in held if (version.status.ready_at or UNIX_EPOCH) > served_ready_at)
 
-    # --- Inputs of the next version
+    # --- Which uploads go into the next merged model
 
     @cached_property
     def admission(self) -> Admission:
@@ -223,9 +229,10 @@ class PolicyState:
 
     @cached_property
     def hospitals_awaiting_update(self) -> set[str]:
-        """The hospitals whose upload came too late for the current update (training cycle), and waits for the next.
+        """The hospitals with an upload that came too late for the current update (cycle of merging and retraining).
 
-        The upload is either a vector, or feature statistics for the backbone of the newest Ready version.
+        The upload waits for the next update. It is either a vector, or feature statistics that were computed with the
+        backbone of the newest Ready model.
         """
         admission = self.admission
         newest = newest_ready(admission.versions.values())
@@ -258,12 +265,12 @@ class PolicyState:
 
     @cached_property
     def lost_inputs(self) -> frozenset[str]:
-        """The parts of the current model that have become unavailable, so that the model must be rebuilt.
+        """The parts of the policy's model that have become unavailable, so that the model must be rebuilt.
 
-        The set mixes two kinds of string:
+        The set holds two kinds of string:
 
-        - the names of the model's vectors that have lost their file, or are now quarantined;
-        - the IDs of released backbones that are being built again, because no Ready version has them any more.
+        - the name of each vector in the current model whose file is lost, or which is now quarantined;
+        - the ID of each published backbone that is being rebuilt, because no Ready model version has it any more.
         """
         model = self.admission.current_model
         lost = {entry.data_vector for entry in model.summed_inputs} if model else set()
@@ -289,32 +296,33 @@ class PolicyState:
 
     @cached_property
     def _rows(self) -> list[TableRow]:
-        """The rows of `table` that have at least one vector to merge. Each row is one generation (training round)."""
+        """One row per generation (round of training), skipping the generations that have no vector to merge."""
         return [row for row in self.table.generations if row.merged]
 
     @cached_property
     def first_backbone(self) -> str:
-        """The ID of the backbone that results from merging the vectors that were trained from the base model.
+        """The ID of the backbone that the first round of training yields: the base model plus that round's vectors.
 
-        Empty if there is no such vector to merge.
+        Empty if that round has no vector to merge.
         """
         return self._merge_version(None, self._rows[0].merged.values()).spec.backbone_id if self._rows else ""
 
     @property
     def collected_backbone(self) -> str:
-        """`first_backbone`, or "" if that merge has to leave out a hospital's newest vector for anonymity.
+        """The ID of the backbone that the first round of training yields, or "" while that round is incomplete.
 
-        Such a vector can be merged only once other hospitals have sent new vectors too.
+        The round is incomplete while a hospital's newest vector is `waiting` or `withheld`: merging it would reveal a
+        hospital's vector, until more new vectors arrive.
         """
         row = self.table.generations[0]
         return "" if row.waiting or row.withheld else self.first_backbone
 
     @cached_property
     def built(self) -> tuple[ModelVersion, ...]:
-        """The Ready versions that already match the vectors in `table`: one per generation (training round), in order.
+        """The Ready model versions that need no new merge: one per generation (round of training), in order.
 
-        Each version is the parent model of the next. A generation can have several Ready versions that differ only in
-        the head. For the last built generation, the newest of them is chosen. The earlier entries are its ancestors.
+        Each entry was built on the entry before it. The tuple ends at the first generation that has no Ready version
+        with exactly the vectors chosen for it. If several versions fit as the last entry, the newest is used.
         """
         matches = [version for version in self.ready if version.spec.backbone_id == self.first_backbone]
         for row in self._rows[1:]:
@@ -336,20 +344,22 @@ class PolicyState:
         return tuple(built)
 
     def is_only_start_model(self, version: ModelVersion) -> bool:
-        """Whether a version is only an intermediate step: hospitals retrain from it, but clients should not get it.
+        """Whether `version` is only a starting point for hospitals' retraining, and should not be served to clients.
 
-        Two things must hold. Another Ready version has already had more training rounds (generations), so serving this
-        version would be a step back. And a further round on top of this version is expected.
+        That is so if both of these hold:
+
+        - Another Ready version has had more generations (rounds of training), so `version` would be a step back.
+        - A further generation will be trained on top of `version`.
         """
         highest = max((other.spec.generation for other in self.ready if other.name in self.table.versions), default=0)
         generation = version.spec.generation
         return generation < highest and (generation < len(self._rows) - 1 or self._will_refill(generation + 1))
 
     def _will_refill(self, generation: int) -> bool:
-        """Whether a generation (training round) will get new vectors, after a patient's erasure has emptied it.
+        """Whether enough hospitals will redo a round of training whose vectors were dropped to erase a patient.
 
-        It will if at least `min_cohort_size` hospitals are willing to retrain for that generation. Fewer could not be
-        merged anonymously.
+        An anonymous merge needs `min_cohort_size` willing hospitals. The result is False if no erasure is under way
+        (`listed_versions` is empty).
         """
         if not self.table.listed_versions or generation > self.table.last_generation:
             return False
@@ -358,31 +368,32 @@ class PolicyState:
 
     @cached_property
     def version_to_evaluate(self) -> ModelVersion | None:
-        """The version that hospitals are asked to evaluate, which is the newest Ready version.
+        """The model version that hospitals are asked to evaluate: the newest Ready one.
 
-        None if that version is only an intermediate step that clients will never get (see `is_only_start_model`).
+        None if there is no Ready version, or if the newest is only a starting point for retraining and is not served.
         """
         newest = newest_ready(self.versions)
         return None if newest and not newest.is_served and self.is_only_start_model(newest) else newest
 
     @cached_property
     def _newest_allowed(self) -> ModelVersion | None:
-        """The newest Ready version, if it still fits the policy's merge method and number of generations; else None."""
+        """The newest Ready model version, or None if the policy's current settings no longer allow that version.
+
+        They allow it if it uses the policy's merge method, and has no more rounds of training than the policy permits.
+        """
         newest = newest_ready(self.table.versions.values())
         is_allowed = newest and self._has_method(newest) and newest.spec.generation <= self.table.last_generation
         return newest if is_allowed else None
 
     @cached_property
     def _kept_version(self) -> ModelVersion | None:
-        """The newest version, if it should remain the policy's model although a fresh merge would give another.
+        """The newest Ready model version, if the policy should keep it instead of merging again; otherwise None.
 
-        There are three such cases:
+        It is kept in any of these cases:
 
-        - DataVector 0.15 or older built the version, and nothing new has arrived (see `chains`).
-        - A new version would have to leave out one of this version's hospitals, for anonymity.
-        - The usable vectors cover fewer training rounds (generations) than this version has, and none of them is new.
-          For example, a hospital joins late, the others retrain from a model with its vector, and then it withdraws.
-          The others' retrained vectors are lost too.
+        - `is_kept_chain`: DataVector 0.15 or older built it, and there is no new vector to merge.
+        - `_would_lose_hospital`: a new merge would have to leave out one of its hospitals, for anonymity.
+        - `is_ahead`: a new merge would have fewer rounds of training, and no new vector. A withdrawal can cause this.
         """
         newest = self._newest_allowed
         if newest is None or is_kept_chain(newest, self.table, self.update) or self._would_lose_hospital(newest):
@@ -391,11 +402,10 @@ class PolicyState:
         return newest if is_ahead and not self.table.has_news(newest) else None
 
     def _would_lose_hospital(self, version: ModelVersion) -> bool:
-        """Whether a new merge would have to drop one of this version's hospitals, for anonymity.
+        """Whether a new merge would have to leave out a hospital that `version` contains, to protect anonymity.
 
-        Only the vectors that were trained from the base model are checked. One case does not count as dropping a
-        hospital: it has sent a newer vector than the one in `version`, that vector was released, and another hospital's
-        withdrawal has since made it unsafe to release again.
+        Only the first round of training is checked. A hospital is ignored (`left_later`) if the vector to be left out
+        was published before, but is not part of `version`.
         """
         first = self.table.generations[0]
         left_later = {name for name, vector in first.withheld.items() if vector.name not in version.vector_names}
@@ -404,38 +414,41 @@ class PolicyState:
 
     @cached_property
     def _desired_generation(self) -> TableRow | None:
-        """The row of `table` whose vectors the next version merges; None if no new merge is wanted."""
+        """The generation (round of training) to merge next, or the last one if all are merged.
+
+        None if there are no vectors to merge, or if the policy keeps its newest model as it is (`_kept_version`).
+        """
         if self._kept_version or not self._rows:
             return None
         return self._rows[min(len(self.built), len(self._rows) - 1)]
 
     @cached_property
     def start(self) -> ModelVersion | None:
-        """The version to whose weights the next version adds its vectors; None if it starts from the base model."""
+        """The existing model version on top of which the next one is built; None means the base model."""
         row = self._desired_generation
         return self.built[row.number - 1] if row and row.number else self._kept_version
 
     @cached_property
     def vectors_to_add(self) -> tuple[DataVector, ...]:
-        """The vectors that the next version adds to its parent model, sorted by digest. The result can be empty."""
+        """The vectors that the next merge adds to `start` (or to the base model), sorted by digest; may be empty."""
         return sort_by_digest(self._desired_generation.merged.values()) if self._desired_generation else ()
 
     @cached_property
     def hospitals(self) -> frozenset[str]:
-        """The hospitals with a vector in the next version, whether newly added or inherited from the parent model."""
+        """The hospitals that contribute to the next model: those in `start`, and those with a vector to add to it."""
         inherited = self.start.hospitals if self.start else ()
         return frozenset((*inherited, *(vector.spec.hospital for vector in self.vectors_to_add)))
 
     @property
     def queue(self) -> tuple[DataVector, ...]:
-        """The vectors that the next version adds, plus those that must be left out for now, for anonymity."""
+        """The vectors for the next merge, plus those held back because merging them would break anonymity."""
         return (*self.vectors_to_add, *self.vectors_awaiting_cohort, *self.training_plan.withheld_vectors)
 
     def usable_statistics(self, backbone_id: str) -> Mapping[str, StatisticsUpload]:
-        """Return the feature statistics from which a backbone's head may be fitted, by hospital.
+        """Return the feature statistics on which a backbone's classification head may be fitted, by hospital.
 
-        Uploads that must wait for the next update (training cycle) are left out. The result is {} if fewer than
-        MIN_HOSPITALS_FOR_HEAD hospitals remain.
+        Uploads that came too late for the current update (cycle of merging and retraining) are left out. The result is
+        {} if fewer than MIN_HOSPITALS_FOR_HEAD hospitals remain.
         """
         admits = self.admission.admits_statistics
         feature_statistics = {
@@ -446,14 +459,14 @@ class PolicyState:
         return feature_statistics if len(feature_statistics) >= MIN_HOSPITALS_FOR_HEAD else {}
 
     def usable_guests(self, backbone_id: str) -> Mapping[str, StatisticsUpload]:
-        """Return the feature statistics of guests for a backbone, by guest.
+        """Return the guests' feature statistics on which a backbone's classification head may be fitted, by guest.
 
         A guest is a participant that sends only noisy, differentially private statistics. A head is never fitted on
-        those alone, so the result is empty until hospitals' statistics are usable too.
+        those alone, so the result is {} until hospitals' statistics are usable too.
         """
         return self.guests.get(backbone_id, {}) if self.usable_statistics(backbone_id) else {}
 
-    # --- Anonymity cohorts
+    # --- Anonymity: nobody should be able to compute one hospital's vector by comparing published models
 
     @cached_property
     def min_cohort_size(self) -> int:
@@ -465,15 +478,15 @@ class PolicyState:
 
     @cached_property
     def method_exposure(self) -> str:
-        """How the merge method (such as Krum or the median) exposes individual vectors; empty if it does not.
+        """A warning of how the merge method (such as Krum) reveals individual hospitals' vectors; "" if it does not.
 
-        The text completes the sentence "each version ...".
+        The text is a sentence fragment that follows the words "each version".
         """
         return "" if self.spec_error else get_method(self.method["name"]).exposure
 
     @cached_property
     def vectors_awaiting_cohort(self) -> tuple[DataVector, ...]:
-        """The new vectors that must wait for other hospitals' new vectors, because a merge now would reveal them."""
+        """The new vectors that cannot be merged anonymously until more hospitals have sent a new vector."""
         return tuple(vector for row in self.training_plan.rows for vector in row.waiting.values())
 
     @cached_property
@@ -482,32 +495,32 @@ class PolicyState:
 
     @cached_property
     def hospitals_to_retrain(self) -> tuple[str, ...]:
-        """The hospitals that must send a new vector, because their old vector was taken out of the model for anonymity.
+        """The hospitals that must train a new vector, because publishing their old one again would break anonymity.
 
-        For example, the old vector was released together with that of a hospital that has since withdrawn. Releasing it
-        again would let an attacker compute the withdrawn vector by subtraction.
+        For example, a published model contained the vectors of A and B, and B has since withdrawn. A new model with
+        only A's old vector would reveal B's vector as the difference between the two models.
         """
         return tuple(sorted({vector.spec.hospital for vector in self.training_plan.withheld_vectors}))
 
     @cached_property
     def revealed(self) -> tuple[str, ...]:
-        """The hospitals whose vectors can be computed from past releases.
+        """The hospitals whose vector can be computed from the models published so far.
 
-        Revoking a release does not undo this, because somebody may have kept a copy.
+        Revoked models count too, because somebody may have kept a copy.
         """
         return tuple(sorted(revealed_hospitals([*self.released.values()])))
 
     @cached_property
     def estimable(self) -> tuple[str, ...]:
-        """The hospitals that are not `revealed`, but whose vector can be closely approximated from past releases."""
+        """The hospitals whose vector can be closely approximated from published models, but not computed exactly."""
         return tuple(sorted(estimable_hospitals([*self.released.values()]).difference(self.revealed)))
 
     @cached_property
     def indispensable_hospitals(self) -> tuple[str, ...]:
         """The hospitals whose withdrawal would leave the policy without a model until others upload new vectors.
 
-        The check simulates one withdrawal per hospital, which is slow. It is skipped above MAX_HOSPITALS_TO_SIMULATE
-        hospitals, because a consortium of that size keeps a model after any single withdrawal.
+        Each hospital's withdrawal is simulated, which is slow. With more than MAX_HOSPITALS_TO_SIMULATE hospitals, the
+        result is simply empty: so large a consortium keeps a model after any single withdrawal.
         """
         if self.min_cohort_size == 1 or not newest_served(self.versions):
             return ()
@@ -516,7 +529,7 @@ class PolicyState:
         return tuple(name for name in sorted(self.hospitals) if not self._survives_withdrawal(name))
 
     def _survives_withdrawal(self, hospital: str) -> bool:
-        """Whether a version would still be served, or could be built, after this hospital's withdrawal."""
+        """Whether a model would still be served, or could be built, if this hospital withdrew all its vectors."""
         vectors = [
             mark_withdrawn(vector, UNIX_EPOCH) if vector.spec.hospital == hospital else vector
             for vector in self.vectors
@@ -528,28 +541,29 @@ class PolicyState:
         return bool(newest_served(versions)) or len(simulated.hospitals) >= self.policy.spec.trigger.min_hospitals
 
     def preserves_cohorts(self, version: ModelVersion) -> bool:
-        """Whether a finished version can be released without revealing a hospital's vector.
+        """Whether a merged model can be published without revealing an individual hospital's vector.
 
-        This was checked when the version was created, but other policies may have released models since.
+        The same check ran before the merge, but other policies may have published models since then.
         """
         return self.min_cohort_size == 1 or reveals_nothing_new(version.added_vectors, self._release_history)
 
     @cached_property
     def _release_history(self) -> list[Cohort]:
-        """The vectors that each past release added. The anonymity check compares a new release with these.
+        """For each model published so far, the vectors that it added, as {vector name: hospital}.
 
-        Other policies' unfinished merges (`preceding_versions`) are included as if they were already released.
+        Other policies' unfinished merges (`preceding_versions`) count as published. Otherwise two simultaneous merges
+        could each pass the anonymity check, and together reveal a hospital's vector.
         """
         return [*self.released.values(), *(version.added_vectors for version in self.preceding_versions)]
 
-    # --- The desired version
+    # --- The model version that the policy should have
 
     @cached_property
     def desired_version(self) -> ModelVersion:
-        """The version that the policy should have, given its current vectors and feature statistics.
+        """The model version that the policy should have, given its current vectors and feature statistics.
 
-        The version need not exist yet. Its name is a hash of its inputs and its merge method, so the same inputs always
-        give the same name. Use this property only if `hospitals` is not empty.
+        It may not have been built yet. Its name contains a hash of its inputs and merge method, so the same inputs
+        always give the same name. Use this property only if `self.hospitals` is not empty.
         """
         if self.start and not self.vectors_to_add:
             return self._with_current_statistics(self.start)
@@ -564,11 +578,10 @@ class PolicyState:
         return version.spec.method.model_dump(include={"name", "parameters"}) == self.method
 
     def _merge_version(self, start: ModelVersion | None, vectors: Collection[DataVector]) -> ModelVersion:
-        """Describe the version that adds `vectors` to the version `start`, or to the base model if `start` is None.
+        """Return an unsaved ModelVersion that adds `vectors` to `start`, or to the base model if `start` is None.
 
-        The new version's inputs are more than `vectors`. It inherits the inputs of `start`. It also inherits the inputs
-        of each version from which one of `vectors` was retrained. Its weights depend on all of these, so it must be
-        revoked if any of them is withdrawn.
+        Besides `vectors`, its `inputs` list the inputs of `start`, and of each model from which one of `vectors` was
+        trained. The new weights depend on all of these, so withdrawing any of them must revoke the new version.
         """
         assert self.base  # noqa: S101  there are vectors, so there is a base model
         parent_names = {start.name, *(vector.spec.start for vector in vectors)} if start else set()
@@ -602,10 +615,10 @@ class PolicyState:
         return self._new_version(VersionSpec.model_validate(spec))
 
     def _with_current_statistics(self, version: ModelVersion) -> ModelVersion:
-        """Describe a version with the same backbone as `version`, and a head fitted on all usable feature statistics.
+        """Return an unsaved ModelVersion with the backbone of `version`, and the currently usable feature statistics.
 
-        Building that version needs the parent model and the added vectors again. If one of them is gone, `version` is
-        returned unchanged.
+        Building it repeats the merge of `version`, and fits a new classification head. If that merge's starting model
+        or one of its vectors is no longer available, `version` is returned unchanged.
         """
         usable_names = {vector.name for vector in VectorIndex.wrap(self.vectors).usable}
         has_start = version.spec.start in (None, *(ready.name for ready in self.ready))
@@ -624,8 +637,8 @@ class PolicyState:
         feature_statistics = _statistics_entries(self.usable_statistics(backbone_id))
         guests = _statistics_entries(self.usable_guests(backbone_id))
         hashed: list[Any] = [backbone_id, *feature_statistics]
-        # Leave an empty `guests` list out of the hash. The hash is part of the version's name, and versions from before
-        # this field existed must keep their names.
+        # Leave an empty `guests` list out of the hash. Model versions are named after this hash, so hashing the empty
+        # list would rename versions that are already stored.
         if guests:
             hashed.append({"guests": guests})
         return {
@@ -635,16 +648,16 @@ class PolicyState:
         }
 
     def _class_counts(self, inputs: Sequence[Mapping[str, Any]]) -> dict[str, tuple[int, ...]]:
-        """Return each hospital's training images per class, as reported with its newest vector among `inputs`."""
+        """Return each hospital's training image count per class, as reported with its newest vector in `inputs`."""
         names = {entry["data_vector"] for entry in inputs}
         vectors = sorted((vector for vector in self.vectors if vector.name in names), key=replacement_order)
         return {vector.spec.hospital: vector.spec.class_counts for vector in vectors}
 
-    # --- Times for debouncing
+    # --- Upload times, from which `debounce` decides when to start the next merge
 
     @cached_property
     def arrivals(self) -> tuple[DataVector, ...]:
-        """The next version's new vectors: those of `vectors_to_add` that no version of this policy contains yet."""
+        """The newly arrived vectors: those in `vectors_to_add` that none of this policy's models contains yet."""
         return tuple(vector for vector in self.vectors_to_add if vector.name not in self._merged_names)
 
     @cached_property
@@ -654,12 +667,12 @@ class PolicyState:
 
     @cached_property
     def arrival_wait_starts(self) -> list[datetime]:
-        """The time at which each hospital with a new vector (`arrivals`) began to wait for a merge, earliest first."""
+        """For each new vector (`arrivals`), the time since which its hospital has waited for a merge; sorted."""
         return sorted(self._wait_start(vector) for vector in self.arrivals)
 
     @cached_property
     def hospital_wait_starts(self) -> list[datetime]:
-        """Like `arrival_wait_starts`, but for all vectors that the next version adds, and not only the new ones."""
+        """For each vector in `vectors_to_add`, the time since which its hospital has waited for a merge; sorted."""
         return sorted(self._wait_start(vector) for vector in self.vectors_to_add)
 
     def _wait_start(self, vector: DataVector) -> datetime:
@@ -667,10 +680,10 @@ class PolicyState:
 
     @cached_property
     def _first_unmerged_arrivals(self) -> Mapping[str, datetime]:
-        """For each hospital, the arrival time of its earliest upload after its last merged vector.
+        """For each hospital, when its oldest upload since its last merged vector arrived.
 
-        maxWaitSeconds counts from this time, and not from the hospital's latest upload. Otherwise a hospital could
-        delay the merge for ever by replacing its vector again and again.
+        The policy's longest wait for a merge (`maxWaitSeconds`) counts from this time. If it counted from the latest
+        upload, a hospital could delay the merge for ever by replacing its vector again and again.
         """
         first_arrivals: dict[str, datetime] = {}
         valid_starts = {None, *(version.name for version in self.versions)}
@@ -698,10 +711,10 @@ def _input_entry(vector: DataVector) -> dict[str, Any]:
         "hospital": spec.hospital,
         "digest": spec.artifact.digest,
         "sample_count": spec.sample_count,
-        "reported_count": sum(spec.class_counts),  # omits the classes whose small counts the hospital suppressed
+        "reported_count": sum(spec.class_counts),  # excludes the counts that the hospital hid for being small
     }
-    # Omit "generation" if it is 0. This entry is hashed into the version's name, and versions from before the key
-    # existed must keep their names.
+    # Omit "generation" if it is 0. Model versions are named after a hash of this entry, so adding the key would rename
+    # versions that are already stored.
     if spec.generation:
         entry["generation"] = spec.generation
     return entry
@@ -710,8 +723,8 @@ def _input_entry(vector: DataVector) -> dict[str, Any]:
 def _rare_classes(class_counts: Collection[Sequence[int]], classes: Classes) -> list[int]:
     """Return the indices of the classes that no hospital had enough images to train on.
 
-    Old agents report no class counts. If any hospital's counts are missing, the result is empty, because that hospital
-    may have trained on any class.
+    `class_counts` holds each hospital's number of images per class. If a hospital has reported no counts, the result is
+    empty, because that hospital may have trained on any class.
     """
     if any(len(counts) != len(classes) for counts in class_counts):
         return []

@@ -1,4 +1,4 @@
-"""Withdrawal of consent, and the revocation of the versions that contain withdrawn data."""
+"""Marks a hospital's vectors as withdrawn, and revokes the merged models that contain withdrawn data."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ def mark_withdrawn(vector: DataVector, now: datetime) -> DataVector:
 
 
 def revoke_affected(withdrawn: Collection[str], versions: Iterable[ModelVersion], now: datetime) -> list[ModelVersion]:
-    """Return Revoked copies of the versions that contain withdrawn data and are not Revoked yet.
+    """Return Revoked copies of the model versions that contain withdrawn data and are not Revoked yet.
 
     Args:
-        withdrawn: The digests of all withdrawn uploads: vectors, and the feature statistics of guests (participants
-            that send no vectors). A digest still identifies a vector after its resource has been deleted.
+        withdrawn: The digests of all withdrawn uploads. An upload is a hospital's vector, or the feature statistics of
+            a guest (a participant that sends no vectors).
     """
     if not withdrawn:
         return []

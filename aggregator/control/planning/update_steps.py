@@ -1,18 +1,17 @@
-"""Finds the step that a running update (training cycle) has reached, and the hospitals for which that step waits.
+"""Finds the step that an update (a policy's cycle of merging and retraining) has reached, and whom it waits for.
 
 The steps are:
 
-1. Collect the *first vectors*, which hospitals train from the base model, and merge them.
+1. Collect the vectors that hospitals train from the base model, and merge them.
 2. Have hospitals retrain from the merged model.
-3. Fit the *final head* on the feature statistics that hospitals upload.
+3. Fit the classification head on the feature statistics that hospitals upload.
 4. Choose decision thresholds from hospitals' evaluation results.
 
-Normally a step waits up to `generations.waitSeconds` for the hospitals that have connected during the update. If the
-policy lists `expectedMembers`, it waits only for the listed hospitals among them.
+A step normally waits up to the policy's `generations.waitSeconds` for the hospitals that have connected during the
+update. If the policy has an `expectedMembers` list, hospitals outside the list are not waited for.
 
-Some steps need a minimum number of answers. For example, an anonymous merge needs vectors from several hospitals. If
-answers are missing and some agent can still supply them, the step waits longer, up to MAX_STALL. It then also waits for
-hospitals that have not connected or are not listed.
+A step may lack the uploads that it needs for any result: an anonymous merge, for example, needs several vectors. It
+then waits up to MAX_STALL for any hospital that could supply them.
 
 Tests: tests/aggregator/control/planning/test_updates.py, tests/aggregator/control/planning/test_update_start.py.
 """
@@ -31,18 +30,18 @@ from aggregator.resources.update import StepName
 from aggregator.resources.version import ModelVersion, Phase, newest_served
 from aggregator.store.updates import Stage, Update
 
-MAX_STALL = timedelta(days=35)  # long enough for agents that connect once a month
+MAX_STALL = timedelta(days=35)  # the longest wait for essential uploads; some hospitals connect only once a month
 
 
 class Step(NamedTuple):
-    """A step of an update that is not finished yet.
+    """An unfinished step of an update (a policy's cycle of merging and retraining).
 
     Attributes:
-        hospitals: The hospitals for whose work the step waits.
+        hospitals: The hospitals whose uploads the step is waiting for.
         until: When the update goes on without those hospitals. None if the step has no deadline, for example while it
             waits for a merge job.
-        delays_merge: Whether the next merge waits for this step too. An earlier merge would be wasted, because the
-            awaited uploads would replace its version at once.
+        delays_merge: Whether the next merge must wait for this step. The awaited uploads would trigger another merge,
+            and make an earlier one obsolete.
     """
 
     name: StepName
@@ -52,7 +51,10 @@ class Step(NamedTuple):
 
 
 def current_step(state: PolicyState, now: datetime) -> Step | None:
-    """Return the first unfinished step of a policy's update, or None if the update has nothing left to wait for."""
+    """Return the first unfinished step of the policy's update (its cycle of merging and retraining).
+
+    None if no update is running, or if the update has nothing left to wait for.
+    """
     admission = state.admission
     if admission.update is None or admission.stage is Stage.ENDED:
         return None
@@ -61,8 +63,8 @@ def current_step(state: PolicyState, now: datetime) -> Step | None:
         return Step(StepName.COLLECTING, admission.awaited(admission.unanswered), until) if now < until else None
     if admission.stage is Stage.MERGING:
         return _merging_step(admission.update, state, now)
-    # Waiting makes sense only if further work can come. It can come from an agent that has polled at least once, from a
-    # running merge job, or from an expected hospital that has not uploaded yet (a "missing founder").
+    # Keep waiting only if something can still deliver a result: a hospital's agent that has connected before, a pending
+    # merge, or a hospital in the policy's `expectedMembers` that has not uploaded yet (`missing_founders`).
     expects_work = state.agents or state.pending or state.training_plan.missing_founders(now)
     if not (state.hospitals and expects_work):
         return None
@@ -72,16 +74,15 @@ def current_step(state: PolicyState, now: datetime) -> Step | None:
 
 
 def has_timed_out(state: PolicyState, now: datetime) -> bool:
-    """Whether a step has reached its deadline without the minimum of answers that it needs for a result."""
+    """Whether the deadline of a step (such as retraining) has passed without the uploads that the step needs."""
     return bool(state.hospitals) and any(step.until and step.until <= now for step in _finishing_steps(state, now))
 
 
 def _merging_step(update: Update, state: PolicyState, now: datetime) -> Step:
-    """Return the step of an update that has collected vectors, but has not begun to merge them.
+    """Return the current step of an update (cycle of merging and retraining) whose first merge has not begun.
 
-    For anonymity, too few new vectors cannot be merged. Another hospital is then asked to repeat its training with a
-    new seed (a "top-up"). While the update waits for that vector, the step delays other merges. Otherwise late uploads
-    for the previous model would produce an extra version, which this update would soon replace.
+    There may be too few new vectors to merge anonymously. Another hospital is then asked to train an extra vector (a
+    "top-up"). While that vector is expected, the step delays other merges, whose results would soon be obsolete.
     """
     until = discard_future(update.started_at, now) + MAX_STALL
     is_unchanged = update.replaces_final_model and state.first_backbone == update.first_backbone
@@ -90,30 +91,33 @@ def _merging_step(update: Update, state: PolicyState, now: datetime) -> Step:
 
 
 def _finishing_steps(state: PolicyState, now: datetime) -> Iterator[Step]:
-    """Yield the unfinished steps that follow an update's first merge, in order. Timed-out steps are included."""
-    # 1. For each training round (generation) that is already merged, wait for hospitals to retrain from its model.
+    """Yield, in order, the unfinished steps between merging hospitals' initial vectors and serving the final model.
+
+    A step is yielded even if its deadline has passed.
+    """
+    # 1. Wait for hospitals to retrain from each merged model (`start`). `row` is the round of training that follows it.
     for start, row in zip(state.built, state.training_plan.rows[1:], strict=False):
         yield from _wait_for_retraining(state, start, row, now)
-    # A round still waits for hospitals in `expectedMembers`. This step needs no deadline, because `waits` returns only
-    # the waits that have not expired.
+    # Also wait while a round of training lacks vectors from hospitals in the policy's `expectedMembers`. The step needs
+    # no deadline, because `waits(now)` leaves out expired waits.
     if state.training_plan.waits(now):
         yield Step(StepName.RETRAINING)
 
-    # 2. Wait for the merge of the newest vectors.
+    # 2. Wait until the newest vectors are merged, that is, until some Ready model has the desired backbone.
     desired = state.desired_version
     siblings = _same_backbone(state, desired)
     if not siblings:
         yield Step(StepName.RETRAINING if desired.spec.start else StepName.COLLECTING)
         return
 
-    # 3. Wait for hospitals' feature statistics of the merged backbone, and for the job that fits the final head.
+    # 3. Wait for hospitals to upload feature statistics, and then for the job that fits the classification head.
     yield from _wait_for_statistics(state, siblings, now)
     version = state.existing_version
     if version is None or version not in state.ready:
         yield Step(StepName.HEAD)
         return
 
-    # 4. Wait for hospitals to evaluate the final model, unless clients already get it.
+    # 4. Wait for hospitals to evaluate the finished model, unless it is already served to clients.
     if not version.is_served:
         yield from _wait_for_results(state, version, now)
 
@@ -121,9 +125,9 @@ def _finishing_steps(state: PolicyState, now: datetime) -> Iterator[Step]:
 def _wait_for_retraining(state: PolicyState, start: ModelVersion, row: TableRow, now: datetime) -> Iterator[Step]:
     trainers = state.training_plan.trainers(row.number, now) & state.agents.keys()
     is_repair = state.update is not None and state.update.is_repair
-    # For anonymity, new vectors are merged only in a cohort (a group of at least `min_cohort_size` hospitals). This
-    # round must wait for a cohort if none of its vectors is merged yet. Otherwise a leftover vector can normally wait
-    # for the next update. The exception is an update that repairs the model: its purpose is to merge that vector now.
+    # For anonymity, new vectors are merged only in a cohort: a group from at least `min_cohort_size` hospitals. A
+    # cohort is essential if this round of training has no vector that can be merged. It is also essential if the model
+    # is being repaired and a vector is still waiting, because the repair should include that vector.
     lacks_cohort = not row.merged or (is_repair and bool(row.waiting))
     is_cohort_possible = len(trainers | row.hospitals) >= state.min_cohort_size
     blocks_new_base = bool((trainers & _hospitals_to_move(state)) - row.hospitals)
@@ -141,8 +145,8 @@ def _wait_for_statistics(state: PolicyState, siblings: Collection[ModelVersion],
 
 
 def _wait_for_results(state: PolicyState, version: ModelVersion, now: datetime) -> Iterator[Step]:
-    # A hospital that has no vector in the model may have connected only once, long ago. Wait for such a hospital only
-    # if it has connected during this update.
+    # Wait only for hospitals that contributed to the model, or have connected since this cycle of merging and
+    # retraining began (`present`). Any other hospital may have connected just once, long ago.
     evaluators = _yet_to_evaluate(state, [version]) & {*version.hospitals, *state.admission.present}
     gate = state.policy.spec.gate
     lacks_results = gate is not None and len(state.evaluators.get(version.name, ())) < gate.min_hospitals
@@ -153,9 +157,9 @@ def _wait_for_results(state: PolicyState, version: ModelVersion, now: datetime) 
 
 
 def _hospitals_to_move(state: PolicyState) -> set[str]:
-    """After a change of base model, return the hospitals that must retrain before clients get the new model.
+    """After a change of base model, return the hospitals that must retrain before clients are switched to the new one.
 
-    The result is empty if the served version already belongs to the policy's current base model.
+    The result is empty if no model is served, or if the served model is already built on the new base model.
     """
     served = newest_served(state.ready)
     if served is None or served.name in state.table.versions:
@@ -172,15 +176,14 @@ def _wait(
     *,
     is_needed: bool,
 ) -> Iterator[Step]:
-    """Yield a step that waits for these hospitals' work on one of the `versions`, or nothing if no wait is needed.
+    """Yield at most one step, which waits for `hospitals` to do their work (such as retraining) on `versions`.
 
-    The wait starts when the earliest of the versions became Ready, but not before `update.merged_at`. If required work
-    never came, the step is still yielded, with `until` in the past. `current_step` skips such a step, and
-    `has_timed_out` looks for it.
+    Normally the step waits up to `max_wait`, and only for hospitals that have connected during the current update
+    (cycle of merging and retraining). Nothing is yielded if there is nobody to wait for.
 
     Args:
-        is_needed: Whether the step cannot produce a result without these hospitals. It then waits longer, up to
-            MAX_STALL, and also for hospitals that have not connected during this update.
+        is_needed: Whether the step cannot produce a result without `hospitals`. After the normal wait, it then waits
+            for all of them, up to MAX_STALL. That step is yielded even after its deadline, for `has_timed_out` to find.
     """
     update = state.admission.update
     assert update  # noqa: S101  it has steps
@@ -199,10 +202,10 @@ def _same_backbone(state: PolicyState, version: ModelVersion) -> list[ModelVersi
 
 
 def _yet_to_evaluate(state: PolicyState, versions: Collection[ModelVersion]) -> set[str]:
-    """Return the hospitals that are willing to evaluate, and have not reported on any of these versions.
+    """Return the hospitals that are willing to evaluate models, but have not evaluated any of `versions`.
 
-    An older agent does not say whether it evaluates. It counts as willing if it has evaluated before, or if it accepts
-    retraining.
+    Older agents do not report whether they decline to evaluate. So a hospital counts as willing only if it has also
+    evaluated before, or accepts retraining.
     """
     names = {version.name for version in versions}
     willing = {

@@ -1,4 +1,4 @@
-"""Sorts the vectors of one base model by their state: which are the newest, which can be merged, which are obsolete."""
+"""Groups the vectors that hospitals have uploaded for one base model: newest, mergeable, obsolete and so on."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from aggregator.resources.vector import DataVector
 
 
 class VectorIndex(tuple[DataVector, ...]):
-    """A tuple of the vectors of one base model, which caches the subsets that the planner needs.
+    """A tuple of the vectors of one base model, with cached subsets such as `newest` and `usable`.
 
-    All policies, and successive rounds of the control loop, share one instance, so each subset is computed only once.
+    One instance is shared between policies and between passes of the control loop, so each subset is computed once.
     """
 
     @classmethod
@@ -23,10 +23,10 @@ class VectorIndex(tuple[DataVector, ...]):
 
     @cached_property
     def newest(self) -> tuple[DataVector, ...]:
-        """The newest stored or withdrawn vector of each hospital, policy and generation (training round).
+        """The newest vector for each combination of hospital, policy and round of training (`vector.slot`).
 
-        Vectors that were erased because they had been replaced are ignored. A restore from a backup can bring back the
-        file of an older vector, and an erased vector must not hide that one.
+        A withdrawn vector can be the newest. A vector whose file was erased because it had been replaced cannot: it
+        would hide an older vector whose file has been restored from a backup.
         """
         arrived = (vector for vector in self if not vector.has_consent or vector.status.stored_at)
         candidates = (vector for vector in arrived if not is_erased_as_replaced(vector))
@@ -37,8 +37,8 @@ class VectorIndex(tuple[DataVector, ...]):
     def eligible(self) -> tuple[DataVector, ...]:
         """The vectors in `newest` that can be merged, sorted by digest.
 
-        A hospital's newest vector cannot be merged if it is withdrawn, quarantined or trained from a revoked version.
-        The hospital's older vectors do not take its place.
+        If a hospital's newest vector is unusable (for example withdrawn or quarantined), its older vectors do not take
+        its place.
         """
         return sort_by_digest(vector for vector in self.newest if vector.is_usable)
 
@@ -49,12 +49,12 @@ class VectorIndex(tuple[DataVector, ...]):
 
     @cached_property
     def quarantined(self) -> tuple[DataVector, ...]:
-        """The newest vectors that are quarantined and await review."""
+        """The vectors in `newest` that are quarantined: kept out of merges until an administrator accepts them."""
         return tuple(vector for vector in self.newest if vector.has_consent and vector.quarantine_reason)
 
     @cached_property
     def obsolete(self) -> tuple[DataVector, ...]:
-        """The withdrawn or replaced vectors that have not been erased yet."""
+        """The vectors that are withdrawn or replaced by a newer upload, and whose files have not been erased yet."""
         newest_names = {vector.name for vector in self.newest}
         return tuple(
             vector
@@ -69,7 +69,7 @@ class VectorIndex(tuple[DataVector, ...]):
 
     @cached_property
     def retrained(self) -> tuple[DataVector, ...]:
-        """The vectors that were trained from a merged model."""
+        """The vectors that were trained from a merged model (`spec.start`), and not from the base model."""
         return tuple(vector for vector in self if vector.spec.start)
 
     @cached_property
