@@ -20,7 +20,7 @@ from datavector.data import ImageRecord
 from datavector.data.image_identity import short_digest
 
 TAIL_BYTES = 1 << 14
-# If a file's last TAIL_BYTES hold fewer distinct byte values than this, they are padding, and cannot identify the file.
+# File endings with fewer distinct byte values than this are treated as padding, and are not used to identify a file.
 MIN_DISTINCT_BYTES = 16
 SEPARATOR = "="  # a stored entry is "<digest of the file's name>=<digest of its last bytes>"
 
@@ -46,10 +46,10 @@ class LegacyDigests:
     def find(
         self, patients: Iterable[Sequence[ImageRecord]], trained: Set[str], held_out: Set[str]
     ) -> tuple[list[ImageRecord], list[ImageRecord]]:
-        """Return two lists: the records of patients who were trained on, and those of patients held out for testing.
+        """Return the images of the patients whom an older agent trained on, and those of the patients it tested on.
 
-        `trained` and `held_out` hold an older agent's digests of file names, patient IDs and file contents. No pixels
-        are compared.
+        `patients` has one list of images per patient. `trained` and `held_out` are the digests that the older agent
+        saved for its training images and its test images.
         """
         by_role = defaultdict[Role, list[ImageRecord]](list)
         for patient in patients:
@@ -57,11 +57,13 @@ class LegacyDigests:
         return by_role[Role.TRAINED], by_role[Role.HELD_OUT]
 
     def find_role(self, patient: Sequence[ImageRecord], trained: Set[str], held_out: Set[str]) -> Role:
-        """Find out from an older agent's digests whether a patient was trained on, was held out, or is unknown.
+        """Return whether an older agent trained on this patient, held the patient out for testing, or neither.
 
-        Three kinds of evidence are tried in turn. First come the patient ID and each file's tail (its last bytes). File
-        names come second, because a new export can reuse a name for another image. Tails that occur in both `trained`
-        and `held_out` come last, because such a tail may be just a banner that a device puts on every image.
+        The patient's digests are looked up in `trained` and `held_out`, from the most reliable to the least:
+
+        1. The patient ID, and the last bytes of each file (`tails`).
+        2. The file names. The hospital may have reused a name for another image.
+        3. Tails that are in both sets. These may be just a banner that a device puts on every image.
         """
         ids = {*_patients(patient)}
         if not ids.isdisjoint(trained):
@@ -76,10 +78,11 @@ class LegacyDigests:
         return Role.UNKNOWN
 
     def lack_any(self, records: Sequence[ImageRecord], files: Set[str] | None, trained: Set[str]) -> bool:
-        """Whether any file that an older agent has trained on is missing from `records`.
+        """Whether any file that an older agent has trained on is missing from `records`. A renamed file is not missing.
 
-        `files` holds the digests of those files. It is None for the oldest histories, which did not store them. The
-        file names and patient IDs in `trained` are then checked instead.
+        Args:
+            files: one "<name digest>=<content digest>" entry per training file; None if that agent saved no such list.
+            trained: the digests of the training file names and patient IDs. Used only if `files` is None.
         """
         if files is None:
             return not trained <= {*self._names(records), *_patients(records)}

@@ -1,4 +1,4 @@
-"""Deletes the agent's files that were computed from excluded images, such as checkpoints and cached features.
+"""Deletes checkpoints, cached features and other files that may hold data of a patient who is now excluded.
 
 Each function is idempotent, so the agent can run it again after a crash.
 """
@@ -26,8 +26,7 @@ def erase_reports(state: StateFolder) -> None:
 def erase_trainings(state: StateFolder) -> bool:
     """Delete training checkpoints and undelivered vectors, and return whether there was anything to delete.
 
-    The result file in `state.training` is kept, because it contains no image data. The next training reads that file to
-    notice that the images have changed, and then chooses a new seed.
+    RESULT_FILE is kept. It holds no image data, and the next training needs it to notice that the images have changed.
     """
     paths = {*state.training.glob("*"), *state.retrainings.glob("*/training"), *state.retrainings.glob("*/vector.*")}
     paths.discard(state.training / RESULT_FILE)

@@ -21,8 +21,8 @@ logger = logging.getLogger(__name__)
 
 MOUNTINFO = Path("/proc/self/mountinfo")
 CONTAINER_VARIABLE = "DATAVECTOR_IN_CONTAINER"  # Dockerfile.agent sets this variable to 1
-# Matches the path of a mount whose source was deleted. Linux appends "//deleted", and NFS renames a deleted file that
-# is still in use to ".nfs" plus a number.
+# Matches the source path of a mount if the host has deleted that folder or file. Linux then appends "//deleted" to the
+# path. NFS instead renames the file to ".nfs" plus a number.
 DELETED = re.compile(rb"(//deleted|/\.nfs[0-9a-f]{24})$")
 NFS_TYPES = (b"nfs", b"nfs4")
 NETWORK_TYPES = (*NFS_TYPES, b"cifs", b"smb3", b"ceph", b"lustre", b"fuse.glusterfs", b"fuse.sshfs")
@@ -41,14 +41,14 @@ class Mount(NamedTuple):
 
 
 def restart_renews_mounts() -> bool:
-    """Whether the agent runs in its container image, where a restart mounts the data afresh."""
+    """Whether a restart would mount the hospital's data afresh. That is so if the agent runs in its container."""
     return os.environ.get(CONTAINER_VARIABLE) == "1"
 
 
 def remember_mounts() -> None:
-    """Record the host path behind each bind mount.
+    """Remember the host path of each mount, so that `find_replaced_mounts` can later detect a rename.
 
-    Call this at start-up, because renames before the first call cannot be detected.
+    Call this at start-up, because earlier renames cannot be detected.
     """
     find_replaced_mounts()
 
@@ -82,10 +82,10 @@ def _read_mounts() -> dict[Path, Mount]:
 
 
 def warn_of_network_mount(data: Data) -> None:
-    """Warn if the data folder, the manifest or the manifest's folder is itself the mount point of a network share.
+    """Warn if `data.path` is the mount point of a network share. If it is a file, check its folder too.
 
-    The hospital may replace that folder or file on the file server when it exports new data. The agent cannot detect
-    that, and would go on reading the old data.
+    If the hospital replaces such a folder or file on the file server, the agent goes on reading the old data, and
+    cannot detect it.
     """
     path = Path(os.path.realpath(data.path))
     exports = (path, path.parent) if os.path.isfile(path) else (path,)  # noqa: PTH113  Path.is_file can raise
@@ -99,9 +99,9 @@ def warn_of_network_mount(data: Data) -> None:
 
 
 def require_current_mounts(data: Data) -> None:
-    """Raise StaleMount if the host has replaced a mount through which the agent reads its manifest or images.
+    """Raise StaleMount if the host has deleted or renamed a mounted folder or file that holds the hospital's data.
 
-    This covers the mounts that contain the manifest and the image folder, and any mount inside that folder.
+    Check the mounts that contain `data.path` and `data.folder`, and any mounts below those paths.
     """
     mounts = find_replaced_mounts()
     if not any(mounts.values()):

@@ -1,7 +1,7 @@
-"""The roster: the list of images that the agent works with.
+"""The roster: the saved list of the images that the agent trains and evaluates on.
 
-The agent makes a roster before it trains a first vector (a vector that starts from the base model). Excluded images are
-removed from the roster, but no image is ever added. New images wait for the next roster.
+The agent writes a new roster before it trains from the base model. Images are removed from it, for example when a
+patient withdraws consent, but none is ever added. New images wait for the next roster.
 
 Tests: tests/agent/participant/test_objections.py, tests/released/test_state_folders.py.
 """
@@ -27,22 +27,23 @@ ALL_SPLITS = (*TRAINING_SPLITS, "test")
 
 
 class Roster(BaseModel):
-    """The images that the agent currently works with, and their splits, as stored in `roster.json`.
+    """The list of the images that the agent trains and evaluates on, as stored in `roster.json`.
+
+    Before each use, a consent check compares this list with the hospital's current data.
 
     Attributes:
         samples: the images or cases, in training order. A checkpoint can be resumed only with the same order.
-        legacy_samples: the samples of a roster that version 0.19 wrote. The first consent check converts them to
-            `samples`.
-        base: the digest of the base model; "" if there is no roster yet.
-        settings: a digest of the settings that affect the vector.
-        data, is_guest: the values of the `data` settings and of `privacy.as_guest` when the agent last read its images.
-            Other commands need them to check consent before they write an offline bundle.
-        training_size, training_classes: the size and the classes of the training split when the roster was written.
-            Classes with too few patients to train on are left out.
-        unread: the pixel digests of the images that the first training had to skip because of a read error. They stay
-            unused until the agent makes a new roster.
+        legacy_samples: the samples as agent version 0.19 stored them. The next consent check moves them to `samples`.
+        base: the digest of the base model; "" if no list has been saved yet.
+        settings: a digest of the settings that affect the trained vector.
+        data, is_guest: the settings `data` and `privacy.as_guest` when the agent last read its images. Other commands
+            use them to check consent too.
+        training_size, training_classes: the size and the classes of the training split when the list was made. Classes
+            with too few patients to train on are left out.
+        unread: the pixel digests of the images that the first training skipped because of a read error. They stay
+            unused until the agent makes a new list.
         unknown_files: a digest of each new or rewritten file that the last consent check could not read.
-        stray_file_count: how many of those files matched no image; see `agent.consent.unreadable_files`.
+        stray_file_count: how many of those files matched no known image; see `agent.consent.unreadable_files`.
     """
 
     model_config = ConfigDict(frozen=True)
@@ -63,11 +64,11 @@ class Roster(BaseModel):
 
     @classmethod
     def read(cls, state: StateFolder) -> Roster:
-        """Read the roster (the list of images that the agent works with) from the state folder.
+        """Read the list of the images in use from `roster.json`.
 
-        Return an empty roster if the file is missing or damaged. Also return an empty roster if the stored one names a
-        different vector than the state folder's announcement. That happens after a rollback, when an older agent trains
-        a new vector without updating the roster.
+        Return an empty roster if the file is missing, damaged or out of date. It is out of date if it names another
+        vector than the one last trained from the base model (`announced`). That can happen after a downgrade, because
+        older agents do not write this file.
         """
         try:
             content = state.roster.read_bytes()
@@ -91,17 +92,17 @@ class Roster(BaseModel):
         return self.state.vector if isinstance(self.state, Trained | Outdated) else ""
 
     def images(self, splits: tuple[str, ...]) -> list[object]:
-        """Return the digests of the images in these splits, for comparison with those of a later check.
+        """Return the digests of the images in `splits`.
 
-        The result changes if an image is excluded, is edited, or leaves these splits.
+        Comparing two results shows whether an image was removed or edited in between.
         """
         return [sample.images for sample in self.samples if sample.split in splits and sample.pixels]
 
 
 def record_training(state: StateFolder, unread: Set[str]) -> None:
-    """Record in `roster.json` that the first training on its images has begun.
+    """Note in `roster.json` (the list of the images in use) that training from the base model has begun.
 
-    `unread` holds the pixel digests of the images that the training has to skip because of read errors.
+    `unread` holds the pixel digests of the images that the training skips because of read errors.
     """
     roster = Roster.read(state)
     updated = roster.model_copy(update={"state": TrainingBegun(), "unread": roster.unread | unread})
@@ -110,7 +111,7 @@ def record_training(state: StateFolder, unread: Set[str]) -> None:
 
 
 def record_vector(state: StateFolder, sha256: str) -> None:
-    """Record in `roster.json` that the first training on its images has finished, and produced the vector `sha256`."""
+    """Note in `roster.json` (the list of the images in use) that training on them produced the vector `sha256`."""
     roster = Roster.read(state)
     if roster.base and roster.vector != sha256:
         roster.model_copy(update={"state": Trained(sha256)}).write(state)

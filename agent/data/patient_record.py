@@ -1,8 +1,7 @@
-"""Records which patients were used for each upload, and for each fit of a personalised model.
+"""Keeps track of whose images were used for each upload, and for each model personalised to this hospital.
 
-`datavector patient show` reads the record. `ConsentGuard` writes it before an upload enters the ledger (the log of
-uploads), and before a fit begins. The ledger may still have uploads that the record lacks, for example from an older
-agent. The patients of such an upload are unknown.
+`ConsentGuard` writes this to `patients.json` before the upload or the personalisation begins. `datavector patient show`
+reads it. Uploads by an older agent may be missing from the file, so their patients are unknown.
 
 Tests: tests/agent/participant/test_patient_show.py, tests/agent/participant/test_erasure.py.
 """
@@ -47,19 +46,19 @@ class Use(StrEnum):
 
 
 class Gap(StrEnum):
-    """A reason why the patient record may be incomplete. It then cannot prove that a patient was never used."""
+    """A reason why `patients.json` may be incomplete, and so cannot prove that a patient's images were never used."""
 
     LOST_UPLOADS = "lost uploads"
     NEW_IDS = "new IDs"
 
 
 class Patient(NamedTuple):
-    """What the record stores about one patient ID.
+    """The entry for one patient ID in `patients.json`.
 
     Attributes:
         spellings: digests of the ID's normalised forms. They let a search for `12` find the ID `0012`.
-        images: digests of the pixels of all images that have ever had this ID.
-        sets: a bit mask. Bit i is set if the patient belongs to `PatientRecord.sets[i]`.
+        images: the pixel digests of all images that were ever listed under this ID.
+        sets: a bit mask. Bit i is set if the patient is in the i-th group of patients, `PatientRecord.sets[i]`.
     """
 
     spellings: tuple[str, ...] = ()
@@ -68,14 +67,14 @@ class Patient(NamedTuple):
 
 
 class Work(NamedTuple):
-    """Records that one upload, or one fit of a personalised model, used a set of patients for one purpose.
+    """One use of a group of patients: for an upload, or for a "fit", which personalises a model to this hospital.
 
     Attributes:
-        name: for an upload, its SHA-256. For a fit, the personalised model's version, or the release's version if the
-            fit gave no model.
-        patients: the index of the set of patients in `PatientRecord.sets`.
-        vector: None for an upload. For a fit, the SHA-256 of the hospital's vector, if the personalised model contains
-            the network that was trained for that vector; otherwise "".
+        name: the upload's SHA-256, or the personalised model's version. If a fit gave no model, this is the version of
+            the release that it started from.
+        patients: the group of patients, as an index into `PatientRecord.sets`.
+        vector: None for an upload. For a fit, the SHA-256 of the hospital's vector if the model contains that vector's
+            fine-tuned network; otherwise "".
     """
 
     name: str
@@ -90,18 +89,18 @@ class Work(NamedTuple):
 
 
 class PatientRecord(BaseModel):
-    """Which patients each upload and each personalised fit has used, as stored in `patients.json`.
+    """The contents of `patients.json`: which patients were used for each upload and each personalised model.
 
-    A patient stays in the record after being excluded. The record's digests are computed with its own random key, so
-    they differ from the digests in every other file.
+    Patient IDs and images are stored as digests. These are keyed with the random `key`, so they cannot be matched with
+    the digests in other files. A patient stays listed after being excluded from the data.
 
     Attributes:
-        ledger_entries: the length of the ledger (the log of uploads) when the record was written. If the ledger is
+        ledger_entries: the length of the ledger (the log of uploads) when this file was written. If the ledger is
             shorter now, it has lost entries.
         patients: each patient, keyed by the digest of the ID. The digest of "" stands for all images without an ID.
         excluded: for each patient who is no longer in the usable data, the time when the agent first noticed that.
-        sets: a digest of each distinct set of patients that was used. Most uploads use the same set as an earlier one,
-            so storing each set once keeps the file small.
+        sets: a digest of each distinct group of patients that was used. Most uploads use the same group, so storing
+            each group once keeps the file small.
     """
 
     format: Literal["datavector-patients/1"] = "datavector-patients/1"
@@ -136,9 +135,9 @@ class PatientRecord(BaseModel):
         return hashlib.blake2b(content, key=self.key.encode(), digest_size=DIGEST_BYTES).hexdigest()
 
     def owners(self) -> dict[str, list[str]]:
-        """Map each image's digest to the patients who have had that image.
+        """Map each image's digest to the digests of the patient IDs under which it was ever listed.
 
-        An image that many patients share is left out, because it is a blank or a placeholder.
+        An image with more than MAX_EXPORTS IDs is left out, because it is probably a blank or a placeholder.
         """
         owners = dict[str, list[str]]()
         for digest, patient in self.patients.items():
@@ -147,30 +146,29 @@ class PatientRecord(BaseModel):
         return {image: digests for image, digests in owners.items() if len(digests) <= MAX_EXPORTS}
 
     def sets_with(self, digests: Set[str]) -> int:
-        """Return a bit mask of the entries in `sets` that contain at least one of the patients with these digests."""
+        """Return a bit mask of the patient groups (`self.sets`) that contain any patient whose ID is in `digests`."""
         return reduce(or_, (self.patients[digest].sets for digest in digests if digest in self.patients), 0)
 
     def uses_by_work(self, sets: int) -> dict[str, list[Use]]:
-        """Find the uploads and personalised-model fits that used certain sets of patients.
+        """Map each upload or personalised model that used certain patients to its purposes, such as training or test.
 
-        `sets` is a bit mask over `self.sets`. Return a map from the name of each such upload or fit to what it used the
-        patients for.
+        `sets` selects the patients. It is a bit mask of patient groups, as `sets_with` returns it.
         """
         uses = defaultdict[str, set[Use]](set)
         for work in self.works:
             if sets >> work.patients & 1:
                 uses[work.name].add(work.use)
         for work in self.works:
-            # A personalised model may contain the network that was trained for one of the hospital's vectors. The model
-            # then counts as trained on all of that vector's patients, even those who were excluded before the fit.
+            # If a personalised model contains a vector's fine-tuned network, `work.vector` names that vector. The
+            # patients that the vector was trained on then count as training patients of the model too.
             if work.vector in uses:
                 uses[work.name].add(Use.TRAINING)
         return {name: sorted(uses[name]) for name in uses}
 
     def add_patients(self, records: Sequence[ImageRecord]) -> bool:
-        """Add the patient IDs and pixel digests of `records`, which must be all of the hospital's current records.
+        """Store the patient IDs and pixel digests of `records`, and return whether any of them was new.
 
-        Return whether any ID or image was new.
+        `records` must list all of the hospital's current images.
         """
         images = defaultdict[str, set[str]](set)
         for record in records:
@@ -184,11 +182,11 @@ class PatientRecord(BaseModel):
         owners = self.owners()
         recognised = [(owners[image], digests[name]) for name in images for image in images[name] if image in owners]
         moved = sorted((earlier[0], now) for earlier, now in recognised if now not in earlier)
-        # One (earlier ID, current ID) pair for each known image whose patient ID is unchanged. These pairs come last
-        # below, so they override `moved`: an image that also appears under another ID may be just a duplicate.
+        # The known images whose patient ID is unchanged, as (earlier ID, current ID) pairs. In `moved + kept`, the last
+        # pair for an ID wins, so a duplicate image under another ID is not mistaken for a change of ID.
         kept = [(now, now) for earlier, now in recognised if now in earlier]
         if Pseudonyms.of(moved + kept).are_new or (owners and not any(known.values())):
-            if not self.works:  # no upload or fit has used the earlier IDs, so they can be forgotten
+            if not self.works:  # nothing was computed under the earlier IDs, so they can be forgotten
                 self.patients.clear()
                 return self.add_patients(records)
             self.add_gap(Gap.NEW_IDS)
@@ -200,9 +198,10 @@ class PatientRecord(BaseModel):
         return True
 
     def note_exclusions(self, records: Sequence[ImageRecord]) -> bool:
-        """Record when each known patient was first found to be missing from the data.
+        """Set `excluded` to the known patients who are missing from `records`, with the time each was first missed.
 
-        `records` must be all of the hospital's current records. Return whether the set of missing patients has changed.
+        `records` must list all of the hospital's current images. Return whether the set of missing patients has
+        changed.
         """
         absent = self.patients.keys() - {self.digest(record.group) for record in records}
         has_changed = absent != self.excluded.keys()
@@ -210,11 +209,10 @@ class PatientRecord(BaseModel):
         return has_changed
 
     def count_images_of(self, digests: Set[str], records: Sequence[ImageRecord], pixels: Collection[str] = ()) -> int:
-        """Count the records that belong to certain patients, or that contain a copy of one of their images.
-
-        `digests` are the digests of those patients' IDs.
+        """Count the `records` that belong to certain patients, or that contain a copy of one of their images.
 
         Args:
+            digests: the digests of these patients' IDs.
             pixels: the digests of further images that are known to belong to these patients.
         """
         images = {image for image, owners in self.owners().items() if image in pixels or not digests.isdisjoint(owners)}
@@ -227,12 +225,11 @@ class PatientRecord(BaseModel):
         self.gaps = sorted({*self.gaps, gap})
 
     def add_work(self, name: str, images: ImageDataset, uses: Mapping[str, Use], vector: str | None = None) -> None:
-        """Record that the upload or fit called `name` uses the patients of `images`.
-
-        A personalised model's fit is recorded twice. Before the fit, `name` is the version of the release that it
-        starts from. Afterwards, `name` is the fitted model's version, and that entry replaces the first.
+        """Note that the upload or personalised model called `name` uses the patients of `images`.
 
         Args:
+            name: the upload's SHA-256, or the model's version. Before a model is personalised, pass the version of the
+                release that it starts from. A later call with the model's own version replaces that entry.
             uses: maps each split that is read to its purpose, for example `{"train": Use.TRAINING}`.
         """
         for split, use in uses.items():
@@ -245,16 +242,16 @@ class PatientRecord(BaseModel):
                     self.patients[member] = patient._replace(sets=patient.sets | 1 << len(self.sets))
                 self.sets.append(digest)
             work = Work(name, use, self.sets.index(digest), vector, timestamp())
-            # The new entry replaces an identical earlier entry, and a fit's preliminary entry under the release's
-            # version. `[:-1]` leaves the timestamp out of the comparison.
+            # Drop earlier entries for the same work. A personalised model may already have one under the name of the
+            # release that it started from (`release_of`). `[:-1]` ignores the timestamp.
             repeated = (work[:-1], work._replace(name=release_of(name))[:-1])
             self.works = [*(earlier for earlier in self.works if earlier[:-1] not in repeated), work]
 
 
 def record_upload(state: StateFolder, message: Message, images: ImageDataset) -> None:
-    """Record which patients were used for `message`, before it is sent.
+    """Note in `patients.json` which patients of `images` were used to compute `message`. Call this before sending it.
 
-    `message` announces a vector, or is an evaluation report. `images` are the images in use, with their splits.
+    `message` is a vector's metadata or an evaluation report.
     """
     record = PatientRecord.read(state)
     if isinstance(message, VectorInfo):
@@ -262,8 +259,8 @@ def record_upload(state: StateFolder, message: Message, images: ImageDataset) ->
     elif isinstance(message, EvaluationReport) and not message.refusal:
         sha256 = hashlib.sha256(message.SerializeToString(deterministic=True)).hexdigest()
         is_guest = message.HasField("guest")
-        # The ledger already has this differentially private report, so it is only being sent again. It was computed
-        # from the patients of that time, so do not record the current patients for it.
+        # If this differentially private report is already in the ledger (the log of uploads), it is only being resent.
+        # Its patients were noted the first time, and `images` may hold other patients by now.
         if is_guest and sha256 in noise_scales(state.ledger.entries()):
             return
         uses = {"test" if len(images.subset("test")) else "val": Use.TEST}

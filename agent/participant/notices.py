@@ -1,4 +1,4 @@
-"""Warns the hospital when the aggregator leaves out its vector, statistics or results, and says what to do."""
+"""Warns the hospital when the aggregator leaves one of its uploads out of the shared model, and says what to do."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from agent.runtime import Agent
 from datavector.utils.log import printable
 from datavector.wire.v1.exchange_pb2 import Notice
 
-# The aggregator can leave a faulty upload out of its models. For each kind of upload, this table has the label for the
-# metric `left_out`, the text that says what happened, and the remedy.
+# The warnings to log when the aggregator leaves a faulty upload out of the shared model. Each kind of upload has a
+# tuple: (label for the metric `left_out`, warning text, remedy).
 MESSAGES = {
     Notice.VECTOR: (
         "vector",

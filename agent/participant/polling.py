@@ -1,6 +1,6 @@
-"""Polls the aggregator once, and immediately acts on the revoked releases and withdrawn vectors in the reply.
+"""Polls the aggregator once, and erases local models that its reply has revoked.
 
-Acting on them is part of the poll, so that it happens even while the agent's other tasks fail.
+Erasing is part of the poll, so that it happens even while the agent's other tasks keep failing.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ def poll_aggregator(
     *,
     can_train: bool = True,
 ) -> PollReply:
-    """Poll the aggregator once, and return its reply. The reply names the release to evaluate, if there is a new one.
+    """Ask the aggregator for work, such as a release to evaluate, and return its reply.
 
-    Also act on revoked releases, and record the vectors that the aggregator has withdrawn. If the aggregator has lost a
-    withdrawal of this hospital, for example in a restore from backup, schedule sending it again.
+    Also erase local models that depend on a revoked release or a withdrawn vector. If the aggregator has forgotten that
+    this hospital withdrew something, schedule sending that withdrawal again.
     """
     settings = agent.settings
     agent.status.update("certificate", agent.client.expiry_warning(), logging.WARNING)
     trains = settings.accepts_retraining and can_train
-    # An offline agent's poll travels on removable media, and may reach the aggregator weeks later. So it leaves out the
-    # fields that would be outdated by then.
+    # An offline agent's poll travels on removable media, and may arrive weeks later. Fields that would be outdated by
+    # then are sent only if `is_online`.
     is_online = not settings.offline_dir
     message = agent.client.poll(
         policy,
@@ -50,8 +50,8 @@ def poll_aggregator(
         repeats_withdrawals=is_online,
         limits=limits if is_online else None,
         images_read_for=images_read_for if is_online else None,
-        # `corrected` lists the releases to evaluate again because labels were corrected. A guest (a hospital in
-        # differential privacy mode) sends no evaluation results, so its list is empty.
+        # The releases to evaluate again, because the hospital has corrected its labels. In differential privacy mode
+        # (`as_guest`), the hospital sends no evaluation results, so there are none to correct.
         corrected=() if settings.privacy.as_guest else Answers(agent.state).corrected_versions(),
         serves=release_of(PersonalisedFolder(agent.state.personalised).served) if is_online else None,
     )
@@ -60,13 +60,12 @@ def poll_aggregator(
     logger.debug("release to evaluate: %s; revoked: %s", poll.version or "none", ", ".join(poll.revoked) or "none")
     act_on_revocations(agent, poll.revoked)
     ledger = agent.client.ledger
-    if ledger and poll.withdrawn_vectors is not None:  # an aggregator that does not report withdrawn vectors gives None
+    if ledger and poll.withdrawn_vectors is not None:  # None means that the aggregator does not report them
         for sha256 in ledger.record_aggregator_withdrawals(poll.withdrawn_vectors):
             logger.warning("the aggregator has withdrawn vector %s of this hospital", sha256[:16])
-            end_models(agent.state)  # erase any personalised model that contains the network of the withdrawn vector
-        # An aggregator that was restored from a backup may have lost this hospital's withdrawals. Send them again in
-        # two cases: the reply does not list a withdrawn vector as withdrawn, or the aggregator still holds withdrawn
-        # evaluation results.
+            end_models(agent.state)  # erase this hospital's personalised models that were built on that vector
+        # An aggregator that was restored from a backup may have forgotten this hospital's withdrawals. Send them again
+        # if it does not list a withdrawn vector as withdrawn, or if it still holds withdrawn evaluation results.
         unconfirmed = set(ledger.vectors(withdrawn=True)) - poll.withdrawn_vectors
         unconfirmed -= Identity.read(agent.state).former_vectors
         has_withdrawn_results = not poll.evaluated.isdisjoint(ledger.withdrawn_results())

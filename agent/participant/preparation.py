@@ -42,7 +42,10 @@ DataCheck = Callable[[Agent, BaseModelFolder, PolicyInfo], tuple[TrainingInputs,
 
 
 def check_this_machine(settings: AgentSettings, report: preflight.CheckReporter) -> None:
-    """Run the checks that need no aggregator. The device comes last: its check imports torch, which takes seconds."""
+    """Run the preflight checks that need no connection to the aggregator.
+
+    The device is checked last, because that imports torch, which takes seconds.
+    """
     if zone := unknown_zone():
         logger.warning("this machine knows no time zone %s (TZ), so training.hours are in UTC", zone)
     if settings.data:
@@ -62,15 +65,15 @@ def prepare(
     check_data: DataCheck,
     report: preflight.CheckReporter,
 ) -> TrainingInputs:
-    """Run the checks that follow `check_this_machine`, download the base model, and index the images.
+    """Run the preflight checks of the aggregator, the base model and the images, and return the inputs for training.
 
-    Also save the policy and the hospital's class counts in the state folder.
+    Call `check_this_machine` first. This function downloads the base model if needed, and saves the merge policy and
+    the hospital's class counts in the state folder.
 
     Args:
-        find_policy: returns the policy to take part in, and the text of its check line.
-        check_data: chooses and checks the images. `adopt_images` also saves the choice in the state folder, while
-            `preview_images` does not.
-        report: prints or logs a check line.
+        find_policy: returns the merge policy to join, and a line of text to report.
+        check_data: chooses and checks the images; either `adopt_images` or `preview_images`.
+        report: prints or logs the result of each check.
     """
     settings = agent.settings
     ledger = agent.state.ledger
@@ -114,22 +117,21 @@ def preview_images(agent: Agent, base: BaseModelFolder, policy: PolicyInfo) -> t
 
 
 def adopt_images(agent: Agent, base: BaseModelFolder, policy: PolicyInfo, *, scans: bool) -> tuple[TrainingInputs, str]:
-    """Check consent, and choose the images to work with.
+    """Check the patients' consent, and choose the images to train and evaluate on. Return them with a summary.
 
-    The roster is the saved list of the images in use. Write a new roster if the old one is not kept.
+    If the agent switches to a new set of images, save that set in `roster.json`.
 
     Args:
-        scans: whether the agent will look for new images again later. If so, unusable new images cause only a warning,
-            provided that the old roster can still be used.
+        scans: whether the agent will look for new images again later. If so, and the previous images are still usable,
+            faulty new images cause a warning instead of a DataError.
     """
     settings = agent.settings
     guard = ConsentGuard(settings, base, agent.stop, policy.next_update.number)
     state = agent.state
-    # The agent records which uploads used which patient. If the state folder was restored from a backup, that record
-    # may lack uploads, so mark it as incomplete. There are two signs of a restore:
-    # (a) The aggregator has a vector of this hospital that the folder does not know.
-    # (b) The hospital has delivered evaluation results but no vector, and its saved list of images (the roster) is
-    # missing. This sign is needed because (a) cannot reveal lost evaluation results.
+    # A state folder that was restored from a backup does not know whose images later uploads used. So mark its list of
+    # used patients as incomplete if there is either sign of a restore:
+    # - The hospital has sent evaluation results but never a vector, and `roster.json` (its image list) is missing.
+    # - The aggregator has a vector of this hospital that the folder does not know (`has_foreign_vector`).
     is_restored_evaluator = not state.roster.exists() and not state.ledger.vectors() and has_ever_delivered(state)
     if is_restored_evaluator or has_foreign_vector(state, policy):
         record_lost_uploads(state)
@@ -163,13 +165,14 @@ def require_decodable(agent: Agent, inputs: TrainingInputs) -> None:
 
 
 def find_current_policy(agent: Agent) -> tuple[PolicyInfo, str]:
-    """Return the aggregator's policy, and the text of its line in the preflight output.
+    """Fetch the merge policy from the aggregator, and return it with a line of text for the preflight output.
 
-    If the aggregator is unreachable, use the policy that was saved at the last start, since training needs no
-    connection. The agent waits for the aggregator instead if no policy was saved, and in two more cases:
+    If the aggregator is unreachable, return the policy that was saved at the last start, since training needs no
+    connection. In three cases, keep retrying instead:
 
-    - It is a guest (in differential privacy mode). It needs the aggregator's record of the privacy budget spent.
-    - Its state folder was restored from a backup. It needs the image counts of its last vector from the aggregator.
+    - No policy was saved.
+    - The hospital uses differential privacy (`as_guest`), and must learn how much of its budget is spent.
+    - The state folder was restored from a backup, so the agent must learn the image counts of its last vector.
     """
     settings = agent.settings
     is_restored = agent.state.training_history.is_file() and not agent.state.training.is_dir()

@@ -1,4 +1,4 @@
-"""Decides which tasks are due, from the agent's phase and the aggregator's reply to a poll, and implements them.
+"""Defines the agent's tasks, and decides which are due. That depends on the agent's phase and the latest poll reply.
 
 `loop` runs the tasks. The main task is `Participant._contribute`, which trains the hospital's "first vector" from the
 base model and uploads it. Its steps are implemented in `preparation`, and then in `agent.training.finetune`.
@@ -67,12 +67,12 @@ AWAITING_COHORT = (
 
 @dataclass
 class Participant:
-    """A hospital's participation in one merge policy: the agent's current phase, and the tasks that are due in it.
+    """The state machine of a hospital's agent: it holds the current phase, and yields the tasks that are due.
 
     Attributes:
-        trains: if False, only evaluate releases.
-        scans: whether the agent looks for new images while it runs. It checks for excluded images either way.
-        outcome: how the evaluation after the latest poll ended ("none", "done" or "failed"), for the metrics.
+        trains: if False, the agent only evaluates the aggregator's models.
+        scans: whether the agent looks for new images while it runs. It checks patients' consent either way.
+        outcome: the result of the evaluation since the latest poll: "none", "done" or "failed". Used for metrics.
     """
 
     agent: Agent
@@ -94,15 +94,13 @@ class Participant:
         decides which task comes next.
         """
         if self.has_new_erasure:
-            # A patient was erased, so run the preflight checks again. They exclude the patient's images. If the
-            # hospital's vector was trained on those images, the agent then trains a new one.
+            # A patient was erased. Choose the images again without that patient, and train a new vector if needed.
             self.start_over()
         if isinstance(self.phase, Starting):
             yield Task(Activity.START, self._prepare)
         elif self.agent.settings.data:
             yield Task(Activity.MOUNT_CHECK, partial(require_current_mounts, self.agent.settings.data))
-        # The policy may get another base model at any time. Check for that hourly, but only if the aggregator has just
-        # answered a poll.
+        # Check hourly whether the aggregator has switched to another base model. Skip this if the poll got no reply.
         is_base_check_due = time.monotonic() > self._base_checked_at + HOUR
         if poll and isinstance(self.phase, Prepared) and is_base_check_due:
             yield Task(Activity.BASE_CHECK, partial(self._check_base, self.phase.inputs.policy))
@@ -112,8 +110,8 @@ class Participant:
             yield Task(Activity.SCAN, partial(self._scan, self.phase))
         if isinstance(self.phase, Paused) and not must_wait(self.agent, "training"):
             self.phase = TrainingDue(self.phase.inputs)
-        # Refresh the personalised model first, because the training below may take hours. In the phase Participating,
-        # `_requested_tasks` refreshes it instead, after the work that the aggregator has asked for.
+        # Refresh the hospital's personalised model now, because the training below may take hours. (In the phase
+        # Participating, `_requested_tasks` does this.)
         if poll and not isinstance(self.phase, Participating):
             yield from self.personalisation()
         if isinstance(self.phase, Preparing | TrainingDue | Uploading):
@@ -122,10 +120,10 @@ class Participant:
             yield from self._requested_tasks(poll)
 
     def _requested_tasks(self, poll: PollReply) -> Iterator[Task]:
-        """Yield the evaluation and retraining that the aggregator asks for, and then the tasks that fit local models.
+        """Yield the evaluation and retraining that `poll` asks for, then the tasks that adapt models to this hospital.
 
-        The agent must not poll between the evaluation and the retraining. The aggregator would take that poll to mean
-        that the agent has postponed the retraining.
+        The caller must not poll between the evaluation and the retraining. The aggregator would conclude that the agent
+        has postponed the retraining.
         """
         if isinstance(self.phase, Participating):
             yield Task(Activity.EVALUATION, partial(self._evaluate, self.phase, poll), poll.version)
@@ -139,11 +137,10 @@ class Participant:
             yield from self.personalisation()
 
     def personalisation(self) -> Iterator[Task]:
-        """Yield the task that keeps the folder `personalised/` up to date, if the hospital uses that folder.
+        """Yield the task that keeps the hospital's personalised model, in the folder `personalised/`, up to date.
 
-        The task still runs after the setting `personalised_model` is turned off, because an inference server may still
-        be serving from the folder. The task creates `signer_certificate`, so that file shows that the folder was once
-        in use.
+        Once the folder has been used, the task runs even if `personalised_model` is turned off, because an inference
+        server may still read the folder. The file `signer_certificate` is the sign that the folder has been used.
         """
         if self.agent.settings.personalised_model or self.agent.state.signer_certificate.is_file():
             # Imported late, because it loads ONNX Runtime.
@@ -156,21 +153,21 @@ class Participant:
     # --- Changes of phase after an error
 
     def start_over(self) -> None:
-        """Run the preflight checks again, and train if the base model or the images have changed."""
+        """Make the agent repeat its preflight checks. It then trains again if the base model or images have changed."""
         self.phase = Preparing()
 
     def pause(self) -> None:
-        """Enter the phase Paused until `training.hours` begin, if a training from the base model is due.
+        """Postpone a due training from the base model until the allowed hours (`training.hours`) begin.
 
-        A retraining needs no such phase. The aggregator requests it again in each poll, so it resumes by itself.
+        A retraining needs no pause: the aggregator requests it again in every poll reply.
         """
         if isinstance(self.phase, TrainingDue):
             self.phase = Paused(self.phase.inputs)
 
     def stand_by(self) -> None:
-        """Stop training and evaluating, because the hospital has withdrawn.
+        """Stop training and evaluating, because the hospital has withdrawn from the federation.
 
-        The agent runs its preflight checks again after a day, or as soon as the hospital rejoins or withdraws again.
+        The agent checks whether it may resume after a day, or sooner if the ledger shows a new rejoin or withdrawal.
         """
         self.phase = StandingBy(time.monotonic() + DAY, self.agent.state.ledger.decisions())
         self.agent.withdrawal_replay.schedule_now()  # the aggregator may not have received the withdrawal
@@ -192,10 +189,10 @@ class Participant:
 
     @property
     def images_read_for(self) -> int | None:
-        """The number of the update (the aggregator's training cycle) for which the agent has looked for new images.
+        """The number of the aggregator's training cycle for which the agent has already looked for new images.
 
-        The value is 0 if the agent still has to look, or to deliver its vector. The aggregator then waits for it. The
-        value is None if the agent will not look for new images.
+        0 asks the aggregator to wait: the agent has not looked yet, or has not delivered its vector yet. None means
+        that the agent will not look for new images.
         """
         if not self.trains or isinstance(self.phase, StandingBy):
             return None
@@ -213,17 +210,17 @@ class Participant:
         vector = phase.vector if isinstance(phase, Uploading | Participating) else VectorInfo()
         has_declined = isinstance(phase, Participating) and phase.declined_retraining
         limits = describe_limits(self.agent.settings, base_digest, vector, Cause.TOO_FAR if has_declined else "")
-        # If excluded images keep restarting the training, it may never finish, yet `failure` stays empty. Report a
-        # failure anyway, so that the aggregator stops waiting for it.
+        # `is_starved`: the training keeps restarting because patients keep being excluded, so it may never finish.
+        # Report that as a failure, so that the aggregator stops waiting for it.
         if not failure and self.trains and is_starved(self.agent.state):
             failure = Cause.OTHER
-        # A guest (a hospital in differential privacy mode) reports no failure. The cause may depend on its images, and
-        # would be sent without noise.
+        # In differential privacy mode (`as_guest`), hide the failure: its cause could reveal something about the
+        # images.
         limits.failure = "" if self.agent.settings.privacy.as_guest else failure
         return limits
 
     def observe(self, poll: PollReply) -> None:
-        """Adjust the agent's state to the aggregator's reply. Raise AlreadyWithdrawn if the hospital has withdrawn."""
+        """Process a poll reply. Raise AlreadyWithdrawn if the hospital has withdrawn but is not yet standing by."""
         phase = self.phase
         ledger = self.agent.state.ledger
         if isinstance(phase, StandingBy) and (ledger.decisions() != phase.decisions or time.monotonic() > phase.until):
@@ -233,30 +230,29 @@ class Participant:
         if isinstance(phase, Participating):
             self.agent.status.update("cohort", AWAITING_COHORT if poll.awaits_cohort else "")
             phase.watch.observe(poll.next_update)
-        # The agent is not in the phase Participating, so no retraining task runs to clean up. If no retraining is
-        # requested, delete the files of earlier ones here: the model that they started from may have been revoked.
+        # No retraining is requested, so delete the files of earlier ones: they may hold a model that has since been
+        # revoked. (In the phase Participating, `_retrain` does this.)
         elif poll.retraining is None:
             delete_retraining_files(self.agent)
 
-    # --- The first vector
+    # --- Training from the base model
 
     def _contribute(self, *, has_polled: bool) -> None:
         """Train a vector from the base model, and upload it. If a step fails, the next call resumes at that step."""
         # 1. Run the preflight checks, download the base model, and choose the images.
         if isinstance(self.phase, Preparing):
             self._prepare()
-        # 2. Check consent, fine-tune, subtract the base model, and record the vector.
+        # 2. Check the patients' consent, and fine-tune. The vector is the fine-tuned weights minus the base model.
         if isinstance(phase := self.phase, TrainingDue) and (permit := self._permit_or_skip_training(phase)):
             with self._guard(phase).training(permit) as check_consent:
                 inputs = replace(phase.inputs, images=permit.images, check_consent=check_consent)
                 vector = build_first_vector(self.agent, inputs)
             self.phase = Uploading(phase.inputs, vector, permit)
-        # 3. Check consent again, and upload. From then on, evaluate and retrain.
+        # 3. Check the patients' consent again, and upload the vector.
         if isinstance(phase := self.phase, Uploading):
             if has_polled:
-                # An earlier poll reply may have asked the agent to repeat its last training with a new seed. The
-                # aggregator could mistake this new vector for that repeat. Calling `describe` makes the aggregator
-                # forget its request.
+                # The aggregator may have asked for the previous training to be repeated with a new seed, and would
+                # mistake this vector for the answer. As a side effect, `describe` cancels that request.
                 self.agent.client.describe()
             with self._guard(phase).sending(self.agent.client, phase.permit):
                 deliver_first_vector(self.agent, phase.vector)
@@ -270,9 +266,9 @@ class Participant:
         self.phase = TrainingDue(inputs)
 
     def _permit_or_skip_training(self, phase: TrainingDue) -> Permit | None:
-        """Check consent before training from the base model. Return the permit, which lists the images that passed.
+        """Check the patients' consent, and return a `Permit` with the images that may be trained on.
 
-        If there is nothing to train, move straight to the phase Participating, and return None.
+        If there is nothing to train, skip ahead to the phase Participating, and return None.
         """
         inputs = phase.inputs
         if not (self.trains and inputs.can_train):
@@ -307,9 +303,9 @@ class Participant:
         return announcement
 
     def take_part(self, inputs: TrainingInputs, vector: VectorInfo) -> None:
-        """Enter the phase Participating, in which the agent evaluates and retrains on the images of `inputs`.
+        """Enter the phase Participating, in which the agent evaluates and retrains when the aggregator asks.
 
-        `vector` is the metadata of the vector that the hospital has delivered. It is empty if the hospital sends none.
+        `vector` is the metadata of the hospital's uploaded vector. It is empty if the hospital uploads no vector.
         """
         agent = self.agent
         settings = agent.settings
@@ -322,11 +318,11 @@ class Participant:
         watch = ImageWatch(watches, inputs.policy.next_update, time.monotonic(), inputs.has_waiting_images)
         self.phase = Participating(inputs, vector, watch)
 
-    # --- Helpers, and the tasks that follow the first vector
+    # --- Helpers, and the remaining tasks
 
     def _guard(self, phase: Prepared) -> ConsentGuard:
-        # The guard takes the number of the aggregator's update (training cycle) that uses these images. That number is
-        # unknown until the vector is delivered, and 0 stands for unknown.
+        # `update` is the number of the aggregator's current training cycle. Before the phase Participating, it is not
+        # yet known which cycle will use these images, so pass 0.
         update = phase.watch.update.number if isinstance(phase, Participating) else 0
         return ConsentGuard(self.agent.settings, phase.inputs.base, self.agent.stop, update)
 
@@ -336,7 +332,10 @@ class Participant:
         return 0
 
     def _check_base(self, policy: PolicyInfo) -> None:
-        """Start over if the policy now has another base model. Do nothing if the policy, or its base model, is gone."""
+        """Repeat the preflight checks if the aggregator has switched `policy` to another base model.
+
+        Do nothing if the policy was deleted, or has no base model now.
+        """
         policies = {current.name: current.base_digest for current in self.agent.client.describe().policies}
         self._base_checked_at = time.monotonic()
         if policies.get(policy.name, "") not in ("", policy.base_digest):
@@ -348,9 +347,9 @@ class Participant:
         return self.scans and may_train_now and watch.is_due(time.monotonic())
 
     def _scan(self, phase: Participating) -> None:
-        """Look for new or changed images, and start over if they call for a new vector.
+        """Look for new or changed images. If they justify training a new vector, go back to the preflight checks.
 
-        The images are decoded first. If too many are damaged, raise DataError and keep the current images.
+        If too many images cannot be decoded, raise DataError instead, and keep the images used so far.
         """
         phase.watch.record_scan(time.monotonic())
         phase.watch.is_scan_unfinished = True

@@ -1,7 +1,6 @@
-"""The preflight check `data`, which decides which images the agent works with.
+"""Decides which images the agent trains and evaluates on. This is the preflight check `data`.
 
-The roster is the saved list of the images that the agent works with. The agent either keeps that list, or starts a new
-one from the hospital's current images.
+The agent either keeps the images that it has used so far (its "roster"), or switches to the hospital's current images.
 
 Tests: tests/agent/training/test_preflight.py, tests/agent/participant/test_objections.py,
 tests/integration/test_growing_hospitals.py.
@@ -43,11 +42,11 @@ REMOVED_IMAGES = (
 
 
 class ImageChoice(NamedTuple):
-    """The images that the agent has chosen, with their splits, and a summary for the preflight output.
+    """The images chosen for training and evaluation (in `inputs`), and a summary for the preflight output.
 
     Attributes:
-        new_roster: the images for a new roster (the saved list of the images in use), before splits are assigned; None
-            if the old list is kept.
+        new_roster: the new list of images for the caller to save, without splits; None if the agent keeps the images
+            that it has used so far.
     """
 
     inputs: TrainingInputs
@@ -56,15 +55,15 @@ class ImageChoice(NamedTuple):
 
 
 def choose_images(settings: AgentSettings, base: BaseModelFolder, policy: PolicyInfo, review: Review) -> ImageChoice:
-    """Choose between the images that the agent has used so far (its roster) and the hospital's current images.
+    """Decide whether to keep the images used so far (the roster), or to switch to the hospital's current images.
 
-    Also check that the chosen images match the base model, and fit into the state folder once decoded.
+    Also check that the chosen images suit the base model, and that there is enough disk space to decode them.
     """
     if not can_keep_roster(settings, base, policy, review):
         return take_current_images(settings, base, policy, review)
     is_announced = (base.digest, review.roster.vector) in StateFolder(settings.state).ledger.vectors()
-    # Training on the images used so far has begun, but its vector has not been sent yet. Keep those images until it is
-    # sent. If every new image restarted the training, a training that takes several nights might never finish.
+    # The vector of the current training has not been sent yet, so keep its images. If every new image restarted the
+    # training, a training that takes several nights might never finish.
     if not is_announced:
         return keep_roster(settings, base, policy, review, until="the next vector, as a training has begun")
     if _must_wait(settings, policy) or not calls_for_new_vector(review, policy.next_update):
@@ -75,9 +74,9 @@ def choose_images(settings: AgentSettings, base: BaseModelFolder, policy: Policy
 def calls_for_new_vector(review: Review, update: NextUpdate) -> bool:
     """Whether the hospital's images have changed enough to train a new vector from the base model.
 
-    New images, edited images and a large loss of images are enough at once. A few excluded images are enough only once
-    the aggregator has begun its next update (training cycle). Otherwise, one patient's objection would make all
-    hospitals train again.
+    That is so if images were added or edited, or if many were lost. If only a few training images were removed, wait
+    until the aggregator begins its next training cycle (`update`). Otherwise, a single patient who withdraws consent
+    would make all hospitals train again.
     """
     state = review.roster.state
     has_outdated_vector = isinstance(state, Outdated) and 0 < state.kept_for_update < update.number
@@ -87,7 +86,7 @@ def calls_for_new_vector(review: Review, update: NextUpdate) -> bool:
 def can_keep_roster(settings: AgentSettings, base: BaseModelFolder, policy: PolicyInfo, review: Review) -> bool:
     """Whether the agent can keep the images that it has used so far (its roster).
 
-    It can if it has an unfinished training or a vector from those images, and that work is still usable.
+    It can if a training on them can be resumed, or if the vector trained on them is still valid.
     """
     roster = review.roster
     state = StateFolder(settings.state)
@@ -101,8 +100,8 @@ def can_keep_roster(settings: AgentSettings, base: BaseModelFolder, policy: Poli
             return settings.training.enabled
         case Trained(vector):
             return _is_current_vector(state, base, policy, vector)
-        # An image was excluded after this vector was trained on it. The agent must not send the vector again, so it is
-        # usable only while the aggregator still has it.
+        # `Outdated`: one of the vector's training images has since been excluded, so the vector must not be sent again.
+        # It stays valid only while the aggregator still has its copy.
         case Outdated(vector):
             return _is_current_vector(state, base, policy, vector) and _aggregator_has_vector(state, policy)
 
@@ -114,10 +113,9 @@ def _is_current_vector(state: StateFolder, base: BaseModelFolder, policy: Policy
 
 
 def _aggregator_has_vector(state: StateFolder, policy: PolicyInfo) -> bool:
-    """Whether the aggregator still has the hospital's vector, as far as the agent knows.
+    """Whether the hospital's vector was delivered, and the aggregator still has it.
 
-    The vector must have been delivered. It counts as gone if `policy` lists only an older vector, or none. That happens
-    if the aggregator has lost the vector, or has quarantined it as faulty.
+    If `policy.last_vector` is older than that vector, the aggregator has lost it, or has set it aside as faulty.
     """
     announced = state.read_announcement()
     is_missing = names_last_vector(policy) and policy.last_vector.sequence < announced.sequence
@@ -127,9 +125,9 @@ def _aggregator_has_vector(state: StateFolder, policy: PolicyInfo) -> bool:
 def keep_roster(
     settings: AgentSettings, base: BaseModelFolder, policy: PolicyInfo, review: Review, *, until: str
 ) -> ImageChoice:
-    """Keep the images used so far (the roster), in their existing splits. Excluded images are left out.
+    """Choose the images used so far (the roster), in their existing splits, minus those that are now excluded.
 
-    `until` completes the summary's sentence "Left for ...", which tells the user when new images will be used.
+    `until` tells the user when new images will be used, for example "later". It appears in the summary.
     """
     images = review.remaining
     summary = _check_for_training(settings, base, images) + _describe_waiting(review.added, base, until)
@@ -140,10 +138,10 @@ def keep_roster(
 def take_current_images(
     settings: AgentSettings, base: BaseModelFolder, policy: PolicyInfo, review: Review
 ) -> ImageChoice:
-    """Choose the hospital's current images in place of those used so far, and assign their splits.
+    """Choose the hospital's current images, and assign them to the training, validation and test splits.
 
-    If the aggregator does not want new images yet, choose only the images of the last vector. If any of those is gone
-    or relabelled, choose all current images after all.
+    If the aggregator does not want new images yet, choose only those that the hospital had when it trained its last
+    vector. That restriction is dropped if any of those images is gone or relabelled.
     """
     state = StateFolder(settings.state)
     history = review.history
@@ -155,8 +153,8 @@ def take_current_images(
     except DataError:
         log_warnings(listed)  # the warnings from indexing may explain the error
         raise
-    # The consent check normally logs removed images, by comparing the data with the saved list of images (the roster).
-    # If no list has been saved yet, it cannot, so mention removed images in the summary.
+    # Tell the user if images of an earlier training are gone. The consent check normally does that, but it needs a
+    # saved list of images (the roster), and the first time there is none.
     is_first_roster = not review.roster.base
     if is_first_roster and state.ledger.active_vectors() and history.has_removed_images(listed.records):
         summary += f" {REMOVED_IMAGES}"
@@ -168,10 +166,9 @@ def take_current_images(
 
 
 def _must_wait(settings: AgentSettings, policy: PolicyInfo) -> bool:
-    """Whether the aggregator has asked the agent to leave new images for its next update (training cycle).
+    """Whether new images must stay unused until the aggregator's next training cycle (`next_update`).
 
-    An offline agent never waits. It gets its replies on removable media, so it would learn too late that the update has
-    begun.
+    An offline agent never waits. Its messages travel on removable media, so it would hear of that cycle too late.
     """
     return policy.next_update.new_images_wait and not settings.offline_dir
 
@@ -232,17 +229,15 @@ def _check_for_training(settings: AgentSettings, base: BaseModelFolder, images: 
 
 
 def _with_notes(text: str, images: ImageDataset) -> str:
-    """Append the notes from indexing the images to `text`.
-
-    Warnings are left out, because they are logged separately.
-    """
+    """Append the informational notes in `images.notes` to `text`. Skip warnings, which are logged separately."""
     return " ".join((text, *(note for note in images.notes if not isinstance(note, WarningNote))))
 
 
 def _training_cache_bytes(settings: AgentSettings, base: BaseModelFolder, image_count: int) -> int:
-    """Estimate the disk space that a training needs besides the decoded images, in bytes.
+    """Estimate the bytes of disk space that a training needs besides the decoded images.
 
-    This covers the cache of activations, and the copy of the inputs that several training processes share.
+    This covers the cached activations of frozen layers. If several processes train, it also covers the copy of the
+    training inputs that they share.
     """
     from datavector.training.device import choose_device, count_processes  # imports torch, which takes seconds
 
@@ -267,9 +262,8 @@ def _require_disk_space(state: StateFolder, base: BaseModelFolder, images: Image
 def _require_no_data_loss(state: StateFolder, base: BaseModelFolder, policy: PolicyInfo, images: ImageDataset) -> None:
     """Raise DataError if a class, or over a fifth of the images, is gone since the last vector was trained.
 
-    Such a loss may just mean that a drive is not mounted. A vector trained on the remaining images would replace the
-    last vector, and the aggregator would permanently erase that better one. The check is skipped if the last vector was
-    withdrawn, or belongs to another base model.
+    The cause may just be an unmounted drive. Training anyway would permanently replace the last vector with a worse
+    one. The check is skipped if the last vector was withdrawn, or belongs to another base model.
     """
     last = read_stored(state.announcement, VectorInfo())
     is_foreign = policy.HasField("last_vector") and has_foreign_vector(state, policy)
@@ -279,9 +273,8 @@ def _require_no_data_loss(state: StateFolder, base: BaseModelFolder, policy: Pol
         return
     if (last.base_digest, last.sha256) in state.ledger.vectors(withdrawn=True):
         return
-    # If the training history names another vector, then an older release of the agent trained the last one, after a
-    # downgrade. That release held out no test split, so compare its counts with all images, not only the training
-    # split.
+    # Normally, compare the last vector's image counts with the training split. But if the training history names
+    # another vector, an older agent trained `last`. That agent held out no test images, so compare with all images.
     is_in_history = is_foreign or TrainingHistory.read(state).trained in ("", last.sha256)
     training = images.subset("train") if is_in_history else images
     current_counts = training.class_counts

@@ -9,11 +9,11 @@ from datavector.wire.v1.exchange_pb2 import AgentLimits, VectorInfo
 
 
 def describe_limits(settings: AgentSettings, base_digest: str, vector: VectorInfo, obstacle: str = "") -> AgentLimits:
-    """Build the part of a poll that says which retrainings and evaluations the agent declines, and why.
+    """Build the message that tells the aggregator which retrainings and evaluations this agent declines, and why.
 
     Args:
-        obstacle: a reason to decline retraining that is not a setting, such as starting weights that are too far from
-            the base model; "" if there is none.
+        obstacle: a reason to decline retraining other than the settings, such as unacceptable starting weights; "" if
+            there is none.
     """
     evaluation = settings.evaluation
     daily_limit = "" if evaluation.max_per_day else "evaluation.max_per_day"

@@ -46,7 +46,7 @@ logger = logging.getLogger(__name__)
 
 RENEW_DAYS = 30  # advise renewal this many days before the certificate expires
 
-# The settings that an error of each check points the user to, with their Helm values where the names differ.
+# For each check, the settings that its error message tells the user to look at, with their names in the Helm chart.
 SETTINGS_BY_CHECK = {
     "certificate": "tls.certificate, tls.key, tls.ca; with Helm tls.secret",
     "state": "state; with Helm state.existingClaim",
@@ -62,7 +62,7 @@ CheckReporter = Callable[[str, bool], None]
 
 
 class AmbiguousPolicy(UsageError):
-    """The agent cannot tell which policy to join: neither its settings nor its last start select one."""
+    """The agent cannot tell which of the aggregator's merge policies to join. The user must set `policy` to one."""
 
 
 def print_check(line: str, _passed: bool) -> None:
@@ -71,9 +71,9 @@ def print_check(line: str, _passed: bool) -> None:
 
 
 def log_check(line: str, passed: bool) -> None:
-    """Log a check's line of output. A starting agent uses this reporter.
+    """Log a check's line of output. The agent uses this reporter when it starts.
 
-    If the line is a `Note`, which has a short and a long form, only the short form is logged.
+    If the line has a short and a long form, log only the short one (`summary_of`).
     """
     logger.log(logging.INFO if passed else logging.ERROR, "%s", summary_of(line))
 
@@ -135,7 +135,7 @@ def check_certificate(settings: AgentSettings) -> str:
 
 
 def check_device(settings: AgentSettings) -> str:
-    """Check that the training device is available, and describe it."""
+    """Check that the training device is available, and return a line that names the CPU or the GPUs to be used."""
     import torch
 
     from datavector.training.device import (
@@ -186,8 +186,8 @@ def check_state(settings: AgentSettings) -> str:
             settings.state.chmod(0o700)  # the folder holds decoded patient images
         personalised = StateFolder(settings.state).personalised
         if personalised.is_dir() and not os.access(personalised, os.W_OK):
-            # A container runtime has created this empty folder as root, to mount it into an inference server. Create it
-            # again, so that the agent owns it.
+            # A container runtime creates this folder as root if an inference server mounts it before it exists.
+            # Recreate the empty folder, so that the agent can write to it.
             personalised.rmdir()
             personalised.mkdir()
     except OSError as error:
@@ -198,7 +198,10 @@ def check_state(settings: AgentSettings) -> str:
 
 
 def check_consent(ledger: Ledger, base_digest: str) -> str:
-    """Check that the hospital has not withdrawn, and list the generations (training rounds) of its current vectors."""
+    """Check that the hospital has not withdrawn from the federation.
+
+    Return a line that lists the training rounds (generations) for which it has sent vectors.
+    """
     ledger.require_consent(base_digest)
     generations = sorted({announcement.get("generation", 0) for announcement in ledger.announcements(base_digest)})
     if not generations:
@@ -207,11 +210,10 @@ def check_consent(ledger: Ledger, base_digest: str) -> str:
 
 
 def was_guest(ledger: Ledger, policy: PolicyInfo) -> bool:
-    """Whether the hospital has been a guest, and has not ended that with `datavector rejoin`.
+    """Whether the hospital has used differential privacy mode, and has not left it with `datavector rejoin`.
 
-    A guest sends only differentially private statistics. The ledger (the agent's log of uploads) normally has the
-    answer. If it does not, for example because it was lost, use `policy.looks`: the aggregator's list of such
-    statistics from this hospital.
+    The agent's own log (`ledger`) normally says so. If it has no such entry, for example because it was lost, check
+    whether the aggregator lists differentially private uploads from this hospital (`policy.looks`).
     """
     decision = last_guest_decision(ledger.entries())
     if decision is not None:
@@ -220,13 +222,13 @@ def was_guest(ledger: Ledger, policy: PolicyInfo) -> bool:
 
 
 def check_guarantee(settings: PrivacySettings, ledger: Ledger, policy: PolicyInfo) -> str:
-    """Check that a guest's privacy budget covers everything sent so far, and state how many queries are left.
+    """Check that the hospital's differential privacy guarantee still holds, and return a line on the remaining budget.
 
-    A guest sends only differentially private statistics, and each such upload is one query. The aggregator may list
-    queries that the agent's ledger lacks. Those are added to the ledger first.
+    First add to `ledger` any queries (uploads of noisy statistics) that only the aggregator remembers. Then fail if:
 
-    The check also fails if `privacy.dp_max_auroc` is no longer set. And it fails if the ledger shows a vector that was
-    sent and not withdrawn, because vectors have no noise.
+    - The budget, `privacy.dp_max_auroc`, is no longer set.
+    - The hospital has sent a vector and has not withdrawn it. Vectors have no noise.
+    - The queries so far exceed the budget.
     """
     ledger.record_missing_queries((query.base_digest, query.sha256, query.noise) for query in policy.looks)
     if not settings.as_guest:
@@ -265,10 +267,10 @@ def check_about(settings: AgentSettings) -> str:
 
 
 def check_disk(settings: AgentSettings, policy: PolicyInfo) -> str:
-    """Check that the state folder has space for the base model, checkpoints and vector, and for retraining.
+    """Check that the state folder has space for the base model, checkpoints and vectors.
 
-    This runs before the base model is downloaded, so it cannot know which layers are frozen, and assumes that none are.
-    Files that already exist are subtracted from the space needed.
+    The base model may not be downloaded yet, so assume the worst case, in which all its layers are trained. Files that
+    already exist are subtracted from the space needed.
     """
     model_bytes = sum(file.size for file in policy.base_files)
     needed = estimate_state_bytes(model_bytes)
@@ -296,7 +298,7 @@ def check_aggregator(settings: AgentSettings, client: Client) -> tuple[PolicyInf
         AmbiguousPolicy: the settings do not select exactly one of the aggregator's policies.
     """
     reply = client.describe()
-    # Uploads and withdrawals verify the server over a separate TLS connection. Check now that this works.
+    # Uploads and withdrawals open a separate TLS connection to read the server's identity. Test it now, to fail early.
     client.server_identity()
     if reply.hospital != client.hospital:
         raise WrongHospital(certificate=reply.hospital, claimed=client.hospital)
@@ -325,7 +327,7 @@ def check_aggregator(settings: AgentSettings, client: Client) -> tuple[PolicyInf
 
 
 def check_base_model(settings: AgentSettings, client: Client, policy: PolicyInfo) -> tuple[BaseModelFolder, str]:
-    """Load the policy's base model, downloading it if needed, and describe it."""
+    """Load the policy's base model, downloading it if needed. Return it with a line for the preflight output."""
     base, source = load_or_fetch_base(StateFolder(settings.state), client, policy)
     if base.timm is not None:
         from datavector.backbones.factory import build_model  # imports torch, which takes seconds

@@ -1,10 +1,10 @@
-"""Retraining at the aggregator's request, within the limits of the hospital's settings.
+"""Trains and uploads another vector when the aggregator asks for one, if the hospital's settings allow it.
 
-A retraining normally starts from a merged model, and its vector belongs to the next generation (training round). The
-aggregator may also ask for a retraining from the base model, with another seed (a "top-up"). It does so when too few
-hospitals have sent a new vector: it merges vectors only in groups, so that none can be singled out.
+Such a retraining normally starts from a merged model. It may also start from the base model with a new seed (a
+"top-up"). The aggregator asks for a top-up when it has too few new vectors to merge them without exposing a single
+hospital's vector.
 
-`Participant` calls `retrain` after a poll. Training and upload use the same code as the first vector, in `finetune`.
+`Participant` calls `retrain` after a poll. The training and the upload are implemented in `finetune`.
 """
 
 from __future__ import annotations
@@ -35,23 +35,22 @@ START_WEIGHTS_FILE = "start.safetensors"
 def retrain(
     agent: Agent, inputs: TrainingInputs, start: RetrainingRequest | None, announced: VectorInfo, guard: ConsentGuard
 ) -> str:
-    """Retrain from the weights that the aggregator names and upload the vector, if the settings allow it now.
+    """Fine-tune the model that `start` names and upload the resulting vector, if the settings allow it now.
 
-    Files of earlier retrainings are deleted, since their starting weights may have been revoked by another hospital's
-    withdrawal.
+    Also delete the files of earlier retrainings, because they may hold a model that has since been revoked.
 
     Args:
         inputs: the policy and base model that passed the preflight checks.
         start: the aggregator's request, or None if there is none. `start.version` names the merged model to start from,
             and is empty for the base model.
-        announced: the metadata that was sent with the hospital's first vector. The new vector reports the same image
-            counts, even if a patient was excluded since. A changed count would reveal that patient's class.
-        guard: checks consent, and provides the images that may be trained on.
+        announced: the metadata of the vector that the hospital trained from the base model. The new vector reports the
+            same image counts, because a lower count would reveal the class of a patient who was excluded since.
+        guard: checks the patients' consent, and provides the images that may be trained on.
     Returns:
         Why the retraining is skipped or postponed; "" if there is nothing to report.
     Raises:
         AlreadyWithdrawn: the hospital has withdrawn.
-        EvaluationDeclined: the weights are too far from the base model.
+        EvaluationDeclined: the starting weights are too far from the base model.
         Interrupted: the agent is stopped, or `training.hours` have ended. The next call resumes.
         DataVectorError: the retraining has failed. The next call resumes too.
     """
@@ -62,14 +61,15 @@ def retrain(
     # The folder's name is a hash, so that no text from the aggregator becomes a path.
     folder = agent.state.retrainings / hashlib.sha256(start.name.encode()).hexdigest()[:16]
     delete_retraining_files(agent, keep=folder)
-    # A retraining often starts from the release that was just evaluated, so reuse the weights downloaded for that. If
-    # they are the wrong weights, `fetch` later notices from the checksum, and downloads the right ones.
+    # A retraining often starts from the model that was just evaluated, so reuse that download. If it is the wrong
+    # model, `_build_and_send` notices from the checksum, and downloads the right one.
     if agent.state.evaluation_weights.is_file():
         folder.mkdir(parents=True, exist_ok=True)
         agent.state.evaluation_weights.replace(folder / START_WEIGHTS_FILE)
     settings = agent.settings.training
     origin = describe_start(start)
-    # A retraining from the base model has generation 0. Count it as 1 here, so that max_generation = 0 forbids it too.
+    # `generation` is the training round, and is 0 for a retraining from the base model. Treat 0 as 1, so that
+    # max_generation = 0 forbids every retraining.
     if max(start.generation, 1) > settings.max_generation:
         return (
             f"not retrained {origin}, which would be generation {start.generation}: "
@@ -100,8 +100,8 @@ def _build_and_send(
         agent.client.fetch(start.weights, weights, weights_of=start.version)
         require_near_base(inputs.base, agent.state.vector, weights, agent.settings.privacy.max_update_norm_ratio)
         inputs = replace(inputs, base=inputs.base.starting_from(weights))
-    # A patient's erasure withdraws vectors, and the aggregator may then repeat an earlier request. Add the number of
-    # erasures to the seed, so that the new vector differs from the withdrawn one.
+    # After a patient is erased, the hospital withdraws its vectors, and may get the same request again. Add the number
+    # of erasures to the seed, so that the new vector differs from the withdrawn one.
     seed = retraining_seed(agent.settings.training.seed, start.name) + len(read_erasures(agent.state.ledger))
     _, sha256 = train_and_subtract(agent, inputs, files, seed)
     info = VectorInfo(
@@ -123,20 +123,19 @@ def describe_start(start: RetrainingRequest) -> str:
 
 
 def retraining_seed(seed: int, name: str) -> int:
-    """Derive a retraining's seed from the hospital's seed and `RetrainingRequest.name`.
+    """Derive a retraining's seed from the hospital's `seed` and the `name` of the aggregator's request.
 
-    Each request needs its own seed, because two merged models may have identical weights. With one seed, both would
-    give the same vector, and the aggregator does not accept a vector twice.
+    Two requests may start from identical weights. With the same seed, both would give the same vector, and the
+    aggregator would reject the second as a duplicate.
     """
     return seed ^ int(hashlib.sha256(name.encode()).hexdigest()[:7], 16)
 
 
 def _is_repeat(agent: Agent, start: RetrainingRequest) -> bool:
-    """Whether the agent has already sent a vector for this same request to retrain from a merged model.
+    """Whether the agent has already sent a vector for this request to retrain from a merged model.
 
-    An aggregator that was restored from a backup may repeat a request. Such a repeat is exempt from the daily limit. A
-    request to replace an earlier vector never counts as a repeat: its label is `<version>+<sequence>`, and the ledger
-    records only `<version>`.
+    An aggregator that was restored from a backup may repeat a request. A request to replace an earlier vector has a
+    suffix in `start.label`, so it never matches.
     """
     entries = agent.state.ledger.entries()
     return bool(start.version) and any(
@@ -145,7 +144,7 @@ def _is_repeat(agent: Agent, start: RetrainingRequest) -> bool:
 
 
 def _count_recent_retrainings(agent: Agent, announced: VectorInfo) -> int:
-    """Count the retrained vectors sent in the last 24 hours. The first vector, `announced`, does not count."""
+    """Count the vectors sent in the last 24 hours, except `announced`, which did not come from a retraining."""
     return len({entry.sha256 for entry in agent.state.ledger.recent(EntryKind.VECTOR)} - {announced.sha256})
 
 
