@@ -21,19 +21,19 @@ if TYPE_CHECKING:  # not imported at run time, so that `datavector check` and `d
 
 
 def names_last_vector(policy: PolicyInfo) -> bool:
-    """Whether `policy.last_vector` can be relied on to say which vector the aggregator has from this hospital.
+    """Whether the field `policy.last_vector` is reliable. It names the hospital's last vector at the aggregator.
 
-    If so, an empty field means that the aggregator has none. But older aggregators never set the field, and the agent's
-    saved copy of the policy omits it. In both cases `next_update` is missing too, so that field serves as the test.
+    Older aggregators never set that field, and the agent's saved copy of the policy omits it. An empty field then does
+    not mean "no vector". Both cases also lack `next_update`, so test for that field.
     """
     return policy.HasField("next_update")
 
 
 def require_withdraw_flags(connection: Connection) -> None:
-    """Raise OtherVersion if the aggregator is too old to know the flags `preview` and `only_sent` of Withdraw.
+    """Raise OtherVersion if the aggregator is so old that it would ignore two flags of a withdrawal request.
 
-    To find out, send an empty poll. An aggregator that knows these flags sets `poll_seconds` in its reply. An older one
-    does not, or answers NotFound.
+    The flags are `preview` (a dry run) and `only_sent` (withdraw only the listed uploads). To test for them, send an
+    empty poll: only an aggregator that knows the flags replies with `poll_seconds`.
     """
     with suppress(NotFound):
         if connection.unary(POLL, PollRequest(), PollResponse).poll_seconds:
@@ -45,29 +45,28 @@ def require_withdraw_flags(connection: Connection) -> None:
 
 
 def storable_policy(policy: PolicyInfo) -> dict[str, object]:
-    """Convert a policy to the content of `policy.json`, without the keys `nextUpdate` and `lastVector`.
+    """Convert the aggregator's policy to the dict that the agent saves in `policy.json`.
 
-    An older agent could not read a file with those keys after a rollback, and their values would be out of date at the
-    next start anyway.
+    Leave out `nextUpdate` and `lastVector`. They soon go out of date, and would make the file unreadable to an older
+    agent after a rollback.
     """
     return {key: value for key, value in MessageToDict(policy).items() if key not in ("nextUpdate", "lastVector")}
 
 
 def announced_counts(announcement: VectorInfo, base: BaseModelFolder) -> Sequence[int]:
-    """Return the number of training images per class, as announced with the vector.
+    """Return the number of training images per class, from the metadata that the hospital sent with its vector.
 
-    All counts are 0 if there is no vector, or if it was announced by an older agent, which sent no counts.
+    All counts are 0 if there is no vector, or if an older agent sent it without counts.
     """
     return announcement.class_counts or [0] * len(base.classes)
 
 
 def was_sent_whole(ledger: Ledger, base: BaseModelFolder, tuned: Mapping[str, FloatArray]) -> bool:
-    """Whether an older agent has already sent these weights as a vector, including the local layers.
+    """Whether an older agent has already uploaded the weights `tuned`, including layers that now stay at the hospital.
 
-    The local layers (the head, and DINOv2's last block) now stay at the hospital. But a vector that was sent with them
-    must keep them, or its SHA-256 would change. The aggregator would take it for a new vector, and merge it together
-    with another hospital's new vector, in order to hide each behind the other. The repeated vector would cancel in the
-    difference between two releases, and so reveal the other hospital's vector.
+    These "local layers" are the head and DINOv2's last block. If the result is True, the caller must keep them in the
+    vector. Otherwise its SHA-256 would change, and the aggregator would mistake the old vector for a new one. That
+    breaks anonymity: if it is merged with one truly new vector, the change in the model reveals the new vector.
     """
     sent = ledger.vectors()
     return base.has_local_layers and bool(sent) and (base.digest, vector_sha256(base, tuned)) in sent

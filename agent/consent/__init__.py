@@ -1,4 +1,4 @@
-"""Enforces patients' consent: the agent sends no vector or report that was computed from an excluded image.
+"""Enforces patients' consent: once an image is excluded, the agent sends no vector or report that was computed from it.
 
-Start reading at `guard`, which explains the checks.
+An image is excluded if, for example, its patient objects or the hospital deletes it. Start reading at `guard`.
 """

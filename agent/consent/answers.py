@@ -17,21 +17,20 @@ from agent.transport.disclosure_ledger import Entry, EntryKind
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.utils.fs import write_json
 
-# After labels are corrected, the agent offers to evaluate at most this many model versions again in one poll. The limit
-# is generous, so that it covers the served version even if many newer versions have failed the release gate.
+# When the hospital corrects labels, the agent offers to evaluate earlier models again, but at most this many. The limit
+# is high so that it includes the model in use, even if many newer models were evaluated but never released.
 MAX_CORRECTED_VERSIONS = 32
 
 
 class _Record(pydantic.BaseModel):
-    """The content of `answers.json`.
+    """The content of `answers.json`, which says which evaluation reports may be repeated.
 
     Attributes:
-        closed_entries: the length of the ledger (the log of uploads) when an image was last excluded. The reports up to
-            that point are *closed*: they must never be computed again.
+        closed_entries: the length of the ledger (the log of uploads) when an image was last excluded. Reports that were
+            logged before that point must never be computed again.
         corrected_entries: the length of the ledger when the hospital last corrected labels.
         labels: a digest of the label corrections. It changes when the hospital corrects more labels.
-        backbones: for each version, a digest of its backbone weights. Versions with the same backbone give the same
-            feature statistics.
+        backbones: maps each model version to a digest of its backbone weights.
     """
 
     format: Literal["datavector-answers/1"] = "datavector-answers/1"
@@ -70,19 +69,19 @@ class Answers:
             self._write(record)
 
     def corrected_versions(self) -> list[str]:
-        """Return the model versions that were last evaluated before the hospital's latest correction of labels.
+        """Return the model versions to evaluate again, because the hospital has corrected labels since their report.
 
-        The agent offers to evaluate these versions again. A version that was evaluated before the last exclusion is
-        left out, because a second report could reveal the excluded patient.
+        Leave out any version that was evaluated before an image was last excluded. Comparing its two reports could
+        reveal the excluded patient.
         """
         record = self._read()
         if record.corrected_entries <= record.closed_entries:
             return []
         entries = self._state.ledger.entries()
         reports = [(index, entry) for index, entry in enumerate(entries) if entry.what == EntryKind.EVALUATION]
-        # A report that travels in an offline bundle has two ledger entries: "written" when it goes into the bundle, and
-        # "sent" when the reply arrives. Labels may be corrected between the two. So use the "written" entry to tell
-        # whether the report is older than the correction.
+        # Find the position in `entries` at which each version's last report left the hospital. Usually that is its
+        # "sent" entry. For a report in an offline bundle (a file carried by hand), use its "written" entry instead. Its
+        # "sent" entry is added only when the reply arrives, perhaps after the labels were corrected.
         written = {entry.sha256 for _, entry in reports if entry.state == "written"}
         positions = {
             entry.version: index
@@ -96,19 +95,19 @@ class Answers:
         return any(entry.version == version for entry in self._closed_with("validation", "sums", "guest"))
 
     def are_statistics_closed(self, version: str) -> bool:
-        """Whether feature statistics for this version's backbone were sent before an image was last excluded.
+        """Whether the agent must not send statistics of its images' features under the model `version`.
 
-        If so, they must not be sent again: the difference would reveal the excluded patient. Versions with the same
-        backbone give the same statistics, so a report on any of those versions counts.
+        That is so if it sent such statistics before an image was last excluded: the difference would reveal the
+        excluded patient. Earlier statistics count if they came from any model with the same backbone weights.
         """
         backbones = self._read().backbones
         closed = {backbones.get(entry.version, entry.version) for entry in self._closed_with("sums", "guest")}
         return backbones.get(version, version) in closed
 
     def note_backbone(self, version: str, base: BaseModelFolder, weights: Path) -> None:
-        """Store a digest of a version's backbone, which is all its weights except the head.
+        """Store a digest of the backbone (all weights except the head) of the model `version`.
 
-        The aggregator does not say which versions share a backbone, so the agent has to compare the digests.
+        `are_statistics_closed` compares these digests to find out which models share a backbone.
         """
         backbone = hashlib.sha256()
         with base.open_weights(weights) as file:

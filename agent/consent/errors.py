@@ -15,11 +15,11 @@ class RosterOutdated(DataVectorError):
 
 
 class ConsentUnknown(UnreadableData):
-    """The agent cannot tell which images are excluded, for example because the manifest is unreadable.
+    """The agent cannot tell which images it may still use, for example because the manifest is unreadable.
 
-    Until it can, the agent sends no vector or report. This error alone never makes it delete its work.
+    Until it can tell, the agent sends no vector or report. It deletes nothing because of this error.
     """
 
 
 class StaleMount(ConsentUnknown):
-    """The host has replaced a mounted folder or file, so the agent sees old data until it is mounted again."""
+    """The host has replaced a mounted folder or file, but the agent's container still sees the old one."""

@@ -1,16 +1,19 @@
 """The consent checks, which ensure that no vector or report is sent if one of its images has been excluded.
 
-An image is *excluded* if its rows are gone from the manifest, or if the settings no longer allow its use, for example
-because its patient objects in any row. Without a manifest, an image is excluded if its file is gone. The *roster* is
-the list of images that the agent works with. It is compared with the hospital's data at three points:
+An image is *excluded* if it is gone from the hospital's data, or if the settings no longer allow its use, for example
+because its patient objects. If there is a manifest, "gone" means that no row lists the image.
 
-1. `ConsentGuard.permit`, before a task computes anything. Tasks get their images only from the permit.
-   `DecodedCache` gives a task the pixels that were checked, even if the files change afterwards.
-2. `ConsentGuard.sending`, before each attempt to send the task's result.
-3. `may_write_spooled_work`, before each offline bundle is written.
+The agent stores a list of the images that it works with, the *roster*, and checks it against the data:
 
-A check first erases what was computed from excluded images, and only then removes them from the roster. If the agent is
-killed in between, its next check finds the same exclusion, and finishes erasing.
+1. before a task reads any image (`ConsentGuard.permit`);
+2. before each attempt to send the task's result (`ConsentGuard.sending`);
+3. before results are written to a file for offline transfer (`may_write_spooled_work`).
+
+Tasks get their images only from `permit`. `DecodedCache` gives them the pixels that were checked, even if the files
+change afterwards.
+
+A check first erases what was computed from excluded images, and only then removes those images from the roster. If the
+agent is killed in between, its next check finishes the erasing.
 
 Tests: tests/agent/participant/test_objections.py, tests/agent/participant/test_exports.py,
 tests/agent/histories/test_agent_histories.py.
@@ -74,19 +77,20 @@ UNRECOGNISED_IMAGES = (
     "another format; from now on, evaluation results are marked as possibly overlapping training"
 )
 SECOND_LOOK_SECONDS = 60.0
-# If images are missing, a consent check reads the data a second time. If the data have grown by more than this fraction
-# by then, the hospital is probably still exporting them. Smaller growth is routine, and must not delay an exclusion.
+# When images are missing, the agent reads the hospital's data again after SECOND_LOOK_SECONDS. If the number of images
+# has grown by more than this fraction by then, the hospital is probably still copying files into the folder.
 MAX_USUAL_GROWTH = 0.001
 TRAINING_CHECK_SECONDS = 600.0
 
 
 @dataclass(frozen=True)
 class Permit:
-    """The result of a passed consent check, which allows one task to read the hospital's images.
+    """The images that one task may read, as returned by a consent check.
 
-    `images` are the images that passed. `roster` is the agent's stored list of images, as of that check. `splits` names
-    the splits that the task reads. Before the task's result is sent, `require_valid` compares these images with a new
-    check.
+    Attributes:
+        images: the images that passed the check.
+        roster: the agent's stored list of the images in use, as it was at that check.
+        splits: the splits that the task reads, such as "train" or "test".
     """
 
     images: ImageDataset
@@ -94,10 +98,10 @@ class Permit:
     splits: tuple[str, ...]
 
     def require_valid(self, review: Review) -> None:
-        """Raise WorkOutdated if one of the task's images was excluded or edited. `review` is a later consent check.
+        """Raise WorkOutdated if `review`, a later consent check, finds an image of the task excluded or edited.
 
-        New file names or patient IDs do not matter. Changed labels matter only if the task reads the test split. A
-        training may finish with its old labels, because the hospital's next vector corrects them.
+        New file names or patient IDs do not matter. Changed labels matter only if the task reads the test split: a
+        training may finish with its old labels.
         """
         is_valid = review.roster.images(self.splits) == self.roster.images(self.splits)
         if "test" in self.splits:
@@ -109,13 +113,13 @@ class Permit:
 
 
 class ConsentGuard:
-    """Checks that the images which the agent works with (its roster) are still in the data, and still have consent.
+    """Checks that the images which the agent works with are still in the hospital's data, and still have consent.
 
     A check raises ConsentUnknown if it cannot find that out, for example because the manifest is unreadable.
 
     Args:
         stop: the agent's stop signal, which interrupts a running check.
-        update: the number of the aggregator's latest update (a cycle of merging and retraining); 0 if it is unknown.
+        update: the number of the aggregator's latest cycle of merging and retraining; 0 if it is unknown.
     """
 
     def __init__(self, settings: AgentSettings, base: BaseModelFolder, stop: threading.Event, update: int = 0) -> None:
@@ -129,8 +133,8 @@ class ConsentGuard:
     def permit(self, splits: tuple[str, ...]) -> Permit:
         """Check consent, and return a `Permit`, which holds the images that a task may read now.
 
-        Raise RosterOutdated if the agent cannot go on with the remaining images, for example because too few are left.
-        It must then choose its images anew.
+        Raise RosterOutdated if the agent must make a new list of the images to work with, for example because too few
+        of the old list are left.
         """
         review = self.check()
         if reason := review.why_unusable(self._settings.privacy.min_class_size):
@@ -142,11 +146,11 @@ class ConsentGuard:
 
     @contextmanager
     def sending(self, client: Client, permit: Permit) -> Iterator[None]:
-        """Make `client` check consent again before each attempt to send something within the `with` block.
+        """Within the `with` block, make `client` check consent again before each attempt to send something.
 
-        `permit` holds the images that the task has read. If one of them has been excluded or edited since, the client
-        raises WorkOutdated and sends nothing. Otherwise, the agent records which patients each vector or report has
-        used, and then sends it. `datavector patient show` reads that record.
+        If an image that the task has read (see `permit`) has since been excluded or edited, the client raises
+        WorkOutdated and sends nothing. Otherwise it notes which patients the upload used, for `datavector patient
+        show`.
         """
 
         def check_and_record(message: Message | None) -> None:
@@ -159,14 +163,13 @@ class ConsentGuard:
             yield
 
     def record_fit(self, permit: Permit, name: str, vector: str) -> None:
-        """Record which patients are used to fit a personalised model, for `datavector patient show`.
+        """Record which patients are used to personalise a released model. `datavector patient show` reads this.
 
         Call this twice: before the fit begins, and again before the fitted model is installed.
 
         Args:
-            name: the release's version in the first call, and the fitted model's version in the second call.
-            vector: the SHA-256 of the hospital's vector, if the fit may use the network that was trained for that
-                vector; otherwise "".
+            name: the version of the released model in the first call, and of the personalised model in the second.
+            vector: the SHA-256 of the hospital's own fine-tuned weights, if the fit may use them; otherwise "".
         """
         record = PatientRecord.read(self._state)
         record.add_work(name, permit.images, {"train": Use.TRAINING, "test": Use.TEST}, vector)
@@ -202,8 +205,8 @@ class ConsentGuard:
         try:
             yield check_if_due
         except WorkOutdated:
-            # Erase the checkpoints here, after the training has stopped. If they were erased earlier, a training
-            # process could still write a new checkpoint from the excluded images.
+            # `_apply` erases the checkpoints that used excluded images. Call it only now that the training has stopped,
+            # because a running training could write another checkpoint.
             if review:
                 self._apply(review, Roster.read(self._state))
             raise
@@ -235,11 +238,10 @@ class ConsentGuard:
     def draw_up_roster(self, review: Review, listed: ImageDataset, assigned: ImageDataset) -> None:
         """Write a new roster (the list of images that the agent works with), which replaces the old one.
 
-        `review` is the result of the preceding consent check.
-
         Args:
-            listed: the images that the agent works with from now on, a subset of `review.current`.
-            assigned: the images of `listed` that were assigned to a split, each with its split.
+            review: the result of the preceding consent check.
+            listed: all images to put on the new roster.
+            assigned: those images of `listed` that belong to a split (train, val or test), with their split set.
         """
         splits = {record.image_refs: record.split for record in assigned}
         current = {record.image_refs: sample for record, sample in list_records(review.current.records)}
@@ -248,8 +250,8 @@ class ConsentGuard:
         if not review.roster.base:
             self._adopt_state_folder(review, assigned)
         elif earlier - Counter(sample.pixels for sample in samples):
-            # The agent has used some images that are not on the new list. Later checks look only at the new list, so
-            # they would not notice if those images lost consent. Treat them as excluded now.
+            # Some images that were used `earlier` are not in the new list, `samples`. Future consent checks cover only
+            # the new list, so treat the dropped images as if their patients had objected.
             self._stop_repeats()
             self._erase_all_but(assigned)
         self._save_history(review.history)
@@ -269,17 +271,16 @@ class ConsentGuard:
     # --- Reading the hospital's data
 
     def _look_twice(self, stored: Roster) -> Review:
-        """Check that the images in use are still in the data. If some are missing, wait and check a second time.
+        """Check that the images listed in `stored` are still in the data. If some are missing, wait and check again.
 
-        The hospital may be in the middle of an export, which empties the folder and fills it again. So if images are
-        still missing the second time, raise ImagesChanged in two cases: they are not the same images as the first time,
-        or the data are still growing.
+        The hospital may just be emptying and refilling its image folder. Raise ImagesChanged if it looks that way:
+        images are missing both times, and either they are different ones, or the total number of images is growing.
         """
         review = self._look(stored)
         if not (removals := review.removals):
             return review
         size = len(review.current)
-        del review  # free the first result before building the second: at a large hospital, each takes much memory
+        del review  # free its memory before `_look` builds another one, which is large at a big hospital
         count = format_count(len(removals), self._base.classes.unit)
         logger.info("no longer listed as before: %s; looking again in %g s", count, SECOND_LOOK_SECONDS)
         self._wait_for_second_look()
@@ -313,8 +314,8 @@ class ConsentGuard:
         is_withdrawn = (roster.base, roster.vector) in state.ledger.vectors(withdrawn=True)
         has_work_to_lose = settings.training.enabled and roster.base == self._base.digest and not is_withdrawn
         is_suspicious = has_work_to_lose and not self._data.allow_fewer_images and review.loss(review.remaining)
-        # Many training images, or a whole class, are gone, so a drive may be unmounted. But accept the loss if new
-        # images make up for it. That is normal, for example, if the hospital always exports its last twelve months.
+        # Over a fifth of the training images, or a whole class, is gone, so a drive may be unmounted. Raise an error
+        # unless new images make up for the loss, as they do if the hospital always provides its last twelve months.
         if is_suspicious:
             readable = replace(review.current, records=[record for record in review.current if record.pixels])
             if loss := review.loss(assign_splits(readable, settings, self._base.recipe)):
@@ -322,11 +323,10 @@ class ConsentGuard:
         return review
 
     def _require_erased_patients_gone(self, review: Review) -> None:
-        """Raise DataError if a patient is back in the data while that patient's erasure is still in progress.
+        """Raise DataError if the hospital's data contain a patient who is still being erased at the patient's request.
 
-        A new export of the data may bring the patient back by mistake. An erasure is in progress until the uploads that
-        used the patient have been withdrawn and replaced. Only after that does the patient's return count as new
-        consent.
+        An erasure is finished once the uploads that used the patient are withdrawn and replaced. If the patient
+        reappears after that, the agent assumes new consent.
         """
         for request in read_erasures(self._state.ledger):
             if request.withdrawn and request.replaced:
@@ -341,10 +341,9 @@ class ConsentGuard:
     # --- Acting on the result of a check
 
     def _apply(self, review: Review, stored: Roster) -> None:
-        """Act on the result of a consent check.
+        """Erase what was computed from the images that `review` found to be excluded or edited. Then save the changes.
 
-        First erase the work that used excluded or edited images. Then save the patient record, the training history and
-        the roster (the list of images in use).
+        `stored` is the list of images in use as it was before the check. `review.roster` replaces it on disk.
         """
         state = self._state
         if review.outdates_work:
@@ -386,7 +385,7 @@ class ConsentGuard:
             logger.warning(UNRECOGNISED_IMAGES)
 
     def _stop_repeats(self) -> None:
-        """Discard the uploads that are queued for an offline bundle, and forbid repeating any earlier report."""
+        """Discard the uploads that await offline transfer, and forbid repeating any earlier evaluation report."""
         discard_spooled_work(self._state.root)
         Answers(self._state).close()
 
@@ -400,8 +399,8 @@ class ConsentGuard:
         log_warnings(review.current)
         ledger = self._state.ledger
         has_uploads = ledger.active_vectors() or any(entry.what == EntryKind.EVALUATION for entry in ledger.entries())
-        # Warn that earlier uploads still contain the excluded patients. Skip the warning while a patient's erasure is
-        # waiting for its replacement vector, because that erasure already deals with the earlier uploads.
+        # Warn that earlier uploads were computed from the now excluded images. Skip the warning if a `datavector
+        # patient erase` request is still open, because that request already replaces the earlier uploads.
         if has_uploads and all(request.replaced for request in read_erasures(ledger)):
             may_be_a_selection = any(isinstance(note, OverrideWarning) for note in review.current.notes)
             logger.warning(UPLOADS_AFTER_OVERRIDE if may_be_a_selection else EARLIER_UPLOADS)
@@ -409,12 +408,11 @@ class ConsentGuard:
             logger.warning(MODEL_IN_USE)
 
     def _adopt_state_folder(self, review: Review, assigned: ImageDataset) -> None:
-        """Erase earlier results if the state folder has no roster (list of images in use), and images may be gone.
+        """Erase earlier results that may come from images which the hospital has since removed.
 
-        The roster is missing, for example, after an upgrade or after restoring a backup. Without it, the agent cannot
-        see which images were excluded. So it assumes that some were, unless it can show that all earlier images are
-        still there. Checkpoints are always kept, because the trainer resumes a checkpoint only if the images are the
-        same.
+        This is for a state folder that lacks its list of the images in use, for example after an upgrade or a restore.
+        Nothing is erased if the training history or the image cache proves that all earlier images are still there.
+        Checkpoints are always kept, because the trainer resumes one only with the same images.
         """
         state = self._state
         records = review.current.records
@@ -430,13 +428,12 @@ class ConsentGuard:
 
 
 def may_write_spooled_work(settings: AgentSettings) -> bool:
-    """Whether the queued vectors and reports may be written into an offline bundle.
+    """Whether the queued uploads may be written into a bundle, the file that an offline hospital sends by hand.
 
-    They may be written only if none of the images in use has been excluded or edited. Otherwise the reason is logged,
-    and they stay queued.
+    Return False, and log why, if an image in use has been excluded or edited, or if that cannot be checked.
 
-    The caller may be another command than `datavector agent`, with other data settings. So the data are checked with
-    the settings that the agent used last, and also with `settings`.
+    The calling command may have other data settings than the agent had. So check with both `settings` and the settings
+    that the agent used last.
     """
     state = StateFolder(settings.state)
     roster = Roster.read(state)
@@ -458,7 +455,7 @@ def may_write_spooled_work(settings: AgentSettings) -> bool:
 
 
 def vector_settings_digest(settings: AgentSettings) -> str:
-    """Return a digest of the settings that affect the vector. If the digest changes, the agent must train again."""
+    """Return a digest of the settings that affect the trained weights. If it changes, the agent must train again."""
     fields = {
         "training": TrainSettings.model_fields.keys() - {"workers", "device", "processes"},
         "data": {"validation", "test"},
@@ -468,10 +465,9 @@ def vector_settings_digest(settings: AgentSettings) -> str:
 
 
 def _keep_training_order(samples: Sequence[Sample], earlier: Sequence[Sample]) -> tuple[Sample, ...]:
-    """Return `samples`. If `earlier` has the same training images, put them in the order that they have there.
+    """Return `samples`, reordered to match `earlier` if both have the same training images.
 
-    A new export may rename the files, and so sort them differently. Training in another order would give a different
-    vector although the data are unchanged.
+    Renamed files may sort differently. Training in another order would give different weights from the same data.
     """
 
     def by_images(roster: Sequence[Sample]) -> dict[object, Sample]:
@@ -487,10 +483,7 @@ def _keep_training_order(samples: Sequence[Sample], earlier: Sequence[Sample]) -
 
 
 def _labels(images: ImageDataset) -> Counter[object]:
-    """Count how often each combination of pixels and labels occurs, so that two datasets can be compared.
-
-    The comparison must ignore order, because identical images may change places in a new export.
-    """
+    """Count each (pixel digests, labels) pair, so that two datasets can be compared regardless of their order."""
     return Counter((record.pixels, record.labels) for record in images if record.pixels)
 
 

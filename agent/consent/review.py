@@ -46,17 +46,18 @@ from datavector.labels import Classes
 from datavector.utils.console import format_count, format_list
 from datavector.utils.names import display_name
 
-# If less than this fraction of the last vector's training images is left, the agent suspects an unmounted drive.
+# If less than this fraction of the earlier training images is left, the agent suspects an unmounted drive.
 MIN_REMAINING_FRACTION = 0.8
 
 
 class Pair(NamedTuple):
-    """A sample (an image or a case) that the agent goes on using, together with its match in the current data.
+    """One sample (an image, or a case of several images) that a consent check has found again in the hospital's data.
 
     Attributes:
-        before, after: what the agent has stored about the sample, before this consent check and after it.
+        before: the agent's stored description of the sample before the check.
         listing: the sample as the hospital's data list it now.
-        record: what tasks use to read the sample. It has the current paths, and the split that the agent assigned.
+        after: `before`, brought up to date from `listing`.
+        record: the dataset entry that tasks read, with the current paths and the split that the agent assigned.
     """
 
     before: Sample
@@ -75,22 +76,22 @@ class Pair(NamedTuple):
 
     @property
     def has_recovered_images(self) -> bool:
-        """Whether a file of this sample has become readable, but is still skipped because it was unreadable earlier."""
+        """Whether an image of the sample is readable now, but is still skipped because it was unreadable earlier."""
         return len(self.record.pixels) < len(self.listing.record.pixels)
 
 
 @dataclass(frozen=True)
 class Review:
-    """The result of comparing the roster (the list of images that the agent works with) with the current data.
+    """The result of a consent check, which compares the roster (the list of images in use) with the hospital's data.
 
     Attributes:
-        roster: the roster without the samples that are now excluded.
-        history: the training history, with each patient's ID changed to the one in the current data.
+        roster: the roster without the samples (images or cases) that are now excluded.
+        history: which patients earlier trainings have used, under the IDs that the patients have now.
         files: the cached digests and headers of the hospital's files.
         current: all images that the data list now, and that the settings allow the agent to use.
-        pairs: the samples that stay on the roster, in its order.
-        excluded: the samples that were on the roster before this check, and are missing from the usable data now.
-        unpaired_count: the number of current images that are not on the roster.
+        pairs: each sample that stays on the roster, with its match in `current`, in the roster's order.
+        excluded: the samples that were on the roster, but are not in `current`.
+        unpaired_count: the number of samples in `current` that are not on the roster.
         read_error: the error to raise if more of the roster's images have become unreadable than `data.max_corrupt`
             allows; otherwise None.
     """
@@ -121,26 +122,26 @@ class Review:
 
     @property
     def added(self) -> int:
-        """The number of new or newly readable samples. They stay unused until the agent chooses its images anew."""
+        """The number of samples that are new, or newly readable, since the agent made its list of images to use."""
         return self.unpaired_count + sum(pair.has_recovered_images for pair in self.pairs)
 
     @property
     def relabelled(self) -> int:
-        """The number of training and validation samples whose labels have changed since the agent chose its images."""
+        """The number of training and validation samples that were relabelled since the agent listed its images."""
         return sum(pair.is_relabelled for pair in self.pairs if pair.before.split in TRAINING_SPLITS)
 
     @property
     def corrected_labels(self) -> str:
-        """A digest of all label changes since the agent chose its images, in any split; "" if there are none."""
+        """A digest of all label changes since the agent made its list of images to use; "" if there are none."""
         pairs = [pair for pair in self.pairs if pair.is_relabelled]
         digests = [digest for pair in pairs for digest in (*pair.before.pixels, pair.listing.sample.labels)]
         return short_digest(*digests) if pairs else ""
 
     @property
     def is_edited(self) -> bool:
-        """Whether the hospital has edited any sample since the agent chose its images.
+        """Whether the hospital has edited any sample since the agent made its list of images to use.
 
-        A sample is edited if its image decodes differently, or if the data give it another label or split.
+        A sample counts as edited if its image decodes differently, or if it has another label or split now.
         """
         return any(pair.is_edited for pair in self.pairs)
 
@@ -150,16 +151,15 @@ class Review:
 
     @property
     def outdates_work(self) -> bool:
-        """Whether earlier results are invalid, because this check removed a sample or found a newly edited image."""
+        """Whether results computed before this consent check are invalid, because images were removed or edited."""
         has_new_edits = any(pair.before.images != pair.after.images for pair in self.pairs)
         return bool(self.removals) or has_new_edits
 
     def loss(self, images: ImageDataset) -> ConsentUnknown | None:
-        """Return an error if `images` have lost a whole class, or over a fifth of the training images.
+        """Return an error if `images` lack a whole class, or over a fifth, of the original training split.
 
-        The loss is measured against the training split at the time when the agent chose its images. An unmounted drive
-        is a more likely cause of such a loss than patients' objections. Return None if there is no such loss, or if no
-        training has begun.
+        Such a loss is more likely an unmounted drive than patients' objections. Return None if there is no such loss,
+        or if no training has begun.
         """
         if isinstance(self.roster.state, Untrained):
             return None
@@ -194,13 +194,12 @@ def review_images(
     """Index the hospital's data again, and compare them with `roster`, the list of images that the agent works with.
 
     Args:
-        update: the number of the aggregator's latest update (a cycle of merging and retraining); 0 if it is unknown.
+        update: the number of the aggregator's latest cycle of merging and retraining; 0 if it is unknown.
         read_only: do not save the digests of new files.
         on_batch: called after each batch of files is hashed. It may raise to stop the check.
     Raises:
-        ConsentUnknown: the agent cannot tell which images are excluded. The causes are: the data cannot be indexed; the
-            manifest is gone; the host has replaced the mounted folder; missing images may be in unreadable files; or an
-            upgrade has changed the meaning of `data.filter`.
+        ConsentUnknown: the agent cannot tell which images it may still use. For example, the manifest is unreadable or
+            gone, or a missing image may be in a file that cannot be read.
     """
     history = TrainingHistory.read(state)
     files = KnownFiles.load(state.known_files, read_only=read_only)
@@ -216,11 +215,11 @@ def review_images(
 
 
 def _require_no_override(state: StateFolder, roster: Roster, data: Data, base: BaseModelFolder, review: Review) -> None:
-    """Raise ConsentUnknown if images would be excluded only because `data.filter` has changed meaning since 0.19.
+    """Raise ConsentUnknown if images would be excluded only because an upgrade changed what `data.filter` means.
 
-    In version 0.19, a manifest row that failed `data.filter` was merely ignored. Now such a row excludes its images,
-    even if other rows list them too. The row may record an objection, or just another examination. Only the hospital
-    knows which, and erased work cannot be restored. So the agent stops and asks.
+    DataVector 0.19 ignored a manifest row that failed the filter. Now such a row excludes its images, even if other
+    rows list them too. Only the hospital knows whether the row is a patient's objection. An exclusion erases work for
+    good, so the agent stops and asks.
     """
     warning = next((note for note in review.current.notes if isinstance(note, OverrideWarning)), None)
     if warning is None:
@@ -238,15 +237,15 @@ def _require_no_override(state: StateFolder, roster: Roster, data: Data, base: B
 def _compare(
     roster: Roster, history: TrainingHistory, current: ImageDataset, files: KnownFiles, data: Data, update: int
 ) -> Review:
-    # 1. Find each sample that the agent works with in the current data.
+    # 1. Match each sample of `roster` (the stored list of images in use) to an entry of the current data.
     listings = _list_existing(current, files) if roster.base else []
     matching = _match(roster, listings)
     read_error = find_read_error(matching, files, data.max_corrupt)
-    if not read_error:  # with a read error nothing is sent, so images in unreadable files need not be excluded
+    if not read_error:  # a read error stops all uploads anyway, so skip this extra exclusion
         matching = without_doubtful_stand_ins(matching, files, roster)
     stray_files = find_stray_files(matching, files)
-    # An image that seems to be missing may still have consent: a new export may have moved it into one of the files
-    # that cannot be read.
+    # `stray_files` are unreadable files that match no known image. A missing image may just have been renamed to one of
+    # these files, so do not assume too early that it has lost consent.
     if stray_files and matching.missing:
         if roster.legacy_samples:
             known_count = count_known_damage(roster.legacy_samples, matching, stray_files)
@@ -277,10 +276,9 @@ def _compare(
 
 
 def _warn_of_kept_copies(current: ImageDataset, excluded: Sequence[Sample]) -> ImageDataset:
-    """Add a warning to `current` if it still contains duplicates of images that were just excluded.
+    """Return `current`, with a warning added if it still contains duplicates of the `excluded` images.
 
-    An objection also excludes an image's duplicates, but deleting a row or a file does not. Without the warning, the
-    hospital would believe that the image is no longer used.
+    That happens if the hospital deletes a manifest row or a file, but overlooks a copy of the image.
     """
     gone = {sample.pixels for sample in excluded if sample.copies <= MAX_EXPORTS}
     names = [display_name(record.path) for record in current if gone and record.pixels in gone]
@@ -297,10 +295,10 @@ def _match(roster: Roster, listings: Sequence[Listing]) -> Matching:
 
 
 def _with_stand_ins(current: ImageDataset, on_roster: Sequence[ImageRecord]) -> ImageDataset:
-    """Return `current`, with the remembered pixel digests filled in for files that cannot be read now.
+    """Return `current`, with pixel digests filled in for files that were readable earlier but are not now.
 
-    The digests come from `on_roster`, the records that the agent works with. Without a digest, an image would be left
-    out the next time that the agent chooses its images.
+    The digests are copied from `on_roster`, the entries of the images in use. Without a digest, an image would be
+    dropped when the agent next lists the images to use.
     """
     known = {
         image_ref: image
@@ -317,17 +315,16 @@ def _list_existing(images: ImageDataset, files: KnownFiles) -> list[Listing]:
 
 
 def _exists(record: ImageRecord, files: KnownFiles) -> bool:
-    """Whether all files of a record exist, readable or not. A listed file may be a symbolic link without a target."""
+    """Whether all image files of `record` exist, readable or not. A broken symbolic link counts as missing."""
     images = zip(record.image_refs, record.ids, strict=True)
     return all(image.pixels or path in files.unreadable for (path, _), image in images)
 
 
 def _follow_samples(matching: Matching, trained: Set[str], unread: Set[str]) -> list[Pair]:
-    """Update each remaining sample from the current data, and keep patients who were trained on out of the test split.
+    """Pair each stored sample with its match in the current data, and keep trained-on patients out of the test split.
 
-    A sample leaves the test split if its patient now has a training sample too. It also leaves if its patient is in
-    `trained`, the patients of earlier trainings. There is one exception: if the hospital itself put the patient into
-    both splits from the start, the sample stays. The data check and the reports warn of that overlap.
+    A test sample loses its split if its patient now has a training sample too, or is in `trained` (the patients of
+    earlier trainings). But it stays if the hospital itself had put the patient into both splits.
     """
     kept = matching.kept
     training_before = {sample.patient for sample in matching.samples if sample.split in TRAINING_SPLITS}
@@ -346,7 +343,7 @@ def _follow_samples(matching: Matching, trained: Set[str], unread: Set[str]) -> 
 def find_loss(before: int, now: int, lost_classes: Sequence[str], unit: str) -> ConsentUnknown | None:
     """Return an error if a whole class, or over a fifth of the training images, is gone; otherwise None.
 
-    `before` is the number of training images of the last vector. `now` is their number in the current data.
+    `before` is the number of training images at the last training, and `now` is their number in the current data.
     """
     if not lost_classes and now >= MIN_REMAINING_FRACTION * before:
         return None
@@ -374,8 +371,8 @@ def read_index(
         if not (state.manifest_marker.exists() and data.path.is_dir()):
             return ImageDataset.read(data.path, options)
         if not is_image_folder(data.path):
-            # Pass the manifest's path, and not the folder's. If an export deleted the manifest at this moment, the
-            # folder would be read without it, including the images that have no consent.
+            # Pass the manifest's path, not the folder's. If the manifest were deleted just now, reading the folder
+            # would return every image in it, including those without consent.
             return ImageDataset.read(data.path / MANIFEST_FILE, options)
     except DataError as error:
         raise ConsentUnknown(error.message, remedy=error.remedy, code=error.code) from error

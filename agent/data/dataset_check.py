@@ -68,14 +68,14 @@ def run_check(
     Args:
         classes: a text file with one class per line. If neither this nor `base` is given, any label is accepted.
         base: folder of the base model, which overrides `classes`, `is_multilabel`, `max_images` and `preprocessing`.
-        is_multilabel: whether an image can have several labels; `classes` then lists the findings.
-        max_images: maximum number of images per case; 1 if every image has its own label.
+        is_multilabel: whether an image can have several labels.
+        max_images: the maximum number of images in a case (images that share one label); 1 if there are no cases.
         page: the HTML report to write.
         table: the CSV report to write.
         summary_file: where to save a summary that the hospital can send to the consortium's coordinator. The summary is
             printed too. If this is given without `page`, the cost of training is not estimated.
-        state: the agent's state folder. Its training history keeps patients who were trained on out of the test split.
-        min_patients: the setting `privacy.min_class_size`.
+        state: the agent's state folder. Patients whom it lists as trained on are kept out of the test split.
+        min_patients: the fewest patients that a class needs to be trained on (`privacy.min_class_size`).
         preprocessing: pixel value type, window and percentiles.
     """
     base_model = BaseModelFolder.load(base) if base else None
@@ -189,7 +189,7 @@ def estimate_training_cost(
         )
         min_steps = training.min_steps(model.recipe)
         training = training.with_recipe_defaults(model.recipe)
-        # Two batches, so that the time between two steps can be measured.
+        # Take two batches of images, so that the trial run can measure the time between two steps.
         records = _sample_records(train_set.records, 2 * max(training.batch_size, inference_batch_size(device)))
         if model.classes.is_multilabel:
             # Time a multi-label model as if it were single-label, so that each image needs only one label.
@@ -207,7 +207,8 @@ def estimate_training_cost(
     schedule = BatchSchedule(len(train_set), training.with_case_batch_size(model.recipe, case_sizes), min_steps)
     passes = schedule.total_steps / schedule.steps_per_pass
     seconds = passes * len(train_set.image_refs) / result.history[-1].images_per_second
-    # A training begins with forward-only batches, so the gap between its first two steps is the time of one such batch.
+    # Add the time of the batches that need only a forward pass. The trial run began with such batches, so the gap
+    # between its first two `step_times` is the time of one.
     seconds += _count_forward_batches(model, images, training.epochs, device) * (step_times[1] - step_times[0])
     # Peak memory of this process. ru_maxrss is in bytes on macOS, and in KiB on Linux.
     memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
@@ -223,10 +224,10 @@ def estimate_training_cost(
 
 
 def _count_forward_batches(base: BaseModelFolder, images: ImageDataset, epochs: int, device: torch.device) -> int:
-    """Count the forward-only batches in a training. They update no weights, but still take noticeable time.
+    """Count the batches of a training that need only a forward pass, for the estimate of the training time.
 
-    If the frozen layers' outputs are cached, these batches fill that cache. Otherwise, if the head is fitted by ridge
-    regression, they compute the features for that fit and for each validation.
+    If the frozen layers' outputs are cached, these batches fill that cache. Otherwise they occur only if the head is
+    fitted by ridge regression: they compute the features for that fit, and for each validation.
     """
     if base.caches_activations:
         return count_batches(len(images.image_refs), device)
@@ -239,10 +240,10 @@ def _count_forward_batches(base: BaseModelFolder, images: ImageDataset, epochs: 
 
 
 def _sample_records(records: Sequence[ImageRecord], image_count: int) -> Sequence[ImageRecord]:
-    """Pick records with about `image_count` images in total, for the timing run.
+    """Pick dataset entries with about `image_count` images in total, for a short run that measures the training speed.
 
-    If the records are cases with several images, pick the largest cases, because they determine peak memory. Pick at
-    least two.
+    If an entry can hold several images (a case), pick the largest entries, because they determine peak memory. Pick at
+    least two of those.
     """
     if not any(record.extra_images for record in records):
         return records[:image_count]

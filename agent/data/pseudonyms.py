@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 
 class Pseudonyms(NamedTuple):
-    """A map from the patient IDs of an earlier export to those of the current export.
+    """Maps earlier patient IDs to current ones. A hospital may assign new IDs whenever it exports its images.
 
     Attributes:
-        followed: maps the earlier ID to the current ID, for each patient who was recognised by an image.
+        followed: maps the earlier ID to the current ID, for each patient with an image in both exports.
         are_new: whether the hospital seems to have assigned new IDs. If so, an earlier ID that is not in `followed` may
             belong to another patient now.
     """
@@ -25,8 +25,8 @@ class Pseudonyms(NamedTuple):
     def of(cls, images: Iterable[tuple[str, str]]) -> Pseudonyms:
         """Build the map of earlier to current patient IDs.
 
-        `images` has one (earlier ID, current ID) pair per recognised image. If an earlier ID has several current IDs,
-        the last one wins.
+        `images` has one (earlier ID, current ID) pair per image that is in both the earlier and the current data. If an
+        earlier ID has several current IDs, the last one wins.
         """
         followed = dict(images)
         changed = {old: new for old, new in followed.items() if old != new}

@@ -12,7 +12,8 @@ from datavector.data.image_identity import MAX_EXPORTS as MAX_EXPORTS
 def join_patients(images: ImageDataset) -> ImageDataset:
     """Give one common ID to patients who share an identical image, so that they are assigned to the same split.
 
-    Patients whom the hospital's data put into the validation or test split keep their own IDs.
+    Patients whom the hospital itself put into the validation or test split keep their own IDs. An image that more than
+    MAX_EXPORTS patients share is ignored, because it is probably a blank or a placeholder.
     """
     keyed = list(zip(images, patient_keys(images.records), strict=True))
     held_out = {patient for record, patient in keyed if record.split in ("val", "test")}
@@ -26,8 +27,8 @@ def join_patients(images: ImageDataset) -> ImageDataset:
             for patient in patients - held_out:
                 partners[patient] |= patients - held_out
 
-    # Patients who are linked by shared images form a group, even if the link runs through other patients. This maps
-    # each patient to the lowest ID in the group.
+    # Find the connected components of the graph `partners`, in which a shared image links two patients. `joint_ids`
+    # maps each patient to the lowest ID in that patient's component.
     joint_ids = dict[str, str]()
     for first in sorted(partners):
         pending = [first]
@@ -41,6 +42,6 @@ def join_patients(images: ImageDataset) -> ImageDataset:
 
 
 def restore_patients(joined: ImageDataset, original: ImageDataset) -> ImageDataset:
-    """Undo `join_patients`: give each record its ID from `original` again, but keep its split from `joined`."""
+    """Undo `join_patients`: return `joined` with the patient IDs from `original`. The splits stay as they are."""
     patients = {record.image_refs: record.group for record in original}
     return replace(joined, records=[replace(record, group=patients[record.image_refs]) for record in joined])

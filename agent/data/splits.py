@@ -17,7 +17,7 @@ from datavector.data.image_identity import KnownFiles
 
 
 def is_evaluation_only(settings: AgentSettings) -> bool:
-    """Whether the hospital only evaluates releases: training is disabled, and it has never trained a vector."""
+    """Whether the hospital only evaluates models: training is disabled, and its state folder has no trained vector."""
     return not (settings.training.enabled or StateFolder(settings.state).vector.is_file())
 
 
@@ -33,7 +33,10 @@ def is_test_split_independent(records: Sequence[ImageRecord]) -> bool:
 
 
 def identify_for_history(images: ImageDataset, input: Input, state: StateFolder | None) -> ImageDataset:
-    """Return the images with their pixel digests, which splitting needs. Cached digests are read, but none is saved."""
+    """Return the images with a hash of their pixels added, by which splitting recognises images of earlier trainings.
+
+    Hashes that are cached in `state` are reused, but new ones are not saved.
+    """
     return images.identified(input, KnownFiles.load(state.known_files, read_only=True) if state else None)
 
 
@@ -49,13 +52,14 @@ def assign_splits(images: ImageDataset, settings: AgentSettings, recipe: Recipe 
 def split_for_training(
     images: ImageDataset, data: Data, seed: int, recipe: Recipe | None, state: StateFolder | None = None
 ) -> ImageDataset:
-    """Split the images of a hospital that trains. A patient who was trained on is never chosen for the test split.
+    """Assign the images to the training, validation and test splits.
 
-    A patient who was in the test split before stays there, unless the data define the test split or `data.test` is 0.
+    A patient who was trained on earlier is never chosen for testing. An earlier test patient stays in the test split,
+    unless the hospital defines that split itself or sets `data.test` to 0.
 
     Args:
         images: the images, which must already have their pixel digests.
-        recipe: the base model's training recipe; None assumes the recipe that a new base model would get.
+        recipe: the base model's training settings; None assumes those that a new base model would get.
         state: the agent's state folder, with the history of earlier trainings; None if there is no such folder.
     """
     history = TrainingHistory.read(state) if state else EMPTY
@@ -64,14 +68,13 @@ def split_for_training(
     def was_trained_on(record: ImageRecord) -> bool:
         return record.image_refs[0] in trained
 
-    # The data may mark a patient as "test" although an earlier training used that patient. Leave such a patient out of
-    # all splits. The exception is a patient who is also listed for training or validation: that patient stays, and the
-    # data check and the reports warn of the overlap. A record without a patient ID counts as a patient of its own.
+    # `moved` holds the patients whom the hospital now marks as "test" only, although an earlier training used them.
+    # Leave them out of all splits. (`record.group` is the patient ID. An image without one counts as its own patient.)
     moved = {record.group or record for record in images.subset("test") if was_trained_on(record)}
     moved -= {record.group for record in images.subset("train", "val")}
     usable = replace(images, records=[record for record in images if (record.group or record) not in moved])
-    # Keep patients who share an identical image in one split. Skip this if the hospital first trained before version
-    # 0.21, which lacked this rule: an existing split must not change.
+    # Keep patients who share an identical image in one split. `joins_patients` is False if the hospital first trained
+    # before DataVector 0.21, which lacked this rule. Such a hospital's existing split must not change.
     joined = join_patients(usable) if history.joins_patients else usable
     assigned = joined.with_splits(
         validation=data.validation,
@@ -82,10 +85,11 @@ def split_for_training(
     )
     assigned = restore_patients(assigned, usable)
     agent_chooses_test_split = data.test > 0 and not len(images.subset("test"))
-    # The data define the test split, or `data.test` is 0. That choice overrides the earlier test split.
+    # The hospital has defined its own test split, or wants none. So earlier test patients need not stay test patients.
     if not agent_chooses_test_split:
         return assigned
-    # Keep the earlier test patients in the test split. Otherwise some would move into training as the data grow.
+    # Put the earlier test images (`held_out`) back into the test split. Otherwise some would move into training as the
+    # dataset grows.
     records = [replace(record, split="test") if record.image_refs[0] in held_out else record for record in assigned]
     return replace(assigned, records=sorted(_with_twins_in_training(records)))
 
@@ -102,14 +106,13 @@ def _with_twins_in_training(records: Sequence[ImageRecord]) -> Iterator[ImageRec
 
 
 def choose_test_fraction(images: ImageDataset, data: Data, recipe: Recipe | None, state: StateFolder | None) -> float:
-    """Return the fraction of patients to hold out for testing.
+    """Return the fraction of patients to hold out for testing, which is at most `data.test`.
 
-    The default is `data.test`. The fraction is lower if fewer patients suffice for the evaluation report, unless the
-    recipe sets `trains_on_validation` to False. It is not lowered below the fraction of the first training, because
-    test patients would then move into training as the data grow.
+    It is lower if fewer patients suffice for an evaluation, and the recipe allows that (`trains_on_validation`). But it
+    is not lowered below the fraction of the hospital's first training, or test patients would move into training.
 
-    The result is 0 if the hospital first trained with an older DataVector that had no test split. Holding patients out
-    now would force that hospital to train again.
+    Return 0 if the hospital first trained with an older DataVector that had no test split. Holding patients out now
+    would force that hospital to train again.
     """
     first_fraction = 0.0
     if state is not None and state.has_trained:

@@ -1,7 +1,7 @@
-"""Two tasks that run a release on the hospital's images: evaluating it, and refitting its last layer (a local head).
+"""Two tasks that run a released model on the hospital's images: evaluating it, and refitting its last layer.
 
 Modules that need torchvision are imported inside the functions. That import takes seconds, and at the top of the module
-it would delay the error messages of the preflight checks.
+it would delay the agent's error messages at start-up.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ def evaluate_release(agent: Agent, phase: Participating, poll: PollReply, guard:
         return False
     permit = guard.permit(ALL_SPLITS)
     evaluator = create_evaluator(agent, replace(phase.inputs, images=permit.images), phase.vector)
-    # Check again, because the consent check above may just have excluded an image. A guest (a hospital in differential
-    # privacy mode) must then not resend its earlier report on this release.
+    # Ask `_must_skip` again, because `guard.permit` may just have excluded an image. After an exclusion, a hospital
+    # that uses differential privacy must not resend its earlier report on this model.
     if _must_skip(agent, evaluator, poll):
         return False
     with guard.sending(agent.client, permit):

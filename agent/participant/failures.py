@@ -41,22 +41,22 @@ MAX_ABSENCE_SECONDS = 600.0
 
 
 class NotTrained(UsageError):
-    """The agent may only evaluate, but it has never trained a vector for this base model, or has lost that vector.
+    """The agent may not train, and it has no vector (its own fine-tuned weights) for the current base model.
 
-    An evaluation needs the vector, because it compares each release with the hospital's own model.
+    The agent needs that vector to evaluate a released model, because it compares that model with its own.
     """
 
 
 class Activity(Enum):
     """The kinds of task that the agent runs.
 
-    Each value is a pair of texts for the log: the task's name, and the phrase that introduces the task's errors.
+    Each value is a pair of texts for the log: the task's name, and the prefix of its error messages.
     """
 
     POLL = "the poll", "the aggregator could not be asked what is revoked"
     ERASURE = "the erasure", "the erasure will be retried"
-    START = "the start", "the start will be retried"  # the first run of the preflight checks in this process
-    # Training a vector from the base model, and uploading it. This includes any later run of the preflight checks.
+    START = "the start", "the start will be retried"  # the checks of settings and data at start-up
+    # Fine-tuning the base model and uploading the result. If the start-up checks are repeated, that counts here too.
     CONTRIBUTION = "training", "the contribution will be retried"
     BASE_CHECK = "the check of the policy", "the policy's base model could not be checked"
     MOUNT_CHECK = "the check of the mounts", "the mounts could not be checked"
@@ -68,10 +68,10 @@ class Activity(Enum):
 
 
 class Task(NamedTuple):
-    """One piece of work for the agent's loop. If it cannot proceed, it raises an error instead of waiting.
+    """One piece of work for the agent's loop. If it cannot proceed, `run` raises an error instead of waiting.
 
-    `subject` names what the aggregator has asked for, such as the version to evaluate. After a failure, the task pauses
-    before it tries the same subject again. A different subject is tried at once.
+    `subject` names what the task works on, such as the model version to evaluate. A failed task is retried after a
+    pause, but at once if its subject has changed.
     """
 
     activity: Activity
@@ -83,13 +83,13 @@ class Reaction(Enum):
     """What the agent does after a task has failed. Unless it exits, it keeps polling and running its other tasks."""
 
     RETRY = auto()  # after a pause, run the same task again from the step that failed
-    START_OVER = auto()  # after a pause, go back to the preflight checks; work that is still valid is kept
+    START_OVER = auto()  # after a pause, begin again with the start-up checks; work that is still valid is kept
     EXIT = auto()  # exit at once with the error
-    # Wait until `training.hours` begin. With --once, the agent waits only if it has to train from the base model and
-    # upload before it can go on. A retraining that the aggregator has requested is left to the next run.
+    # Wait for the time of day at which training is allowed (`training.hours`). With --once, a retraining that the
+    # aggregator has requested does not wait, but is left to the agent's next run.
     PAUSE = auto()
-    STAND_BY = auto()  # do no training or evaluation until the hospital runs `datavector rejoin`
-    # The remaining reactions occur only with --once.
+    STAND_BY = auto()  # the hospital has withdrawn: do no training or evaluation until `datavector rejoin`
+    # The remaining reactions occur only with --once, which makes the agent do the work that is due and then exit.
     RETRY_BRIEFLY = auto()  # retry as with RETRY, but after MAX_BRIEF_ATTEMPTS failures give up as with FAIL
     FAIL = auto()  # finish the other tasks, and then exit with the error
     POSTPONE = auto()  # leave the task to the next run, and exit with code 0
@@ -99,10 +99,10 @@ class Rule(NamedTuple):
     """One row of `RULES`: how the agent reacts when the task `activity` raises one of `errors`.
 
     Attributes:
-        member: the reaction without --once, if the agent has delivered a vector or an evaluation report before.
-        newcomer: the reaction without --once, if the agent has never delivered anything. Somebody is probably
-            installing it, and should see the error at once.
-        once: the reaction of an agent that runs with --once.
+        member: the reaction of a long-running agent that has uploaded a vector or an evaluation report before.
+        newcomer: the reaction of a long-running agent that has never uploaded either. Somebody is probably still
+            installing it, and should see errors at once.
+        once: the reaction of an agent that was started with --once, to do the work that is due and then exit.
     """
 
     activity: Activity | None
@@ -124,11 +124,13 @@ ANY = None
 AggregatorError = InternalError | Refused | TryAgain | Unreachable
 DiskError = DiskFull | OSError
 
-# The first row that matches the task and the error applies. Two things bypass the table and end the agent: a stop
-# signal, and an error that is neither a DataVectorError nor an OSError.
-# Rows match subclasses too: ConsentUnknown and ImagesChanged are DataErrors, GpuBusy is a TryAgain, and NotReady and
+# How the agent reacts to a failed task. The first row that matches the task and the error applies.
+# Subclasses match too: ConsentUnknown and ImagesChanged are DataErrors, GpuBusy is a TryAgain, and NotReady and
 # NotFound are subclasses of Refused.
-# In a container, the agent also exits if its data must be mounted again: see `Retry.needs_new_mounts`.
+# The agent exits without consulting this table in three cases:
+# - It gets a stop signal.
+# - The error is neither a DataVectorError nor an OSError.
+# - Its container must restart to mount the data again (see `Retry.needs_new_mounts`).
 # fmt: off
 RULES = (
     #    task                   error                       member      newcomer    --once
@@ -137,8 +139,8 @@ RULES = (
     Rule(ANY,                   RosterOutdated,             START_OVER, START_OVER, START_OVER),
     Rule(ANY,                   ImagesChanged,              RETRY,      RETRY,      RETRY),  # files are being rewritten
 
-    # An agent that has delivered before may restart unattended, for example after a node drain. So it retries if its
-    # data or disk are not ready. Any other error at start-up points to wrong settings.
+    # Errors at start-up. An agent that has uploaded before (the "member" column) may be restarting unattended, so it
+    # retries if its data or disk are not ready yet. Any other error points to wrong settings.
     Rule(Activity.START,        DataError | DiskError,      RETRY,      EXIT,       EXIT),
     Rule(Activity.START,        Exception,                  EXIT,       EXIT,       EXIT),
 
@@ -147,7 +149,7 @@ RULES = (
     Rule(Activity.CONTRIBUTION, GpuBusy,                    RETRY,      RETRY,      RETRY),
     Rule(Activity.CONTRIBUTION, TryAgain | Unreachable,     RETRY,      RETRY,      EXIT),
     Rule(Activity.CONTRIBUTION, CertificateError,           START_OVER, START_OVER, EXIT),
-    # The aggregator no longer has the base model.
+    # Here, NotFound means that the aggregator no longer has the base model.
     Rule(Activity.CONTRIBUTION, NotFound,                   START_OVER, EXIT,       EXIT),
     Rule(Activity.CONTRIBUTION, ConsentUnknown,             RETRY,      EXIT,       EXIT),
     Rule(Activity.CONTRIBUTION, AggregatorError | DiskFull, RETRY,      EXIT,       EXIT),
@@ -157,7 +159,7 @@ RULES = (
     Rule(ANY,                   WorkOutdated,               RETRY,      RETRY,      RETRY),
     Rule(ANY,                   ConsentUnknown,             RETRY,      EXIT,       FAIL),
     Rule(ANY,                   GpuBusy,                    RETRY,      RETRY,      RETRY_BRIEFLY),
-    # The aggregator is not ready yet, or no longer has what the task asks for.
+    # NotReady: the aggregator cannot answer yet. NotFound: it no longer has what the task asks for.
     Rule(ANY,                   NotReady | NotFound,        RETRY,      RETRY,      POSTPONE),
     Rule(ANY,                   Exception,                  RETRY,      RETRY,      FAIL),
 )
@@ -186,9 +188,8 @@ class Retry:
     Attributes:
         failures: the number of failures in a row.
         seconds_left: how much longer the agent must sleep before the next attempt.
-        absent_seconds: about how long the hospital's data have been unreadable. It is the sum of the pauses after
-            consecutive ConsentUnknown errors.
-        error: the last error, kept only if the agent must exit with it after its other tasks (Reaction.FAIL).
+        absent_seconds: about how long the hospital's data have been unreadable (failing with ConsentUnknown).
+        error: the last error, if the agent must exit with it after finishing its other tasks; otherwise None.
         was_gpu_idle: whether the last attempt failed although no other program was using the GPU.
     """
 
@@ -211,8 +212,8 @@ class Retry:
 
     def record(self, error: Exception, reaction: Reaction) -> None:
         cause = next(cause for kinds, cause in CAUSES if isinstance(error, kinds))
-        # The previous error was a real failure, but this one only means that images were excluded or changed (its cause
-        # is empty). So restart the back-off at the shortest pause.
+        # An empty cause means that the task did not really fail, but was interrupted because images changed. If that
+        # follows a real failure, restart the back-off at the shortest pause.
         if self.cause and not cause:
             self.failures = 0
         self.cause = cause

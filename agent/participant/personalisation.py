@@ -1,7 +1,7 @@
-"""The task that keeps the state folder's `personalised/` up to date with the release that the aggregator serves.
+"""The task that puts the aggregator's current released model into `personalised/`, for the hospital's own server.
 
-If possible, the folder gets a personalised model: the release, adapted to this hospital's images. Otherwise it gets the
-unchanged ("plain") release.
+If possible, the model is first personalised, which means adapted to this hospital's images. Otherwise the folder gets
+the released model unchanged.
 """
 
 from __future__ import annotations
@@ -49,17 +49,17 @@ logger = logging.getLogger(__name__)
 
 
 class LastFit(BaseModel):
-    """What the last personalised model was fitted from, as stored in `personalised.json`.
+    """The inputs and result of the last attempt to adapt a released model to this hospital (`personalised.json`).
 
-    The agent compares this with the current inputs, to decide whether it must fit again.
+    The agent fits a new personalised model if the inputs have changed.
 
     Attributes:
-        version: the version of the personalised model, or of the plain release if the fit gave no model.
+        version: the version of the personalised model; if the fit gave none, the version of the released model.
         reason: why the fit gave no model; "" if it gave one.
-        sources: one digest of the fit's other inputs: the version of the fitting method, the release with its
-            thresholds, the hospital's vector, and the certificate that signs the model.
         samples: one digest for each test image with its labels. A new or relabelled image causes a new fit. A removed
             image does not.
+        sources: one digest of all other inputs: the fitting method's version, the released model and its thresholds,
+            the hospital's own fine-tuned weights, and the signing certificate.
     """
 
     format: Literal["datavector-personalised/1"] = "datavector-personalised/1"
@@ -77,9 +77,9 @@ class LastFit(BaseModel):
 
 
 def follow_served_release(agent: Agent, phase: Phase, policy: str) -> None:
-    """Download the release that the aggregator serves, and personalise it if a new fit is needed.
+    """Download the aggregator's current released model, and adapt it to this hospital's images if that is due.
 
-    The hospital's server is switched to the result only at the end, so it keeps its current model during the fit.
+    The hospital's inference server is switched to the result only at the end, so it keeps its old model meanwhile.
     """
     state = agent.state
     folder = PersonalisedFolder(state.personalised)
@@ -99,8 +99,8 @@ def follow_served_release(agent: Agent, phase: Phase, policy: str) -> None:
         end_models(state)  # if `datavector withdraw` has run during the fit, erase the model that was just installed
         if not agent.settings.offline_dir:
             write_confirmation(folder.root)
-    # Refresh the header of the hospital's evaluation report even if the served model is unchanged, because an
-    # evaluation may have rewritten that report.
+    # The header of the hospital's HTML evaluation report describes the served model. Refresh it even if that model is
+    # unchanged, because an evaluation may have rewritten the report.
     update_page_header(state)
     if reason:
         message = f"{folder.current}: the release {version} itself is served, because {reason}"
@@ -133,10 +133,9 @@ def _download(agent: Agent, policy: str) -> Path:
 
 
 def _is_still_served(agent: Agent, policy: str, release: str) -> bool:
-    """Whether the aggregator still serves `release`. A fit takes minutes, during which the release may be revoked.
+    """Whether the aggregator still serves the model `release`, which may have been revoked while it was personalised.
 
-    An offline agent cannot ask the aggregator now. It applies the revocations that it already knows, and checks whether
-    `release` is still in its folder.
+    An offline agent cannot ask. It erases the models that it knows to be revoked, and checks whether `release` is left.
     """
     if agent.settings.offline_dir:
         check_held_models(agent)
@@ -145,10 +144,10 @@ def _is_still_served(agent: Agent, policy: str, release: str) -> bool:
 
 
 def _choose_model(agent: Agent, phase: Phase, release: Path) -> tuple[str, str]:
-    """Choose the model that the hospital serves, and fit a personalised one first if that is needed.
+    """Choose what the hospital serves: a personalised copy of the model `release`, or `release` unchanged.
 
-    Return (version, reason). `reason` says why the release is served without personalisation, and is "" for a
-    personalised model.
+    Fit the personalised model first if necessary. Return (version, reason), where `reason` says why the model is not
+    personalised, and is "" if it is.
     """
     description = read_description(release)
     if not agent.settings.personalised_model:
@@ -161,8 +160,8 @@ def _choose_model(agent: Agent, phase: Phase, release: Path) -> tuple[str, str]:
         return release.name, "the agent has yet to read its images, or to deliver its vector"
     last = LastFit.read(agent.state)
     is_installed = last.version.startswith(release.name) and release.with_name(last.version).is_dir()
-    # The policy has moved to a new base model, but the served release still belongs to the old one. The agent can no
-    # longer personalise that release, so keep the result of an earlier fit if there is one.
+    # The agent now works with another base model than the one that `release` was built on, so it cannot personalise
+    # `release`. Keep the result of an earlier fit if there is one.
     if description["base"]["digest"] != phase.inputs.base.digest:
         return (last.version, last.reason) if is_installed else (release.name, "it is of another base model")
     if reason := _why_unusable(agent.state, phase, phase.inputs.images):
@@ -190,8 +189,8 @@ def _why_unusable(state: StateFolder, phase: Participating, images: ImageDataset
 def _find_own_model(state: StateFolder, phase: Participating) -> OwnModel | None:
     """Return the hospital's own model: the base model, fine-tuned on this hospital's images alone.
 
-    That model is stored as a vector. Return None if the vector is withdrawn, was never delivered, or is no longer in
-    the state folder.
+    Its weights are in the file `state.vector`. Return None if they were never uploaded, were withdrawn from the
+    aggregator, or are no longer in that file.
     """
     sha256 = phase.vector.sha256
     is_withdrawn = (phase.vector.base_digest, sha256) in state.ledger.vectors(withdrawn=True)
@@ -219,8 +218,8 @@ def _fit(agent: Agent, phase: Participating, release: Path, own_model: OwnModel 
 
     def require_valid() -> None:
         permit.require_valid(guard.check())
-        # `decisions` lists the hospital's withdrawals and rejoins. Discard the fit if that list has changed meanwhile,
-        # even if the hospital has withdrawn and then rejoined.
+        # Discard the fit if the hospital has withdrawn from the consortium, or rejoined it, since the fit began.
+        # `ledger.decisions()` lists all such events.
         if ledger.decisions() != decisions:
             raise WorkOutdated("this hospital has withdrawn or rejoined during the fit", remedy="it is discarded")
 
