@@ -1,6 +1,6 @@
 """Decides what the aggregator does next. Everything here is a pure function of a `Snapshot` of its state and the time.
 
-Start with `planner.plan_round`, which calls three modules:
+Start with `planner.plan_round`, which leaves the main decisions to three modules:
 
 - `updates` decides when a training cycle begins and ends.
 - `versions` decides when to merge, and which merged model clients get.

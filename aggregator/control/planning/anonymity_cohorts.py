@@ -30,17 +30,17 @@ MAX_COSINE = 0.9
 def select_releasable(candidates: Cohort, current: Cohort, history: Sequence[Cohort], min_size: int) -> frozenset[str]:
     """Return the names of the vectors to merge next, such that comparing released models reveals no hospital's vector.
 
-    If at least `min_size` candidates were never released, they hide each other, and all candidates are selected.
-    Otherwise the new candidates must wait. Several subsets of the already released vectors are then tried, and the
-    largest safe one is returned. The result has at most one vector per hospital.
+    A candidate is *new* if no released model contains it. If at least `min_size` candidates are new, they hide each
+    other, and all candidates are selected. If fewer are new, those must wait. Several subsets of the already released
+    vectors are then tried, and the largest safe one is returned. The result has at most one vector per hospital.
 
     Args:
         candidates: Each hospital's newest vector for one training round, in order of arrival. If some must be left out,
             the earlier arrivals are preferred.
         current: The still usable vectors of the latest released model. A hospital keeps its vector from `current` until
             its candidate is selected.
-        history: For each model released so far, the vectors that it added. Revoked models count too, because copies may
-            survive.
+        history: For each model released so far, the vectors that it added to its starting model. Revoked models count
+            too, because copies may survive.
         min_size: An attacker must not be able to isolate the sum of fewer hospitals' vectors than this.
     """
     released_names = {vector for added in history for vector in added}
@@ -60,10 +60,10 @@ def select_releasable(candidates: Cohort, current: Cohort, history: Sequence[Coh
 
 
 def reveals_nothing_new(added: Cohort, history: Sequence[Cohort]) -> bool:
-    """Whether a model that adds the vectors `added` can be released without revealing another hospital's vector.
+    """Whether a model that adds the vectors `added` can be released without revealing a hospital that is still hidden.
 
-    A vector is revealed if an attacker can compute it by combining released models. `history` lists the vectors that
-    each earlier model added. Hospitals that `history` alone already reveals are ignored.
+    A hospital is revealed if an attacker can compute its vector by combining released models. It is still hidden if the
+    earlier models alone do not reveal it. `history` lists the vectors that each earlier model added.
     """
     unreleased = set(added).difference(*history)
     # Safe if the never-released vectors come from two or more hospitals: an attacker can compute only their sum.
@@ -190,8 +190,9 @@ def _is_safe(selection: Cohort, history: Sequence[Cohort], cohorts: Iterable[Coh
     if len(selection) < min_size:
         return False
     # Each `cohort` is a group of vectors that earlier models contained either all or none of. Suppose the selection
-    # splits one into two parts of at least `min_size` hospitals each. Subtracting earlier models from the new one can
-    # then cancel one part, but never both. So at least `min_size` hospitals always remain mixed.
+    # includes at least `min_size` hospitals of a cohort, and excludes at least `min_size`. Subtracting an earlier model
+    # changes the weights of both parts equally, so they never both reach zero. Any combination that uses the new model
+    # therefore contains the vectors of at least `min_size` hospitals.
     for cohort in cohorts:
         included = {hospital for vector, hospital in cohort.items() if vector in selection}
         excluded = {hospital for vector, hospital in cohort.items() if vector not in selection}

@@ -123,7 +123,7 @@ def is_erased_as_replaced(vector: DataVector) -> bool:
 
 
 def mark_restored(vector: DataVector, now: datetime) -> DataVector:
-    """Return a copy of an erased vector, marked as stored again, after restoring a backup has brought its file back.
+    """Return a copy of an erased vector, marked as stored again because its file was restored from a backup.
 
     A vector that was quarantined before its erasure stays quarantined.
     """

@@ -4,8 +4,8 @@ Called by `planner.plan_round`. `_start_merge_when_due` decides whether a merge 
 vectors that merge may use. Next, the `executor` applies the actions. For a `RunJob` action, the job runner starts
 `aggregator.job`.
 
-The caller executes the actions and plans again, until only `WakeAt` actions are left. Version names are deterministic,
-so planning again after a crash creates no duplicates.
+The reconciler repeats planning and execution until only `WakeAt` actions are left. Version names are deterministic, so
+planning again after a crash creates no duplicates.
 
 To *supersede* a version is to retire it, whether or not another version replaces it.
 """
@@ -57,7 +57,7 @@ def plan_versions(state: PolicyState, now: datetime) -> list[Action]:
         return problems
 
     # 3. Start a merge if one is due. Any action but `WakeAt` makes `state` outdated, so return early in that case. The
-    # caller then plans again with a fresh state.
+    # reconciler then plans again with a fresh state.
     creation = _start_merge_when_due(state, now)
     if not all(isinstance(action, WakeAt) for action in creation):
         return creation
@@ -212,7 +212,8 @@ def _start_merge_when_due(state: PolicyState, now: datetime) -> list[Action]:
     if has_healthy_build or would_be_interim:
         return []
 
-    # 4. Debounce: wait until uploads have paused for the policy's `quietPeriodSeconds`. See `merge_due_at` for limits.
+    # 4. Debounce: wait until uploads have paused for the policy's `quietPeriodSeconds`. If uploads keep coming, stop
+    # waiting after `maxWaitSeconds`. `merge_due_at` lists the exceptions.
     due_at = merge_due_at(state, now)
     if due_at is not None and now < due_at:
         return [WakeAt(due_at)]
@@ -258,9 +259,10 @@ def _promote_to_newest(desired: ModelVersion, state: PolicyState, now: datetime)
 
 
 def _hold_if_regression(newest: ModelVersion, state: PolicyState, now: datetime) -> ModelVersion:
-    """Return `newest`, marked as held back from clients if `_regression_reason` objects to serving it.
+    """Return `newest`, marked as held back from clients if it would be a step back from their current model.
 
-    If `newest` already has a Served condition, an earlier decision stands, and `newest` is returned unchanged.
+    For example, it may still lack decision thresholds (see `_regression_reason`). If its Served condition already
+    records a decision to serve it or hold it back, `newest` is returned unchanged.
     """
     reason = _regression_reason(newest, state)
     if reason and not newest.condition(SERVED).reason:
@@ -299,7 +301,8 @@ def _advance_pending(version: ModelVersion, state: PolicyState, now: datetime) -
     if quarantines:
         names = ", ".join(action.resource.name for action in quarantines)
         return [*quarantines, supersede(version, f"{names} is quarantined as an outlier and needs review", now)]
-    # The job failed, and quarantining cannot help: it reported no outlier vectors, or an administrator accepted them.
+    # A report has a "failure" if the job found outliers and then could not build the model. No outlier is left to
+    # quarantine here, for example because an administrator accepted them all, so another attempt would fail too.
     if "failure" in report:
         return [SaveStatus(version.with_phase(Phase.FAILED, now=now, message=report["failure"]))]
     if not state.preserves_cohorts(version):
@@ -356,8 +359,8 @@ def _record_new_evaluations(state: PolicyState) -> list[Action]:
 def _apply_gate(state: PolicyState, now: datetime) -> list[Action]:
     """Check again each model that is held back from clients, and return the actions that save changed decisions.
 
-    A model is served once an administrator approves it, or once it passes all checks. Otherwise its Served condition
-    says why it is still held back.
+    A model is served once an administrator approves it, or once it passes all checks. While a model is held back,
+    its Served condition says why.
     """
     if state.base is None:
         return []
@@ -392,8 +395,8 @@ def _apply_gate(state: PolicyState, now: datetime) -> list[Action]:
 def _retire_left_behind(state: PolicyState, now: datetime) -> list[Action]:
     """Retire outdated models: those built from the policy's former base model, or by DataVector 0.15 or older.
 
-    Nothing is retired while the model that clients get (`served`) is itself outdated. After that, outdated models must
-    go, or clients would fall back to one of them if `served` were revoked.
+    Nothing is retired while the model that clients get (`served`) is itself outdated. Once clients get an up-to-date
+    model, the outdated ones must go, or clients would fall back to one of them if `served` were revoked.
     """
     served = newest_served(state.ready)
     if served is None or is_left_behind(served, state.table):
@@ -414,9 +417,9 @@ def _enforce_history_limit(state: PolicyState, now: datetime) -> list[Action]:
 
     - The version that clients get, and the version that an administrator has approved.
     - The newest version that has its final classification head, but has not passed the policy's release gate yet.
-    - The versions on top of which the next one is built.
-    - `fallback`: the last version served before a hospital joined, to which clients return if that hospital withdraws.
-      This applies only if the policy has hospitals retrain from merged models.
+    - The versions that the policy's current or next model is built on.
+    - If the policy has hospitals retrain from merged models: the last version served before a hospital joined
+      (`fallback`). Clients return to it if that hospital withdraws.
     """
     newest_first = sorted(state.ready, key=lambda version: (version.status.ready_at or now, version.name), reverse=True)
     limit = state.policy.spec.history_limit
