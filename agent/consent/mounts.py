@@ -21,7 +21,7 @@ logger = logging.getLogger(__name__)
 
 MOUNTINFO = Path("/proc/self/mountinfo")
 CONTAINER_VARIABLE = "DATAVECTOR_IN_CONTAINER"  # Dockerfile.agent sets this variable to 1
-# Matches the source path of a mount if the host has deleted that folder or file. Linux then appends "//deleted" to the
+# Matches the host path of a mount if the host has deleted that folder or file. Linux then appends "//deleted" to the
 # path. NFS instead renames the file to ".nfs" plus a number.
 DELETED = re.compile(rb"(//deleted|/\.nfs[0-9a-f]{24})$")
 NFS_TYPES = (b"nfs", b"nfs4")
@@ -82,10 +82,10 @@ def _read_mounts() -> dict[Path, Mount]:
 
 
 def warn_of_network_mount(data: Data) -> None:
-    """Warn if `data.path` is the mount point of a network share. If it is a file, check its folder too.
+    """Warn if a network share is mounted exactly at `data.path`, or at its folder if `data.path` is a file.
 
-    If the hospital replaces such a folder or file on the file server, the agent goes on reading the old data, and
-    cannot detect it.
+    The agent cannot detect that the hospital has replaced the mounted folder or file on the file server, and would go
+    on reading the old data.
     """
     path = Path(os.path.realpath(data.path))
     exports = (path, path.parent) if os.path.isfile(path) else (path,)  # noqa: PTH113  Path.is_file can raise

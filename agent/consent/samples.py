@@ -133,7 +133,7 @@ class _Rule(NamedTuple):
 
     Attributes:
         key: returns the value that must be equal for a sample and an entry to match.
-        accepts: a further condition. It is called with the stored sample and the first free entry with the same key.
+        accepts: a further condition. It gets the stored sample and the first unmatched entry with the same key.
         needs_pixels: whether to skip entries whose files cannot be read.
     """
 
@@ -177,7 +177,10 @@ def match_samples(samples: Sequence[Sample], listings: Sequence[Listing]) -> Mat
     pseudonyms = Pseudonyms.of((old.patient, new.patient) for old, new in unique if old.patient != NO_PATIENT)
 
     def is_same_patient(old: Sample, new: Sample) -> bool:
-        """Whether `old` and `new` belong to the same patient. Without a patient ID, assume so unless files moved."""
+        """Whether `old` and `new` belong to the same patient.
+
+        If `new` has no patient ID, assume that they do, unless step 1 has found renamed files.
+        """
         return not has_moved_files if new.patient == NO_PATIENT else new.patient == old.patient
 
     def can_stand_in(old: Sample, new: Sample) -> bool:
@@ -197,10 +200,7 @@ def match_samples(samples: Sequence[Sample], listings: Sequence[Listing]) -> Mat
 
 
 def _differs_only_in_unread_files(old: Sample, new: Sample) -> bool:
-    """Whether `old` and `new` have the same pixels in every file that was readable both times.
-
-    At least one file must have been unreadable, then or now. Otherwise the result is False.
-    """
+    """Whether at least one file is unreadable in `old` or `new`, and every other file has the same pixels in both."""
     then, now = (
         {(file, pixels) for file, (pixels, _) in zip(version.files, version.images, strict=True)}
         for version in (old, new)

@@ -48,8 +48,8 @@ def evaluate_release(agent: Agent, phase: Participating, poll: PollReply, guard:
         return False
     permit = guard.permit(ALL_SPLITS)
     evaluator = create_evaluator(agent, replace(phase.inputs, images=permit.images), phase.vector)
-    # Ask `_must_skip` again, because `guard.permit` may just have excluded an image. After an exclusion, a hospital
-    # that uses differential privacy must not resend its earlier report on this model.
+    # Ask `_must_skip` again, because `guard.permit` may just have excluded an image. A hospital that uses
+    # differential privacy must then not resend its earlier report on this model, which may be based on that image.
     if _must_skip(agent, evaluator, poll):
         return False
     with guard.sending(agent.client, permit):

@@ -41,7 +41,7 @@ MAX_ABSENCE_SECONDS = 600.0
 
 
 class NotTrained(UsageError):
-    """The agent may not train, and it has no vector (its own fine-tuned weights) for the current base model.
+    """The agent has no vector (its own fine-tuned weights) for the current base model, and is not allowed to train.
 
     The agent needs that vector to evaluate a released model, because it compares that model with its own.
     """
@@ -56,7 +56,7 @@ class Activity(Enum):
     POLL = "the poll", "the aggregator could not be asked what is revoked"
     ERASURE = "the erasure", "the erasure will be retried"
     START = "the start", "the start will be retried"  # the checks of settings and data at start-up
-    # Fine-tuning the base model and uploading the result. If the start-up checks are repeated, that counts here too.
+    # Fine-tuning the base model and uploading the result. After START_OVER, this task also repeats the start-up checks.
     CONTRIBUTION = "training", "the contribution will be retried"
     BASE_CHECK = "the check of the policy", "the policy's base model could not be checked"
     MOUNT_CHECK = "the check of the mounts", "the mounts could not be checked"
@@ -85,8 +85,8 @@ class Reaction(Enum):
     RETRY = auto()  # after a pause, run the same task again from the step that failed
     START_OVER = auto()  # after a pause, begin again with the start-up checks; work that is still valid is kept
     EXIT = auto()  # exit at once with the error
-    # Wait for the time of day at which training is allowed (`training.hours`). With --once, a retraining that the
-    # aggregator has requested does not wait, but is left to the agent's next run.
+    # Wait for the time of day at which training is allowed (`training.hours`). With --once, the agent waits only to
+    # train from the base model. It leaves a retraining, which the aggregator requests, to its next run.
     PAUSE = auto()
     STAND_BY = auto()  # the hospital has withdrawn: do no training or evaluation until `datavector rejoin`
     # The remaining reactions occur only with --once, which makes the agent do the work that is due and then exit.

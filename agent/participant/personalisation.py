@@ -77,9 +77,10 @@ class LastFit(BaseModel):
 
 
 def follow_served_release(agent: Agent, phase: Phase, policy: str) -> None:
-    """Download the aggregator's current released model, and adapt it to this hospital's images if that is due.
+    """Download the current release of the merge policy `policy`, and hand it to the hospital's inference server.
 
-    The hospital's inference server is switched to the result only at the end, so it keeps its old model meanwhile.
+    `_choose_model` decides whether the server gets a personalised copy or the release unchanged. The server keeps its
+    old model until the new one is ready.
     """
     state = agent.state
     folder = PersonalisedFolder(state.personalised)
@@ -99,8 +100,8 @@ def follow_served_release(agent: Agent, phase: Phase, policy: str) -> None:
         end_models(state)  # if `datavector withdraw` has run during the fit, erase the model that was just installed
         if not agent.settings.offline_dir:
             write_confirmation(folder.root)
-    # The header of the hospital's HTML evaluation report describes the served model. Refresh it even if that model is
-    # unchanged, because an evaluation may have rewritten the report.
+    # The header of the hospital's HTML evaluation report depends on which model the hospital serves. Refresh the header
+    # even if that model is unchanged, because an evaluation may have rewritten the report.
     update_page_header(state)
     if reason:
         message = f"{folder.current}: the release {version} itself is served, because {reason}"
@@ -133,9 +134,10 @@ def _download(agent: Agent, policy: str) -> Path:
 
 
 def _is_still_served(agent: Agent, policy: str, release: str) -> bool:
-    """Whether the aggregator still serves the model `release`, which may have been revoked while it was personalised.
+    """Whether the aggregator still serves the model `release`, which may have been revoked during the fit.
 
-    An offline agent cannot ask. It erases the models that it knows to be revoked, and checks whether `release` is left.
+    An offline agent cannot ask the aggregator. Instead it erases the models that it knows to be revoked, and returns
+    whether `release` is still on disk.
     """
     if agent.settings.offline_dir:
         check_held_models(agent)

@@ -119,18 +119,19 @@ def preview_images(agent: Agent, base: BaseModelFolder, policy: PolicyInfo) -> t
 def adopt_images(agent: Agent, base: BaseModelFolder, policy: PolicyInfo, *, scans: bool) -> tuple[TrainingInputs, str]:
     """Check the patients' consent, and choose the images to train and evaluate on. Return them with a summary.
 
-    If the agent switches to a new set of images, save that set in `roster.json`.
+    The agent either keeps the images that it has used so far, or switches to the hospital's current images and lists
+    them in `roster.json`.
 
     Args:
-        scans: whether the agent will look for new images again later. If so, and the previous images are still usable,
-            faulty new images cause a warning instead of a DataError.
+        scans: whether the agent will look for new images again later. Normally, current images that fail their checks
+            raise DataError. With `scans`, the agent instead warns and keeps the images used so far, if it still can.
     """
     settings = agent.settings
     guard = ConsentGuard(settings, base, agent.stop, policy.next_update.number)
     state = agent.state
-    # A state folder that was restored from a backup does not know whose images later uploads used. So mark its list of
-    # used patients as incomplete if there is either sign of a restore:
-    # - The hospital has sent evaluation results but never a vector, and `roster.json` (its image list) is missing.
+    # A state folder that was restored from a backup has no record of the uploads made since that backup. So mark its
+    # list of the patients used in uploads as incomplete, if either of these signs suggests a restore:
+    # - The hospital has sent evaluation results but never a vector, and `roster.json`, which backups omit, is missing.
     # - The aggregator has a vector of this hospital that the folder does not know (`has_foreign_vector`).
     is_restored_evaluator = not state.roster.exists() and not state.ledger.vectors() and has_ever_delivered(state)
     if is_restored_evaluator or has_foreign_vector(state, policy):
@@ -168,11 +169,12 @@ def find_current_policy(agent: Agent) -> tuple[PolicyInfo, str]:
     """Fetch the merge policy from the aggregator, and return it with a line of text for the preflight output.
 
     If the aggregator is unreachable, return the policy that was saved at the last start, since training needs no
-    connection. In three cases, keep retrying instead:
+    connection. In three cases, keep trying to reach the aggregator instead:
 
     - No policy was saved.
     - The hospital uses differential privacy (`as_guest`), and must learn how much of its budget is spent.
-    - The state folder was restored from a backup, so the agent must learn the image counts of its last vector.
+    - The state folder was restored from a backup, so only the aggregator knows for sure which vector was sent last, and
+      on how many images it was trained.
     """
     settings = agent.settings
     is_restored = agent.state.training_history.is_file() and not agent.state.training.is_dir()

@@ -73,7 +73,7 @@ def print_check(line: str, _passed: bool) -> None:
 def log_check(line: str, passed: bool) -> None:
     """Log a check's line of output. The agent uses this reporter when it starts.
 
-    If the line has a short and a long form, log only the short one (`summary_of`).
+    `line` may be a `Note`: a string that carries a summary that names nobody. In that case, log only the summary.
     """
     logger.log(logging.INFO if passed else logging.ERROR, "%s", summary_of(line))
 
@@ -121,7 +121,10 @@ class Preflight:
 
 
 def check_certificate(settings: AgentSettings) -> str:
-    """Check that the certificate is valid, signed by the CA, and issued to the configured hospital, if one is set."""
+    """Check that the certificate is valid, signed by the CA, and issued to the configured hospital, if one is set.
+
+    Also fail if the state folder records vectors that were sent under another hospital's name, and are not withdrawn.
+    """
     tls = settings.tls
     credentials = read_credentials(tls.certificate, tls.key, tls.ca)
     require_hospital(credentials.report, settings.hospital)
@@ -200,7 +203,7 @@ def check_state(settings: AgentSettings) -> str:
 def check_consent(ledger: Ledger, base_digest: str) -> str:
     """Check that the hospital has not withdrawn from the federation.
 
-    Return a line that lists the training rounds (generations) for which it has sent vectors.
+    Return a line that lists the training rounds (generations) of the vectors that it has sent and not withdrawn.
     """
     ledger.require_consent(base_digest)
     generations = sorted({announcement.get("generation", 0) for announcement in ledger.announcements(base_digest)})
@@ -212,8 +215,9 @@ def check_consent(ledger: Ledger, base_digest: str) -> str:
 def was_guest(ledger: Ledger, policy: PolicyInfo) -> bool:
     """Whether the hospital has used differential privacy mode, and has not left it with `datavector rejoin`.
 
-    The agent's own log (`ledger`) normally says so. If it has no such entry, for example because it was lost, check
-    whether the aggregator lists differentially private uploads from this hospital (`policy.looks`).
+    The last entry in the agent's log (`ledger`) that begins or ends this mode decides. There may be none, for example
+    if the log was lost. Then return whether the aggregator lists differentially private uploads from this hospital
+    (`policy.looks`).
     """
     decision = last_guest_decision(ledger.entries())
     if decision is not None:
