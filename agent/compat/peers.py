@@ -23,8 +23,8 @@ if TYPE_CHECKING:  # not imported at run time, so that `datavector check` and `d
 def names_last_vector(policy: PolicyInfo) -> bool:
     """Whether the field `policy.last_vector` is reliable. It names the hospital's last vector at the aggregator.
 
-    Older aggregators never set that field, and the agent's saved copy of the policy omits it. An empty field then does
-    not mean "no vector". Both cases also lack `next_update`, so test for that field.
+    An empty `last_vector` does not mean "no vector" if `policy` comes from an older aggregator, or from the agent's
+    saved copy: neither ever sets it. Neither sets `next_update` either, which is how this function recognises them.
     """
     return policy.HasField("next_update")
 
@@ -65,8 +65,8 @@ def was_sent_whole(ledger: Ledger, base: BaseModelFolder, tuned: Mapping[str, Fl
     """Whether an older agent has already uploaded the weights `tuned`, including layers that now stay at the hospital.
 
     These "local layers" are the head and DINOv2's last block. If the result is True, the caller must keep them in the
-    vector. Otherwise its SHA-256 would change, and the aggregator would mistake the old vector for a new one. That
-    breaks anonymity: if it is merged with one truly new vector, the change in the model reveals the new vector.
+    vector, so that its SHA-256 stays the same. With another SHA-256, the aggregator would count the old vector as new.
+    It might then release a model with only one truly new vector, and the change in the model would reveal that vector.
     """
     sent = ledger.vectors()
     return base.has_local_layers and bool(sent) and (base.digest, vector_sha256(base, tuned)) in sent

@@ -97,7 +97,8 @@ def upgrade_samples(samples: Sequence[LegacySample], listings: Sequence[Listing]
 def count_known_damage(samples: Sequence[LegacySample], matching: Matching, unreadable: Set[Path]) -> int:
     """Count the files in `unreadable` that have not changed since version 0.19 stored them in `samples`.
 
-    The caller suspects that missing images were moved into unreadable files. It can rule out these unchanged files.
+    When an image is missing, the caller asks whether its file was merely renamed, and is now one of the unreadable
+    files. A file that has not changed cannot be such a renamed file.
     """
     known = {(sample.name, sample.content) for sample in samples}
     files = set[Path]()
@@ -160,7 +161,7 @@ def has_cached_only(records: Sequence[ImageRecord], input: Input, cache: Path) -
     """Whether `records` still contain every image that an agent older than 0.19 put into its image cache.
 
     That agent named its cache file after a hash of its image list. So hash the images of `records` in the same way, and
-    compare. Because images may have been added since, also try only the files that are older than the cache.
+    compare. If the hashes differ, images may have been added since, so try again without files newer than the cache.
     """
     preprocessing = [input.size, input.values, input.window, input.percentiles, input.fit]
     with suppress(OSError):

@@ -156,10 +156,10 @@ class Review:
         return bool(self.removals) or has_new_edits
 
     def loss(self, images: ImageDataset) -> ConsentUnknown | None:
-        """Return an error if `images` lack a whole class, or over a fifth, of the original training split.
+        """Return an error if the training split of `images` has shrunk so much that a drive may be unmounted.
 
-        Such a loss is more likely an unmounted drive than patients' objections. Return None if there is no such loss,
-        or if no training has begun.
+        That is so if it has lost a whole class, or over a fifth of its size, since the agent made its list of images to
+        use. Patients' objections rarely remove so much. Always return None if no training has begun.
         """
         if isinstance(self.roster.state, Untrained):
             return None
@@ -241,7 +241,9 @@ def _compare(
     listings = _list_existing(current, files) if roster.base else []
     matching = _match(roster, listings)
     read_error = find_read_error(matching, files, data.max_corrupt)
-    if not read_error:  # a read error stops all uploads anyway, so skip this extra exclusion
+    # An unreadable file that was rewritten may hold another image now, so its earlier image may have to count as
+    # missing. With a `read_error`, there is no need to decide that yet, because nothing is uploaded.
+    if not read_error:
         matching = without_doubtful_stand_ins(matching, files, roster)
     stray_files = find_stray_files(matching, files)
     # `stray_files` are unreadable files that match no known image. A missing image may just have been renamed to one of
@@ -295,10 +297,10 @@ def _match(roster: Roster, listings: Sequence[Listing]) -> Matching:
 
 
 def _with_stand_ins(current: ImageDataset, on_roster: Sequence[ImageRecord]) -> ImageDataset:
-    """Return `current`, with pixel digests filled in for files that were readable earlier but are not now.
+    """Return `current`, in which each file that has become unreadable stands in for the image that it held before.
 
-    The digests are copied from `on_roster`, the entries of the images in use. Without a digest, an image would be
-    dropped when the agent next lists the images to use.
+    Such a file gets its earlier pixel digest from `on_roster`, the records of the images in use. Without a digest, the
+    image would be left out the next time that the agent chooses which images to use.
     """
     known = {
         image_ref: image
@@ -323,8 +325,9 @@ def _exists(record: ImageRecord, files: KnownFiles) -> bool:
 def _follow_samples(matching: Matching, trained: Set[str], unread: Set[str]) -> list[Pair]:
     """Pair each stored sample with its match in the current data, and keep trained-on patients out of the test split.
 
-    A test sample loses its split if its patient now has a training sample too, or is in `trained` (the patients of
-    earlier trainings). But it stays if the hospital itself had put the patient into both splits.
+    A test sample gets the split "" (unused) if its patient now has a training sample too, or is in `trained` (the
+    patients of earlier trainings). There are two exceptions: the stored samples already had that patient in both
+    splits, or they include no training sample at all, as at a hospital that only evaluates.
     """
     kept = matching.kept
     training_before = {sample.patient for sample in matching.samples if sample.split in TRAINING_SPLITS}

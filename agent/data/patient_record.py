@@ -58,7 +58,8 @@ class Patient(NamedTuple):
     Attributes:
         spellings: digests of the ID's normalised forms. They let a search for `12` find the ID `0012`.
         images: the pixel digests of all images that were ever listed under this ID.
-        sets: a bit mask. Bit i is set if the patient is in the i-th group of patients, `PatientRecord.sets[i]`.
+        sets: a bit mask that tells which uploads and personalised models used this patient. Each of those uses a set of
+            patients, such as the training split. Bit i is 1 if this patient is in the set `PatientRecord.sets[i]`.
     """
 
     spellings: tuple[str, ...] = ()
@@ -67,14 +68,14 @@ class Patient(NamedTuple):
 
 
 class Work(NamedTuple):
-    """One use of a group of patients: for an upload, or for a "fit", which personalises a model to this hospital.
+    """Records that an upload or a "fit" has used the patients of one split. A fit personalises a model to a hospital.
 
     Attributes:
         name: the upload's SHA-256, or the personalised model's version. If a fit gave no model, this is the version of
             the release that it started from.
-        patients: the group of patients, as an index into `PatientRecord.sets`.
-        vector: None for an upload. For a fit, the SHA-256 of the hospital's vector if the model contains that vector's
-            fine-tuned network; otherwise "".
+        patients: the set of patients in that split, as an index into `PatientRecord.sets`.
+        vector: None for an upload. A fit may build on the hospital's own fine-tuned weights: this is the SHA-256 of
+            their vector, or "" if the fit had no such weights.
     """
 
     name: str
@@ -91,16 +92,16 @@ class Work(NamedTuple):
 class PatientRecord(BaseModel):
     """The contents of `patients.json`: which patients were used for each upload and each personalised model.
 
-    Patient IDs and images are stored as digests. These are keyed with the random `key`, so they cannot be matched with
+    Patient IDs and images are stored as digests. These are salted with the random `key`, so they cannot be matched with
     the digests in other files. A patient stays listed after being excluded from the data.
 
     Attributes:
         ledger_entries: the length of the ledger (the log of uploads) when this file was written. If the ledger is
             shorter now, it has lost entries.
-        patients: each patient, keyed by the digest of the ID. The digest of "" stands for all images without an ID.
+        patients: each patient, by the digest of the ID. The digest of "" stands for all images without an ID.
         excluded: for each patient who is no longer in the usable data, the time when the agent first noticed that.
-        sets: a digest of each distinct group of patients that was used. Most uploads use the same group, so storing
-            each group once keeps the file small.
+        sets: a digest of each distinct set of patients that was used together, such as a training split. Most uploads
+            use the same set, so storing each set once keeps the file small.
     """
 
     format: Literal["datavector-patients/1"] = "datavector-patients/1"
@@ -146,21 +147,21 @@ class PatientRecord(BaseModel):
         return {image: digests for image, digests in owners.items() if len(digests) <= MAX_EXPORTS}
 
     def sets_with(self, digests: Set[str]) -> int:
-        """Return a bit mask of the patient groups (`self.sets`) that contain any patient whose ID is in `digests`."""
+        """Return a bit mask in which bit i is 1 if the patient set `self.sets[i]` has an ID digest from `digests`."""
         return reduce(or_, (self.patients[digest].sets for digest in digests if digest in self.patients), 0)
 
     def uses_by_work(self, sets: int) -> dict[str, list[Use]]:
-        """Map each upload or personalised model that used certain patients to its purposes, such as training or test.
+        """Return what certain patients were used for, such as training or test, in each upload or personalised model.
 
-        `sets` selects the patients. It is a bit mask of patient groups, as `sets_with` returns it.
+        `sets` selects the patients: pass the bit mask that `sets_with` returns for their IDs.
         """
         uses = defaultdict[str, set[Use]](set)
         for work in self.works:
             if sets >> work.patients & 1:
                 uses[work.name].add(work.use)
         for work in self.works:
-            # If a personalised model contains a vector's fine-tuned network, `work.vector` names that vector. The
-            # patients that the vector was trained on then count as training patients of the model too.
+            # A personalised model may build on the hospital's own fine-tuned weights, which `work.vector` names. The
+            # patients that those weights were trained on then count as training patients of the model too.
             if work.vector in uses:
                 uses[work.name].add(Use.TRAINING)
         return {name: sorted(uses[name]) for name in uses}
@@ -168,7 +169,8 @@ class PatientRecord(BaseModel):
     def add_patients(self, records: Sequence[ImageRecord]) -> bool:
         """Store the patient IDs and pixel digests of `records`, and return whether any of them was new.
 
-        `records` must list all of the hospital's current images.
+        `records` must list all of the hospital's current images. A list of only the new patients would look as if the
+        hospital had changed all its IDs.
         """
         images = defaultdict[str, set[str]](set)
         for record in records:
@@ -182,8 +184,8 @@ class PatientRecord(BaseModel):
         owners = self.owners()
         recognised = [(owners[image], digests[name]) for name in images for image in images[name] if image in owners]
         moved = sorted((earlier[0], now) for earlier, now in recognised if now not in earlier)
-        # The known images whose patient ID is unchanged, as (earlier ID, current ID) pairs. In `moved + kept`, the last
-        # pair for an ID wins, so a duplicate image under another ID is not mistaken for a change of ID.
+        # `moved` and `kept` hold (earlier ID, current ID) pairs for known images. `Pseudonyms.of` uses the last pair
+        # for each earlier ID. So put `kept` last, or a copy of an image under another ID would look like a changed ID.
         kept = [(now, now) for earlier, now in recognised if now in earlier]
         if Pseudonyms.of(moved + kept).are_new or (owners and not any(known.values())):
             if not self.works:  # nothing was computed under the earlier IDs, so they can be forgotten
@@ -228,9 +230,11 @@ class PatientRecord(BaseModel):
         """Note that the upload or personalised model called `name` uses the patients of `images`.
 
         Args:
-            name: the upload's SHA-256, or the model's version. Before a model is personalised, pass the version of the
-                release that it starts from. A later call with the model's own version replaces that entry.
+            name: the upload's SHA-256, or the personalised model's version. While that version is not known yet, pass
+                the version of the release being personalised. A later call with the final version replaces that entry.
             uses: maps each split that is read to its purpose, for example `{"train": Use.TRAINING}`.
+            vector: None for an upload. For a personalised model, the SHA-256 of the hospital's own vector if the model
+                may build on it, and "" if not.
         """
         for split, use in uses.items():
             if not (members := {self.digest(record.group) for record in images.subset(split) if record.pixels}):

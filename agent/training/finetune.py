@@ -98,8 +98,9 @@ def build_first_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
 def _train_with_safe_seed(agent: Agent, inputs: TrainingInputs, previous: VectorInfo) -> tuple[DecodedImages, str]:
     """Run `train_and_subtract`, with a new seed if the result will replace a vector that was already uploaded.
 
-    With the old seed, a small change to the data would give almost the same vector. This hospital's part would then
-    cancel in the difference between two released models, which could expose another hospital's vector.
+    With the old seed, a small change to the data would give almost the same vector. Someone who subtracts the releases
+    before and after the replacement would see almost nothing of this hospital. The difference could then expose the new
+    vector of another hospital.
 
     Args:
         previous: the metadata of the agent's vector from before this training; empty if there is none.
@@ -114,8 +115,8 @@ def _train_with_safe_seed(agent: Agent, inputs: TrainingInputs, previous: Vector
     sent += filter(None, [inputs.policy.last_vector.sha256])
     last_sha256 = previous.sha256 or (sent[-1] if sent else "0")
     new_offset = int(last_sha256[:7], 16)
-    # 1. Try the previous seed, which reproduces the previous vector if nothing has changed. Go on to step 2 on
-    # OtherResult, which means that the images or settings have changed since that vector was uploaded.
+    # 1. Try the previous seed, which reproduces the previous vector if nothing has changed. If that vector was uploaded
+    # and the images or settings have changed since, `train_and_subtract` raises OtherResult, which leads to step 2.
     with suppress(OtherResult):
         images, sha256 = train_and_subtract(agent, inputs, state, seed + history.seed, overwrite=not was_sent)
         # If the agent has lost its previous vector, for example with its disk, OtherResult is not raised. Detect a
@@ -244,8 +245,8 @@ def _build_announcement(
     earlier = inputs.policy.last_vector if is_only_at_aggregator else previous
     is_unchanged = (earlier.sha256, earlier.base_digest) == (sha256, base.digest)
     sample_count, class_counts = disclosable_counts(images, base, agent.settings.privacy.min_class_size)
-    # A class count of 0 may hide a small class. If the same vector is sent again, keep any earlier 0, because the
-    # aggregator keeps the counts from the first upload.
+    # For an unchanged vector, the aggregator keeps the counts of the first upload. So a class that was hidden then, by
+    # a count of 0, stays at 0 here, even if `privacy.min_class_size` has been lowered since.
     if is_unchanged:
         class_counts = [min(pair) for pair in zip(class_counts, announced_counts(earlier, base), strict=True)]
     last_sequence = max(inputs.policy.last_sequence, previous.sequence, agent.state.ledger.last_sequence(base.digest))
@@ -274,9 +275,9 @@ def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:
     """
     uploads = agent.metrics.uploads
     mark = erasure_mark(agent.state.ledger, info.base_digest)
-    # `mark` is the highest sequence number among the vectors that must be withdrawn to erase a patient. A newer vector
-    # trained from the base model (generation 0) replaces those vectors, so tell the aggregator. Change a copy of
-    # `info`, because older agents could not read this field if it were saved in vector.json.
+    # To erase a patient, the hospital must withdraw its vectors up to the sequence number `mark`. A later vector that
+    # was trained from the base model (generation 0) replaces them, so its `erases_through` asks for a model without
+    # them. Set that field on a copy of `info`, because older agents could not read it if it were saved in vector.json.
     if not info.generation and 0 < mark < info.sequence:
         info = copy(info)
         info.erases_through = mark

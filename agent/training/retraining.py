@@ -134,8 +134,8 @@ def retraining_seed(seed: int, name: str) -> int:
 def _is_repeat(agent: Agent, start: RetrainingRequest) -> bool:
     """Whether the agent has already sent a vector for this request to retrain from a merged model.
 
-    An aggregator that was restored from a backup may repeat a request. A request to replace an earlier vector has a
-    suffix in `start.label`, so it never matches.
+    An aggregator that was restored from a backup may repeat a request. A request to replace the vector that was sent
+    is not a repeat: its `start.label` is "<version>+<sequence number>", whereas the ledger holds only the version.
     """
     entries = agent.state.ledger.entries()
     return bool(start.version) and any(
