@@ -3,7 +3,8 @@
 Withdrawing a vector revokes every model that contains it. So the patient's hospital replaces its vectors first:
 
 1. The hospital trains a new vector from the base model, without the patient.
-2. It uploads that vector with a *mark*: a sequence number that means "I will withdraw all my vectors up to this one".
+2. It uploads that vector with a *mark*, a number n. The mark means "I will withdraw all my vectors with a sequence
+   number of n or less". Those are the *old vectors*.
 3. The aggregator merges the new vector (see `update_start`). It leaves out the old vectors, and every vector that was
    retrained from a model containing them (see `slot_table`).
 4. The hospital's agent polls until no model in use contains the old vectors, or until its own deadline. Then it
@@ -29,8 +30,8 @@ def listed_by(
 ) -> dict[str, set[str]]:
     """Return the vectors that hospitals have announced they will withdraw, as {hospital: vector names}.
 
-    To erase a patient, a hospital uploads a replacement vector with a *mark*: a sequence number that means "I will
-    withdraw all my vectors up to this one". Vectors that are already withdrawn are not returned.
+    To erase a patient, a hospital uploads a replacement vector with a *mark*, a number n. The mark means "I will
+    withdraw all my vectors with a sequence number of n or less". Vectors that are already withdrawn are not returned.
 
     Args:
         marked: The vectors whose marks are read. A vector without a mark is ignored.

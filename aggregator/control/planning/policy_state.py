@@ -51,7 +51,8 @@ from datavector.utils.fs import canonical_json
 # `PolicyState.indispensable_hospitals` simulates each hospital's withdrawal. That is too slow for more hospitals.
 MAX_HOSPITALS_TO_SIMULATE = 40
 
-# {field name: key to use when hashing it}. Model versions are named after that hash, so the keys must never change.
+# A model version is named after a hash of its `spec.inputs`. These two input fields are hashed under other names, as
+# {field name: hashed name}. Changing a hashed name would rename versions that are already stored.
 HASHED_KEYS = {"is_inherited": "held", "reported_count": "told_count"}
 
 
@@ -68,9 +69,9 @@ class PolicyState:
         released: The vectors that each past release of any policy added, as {backbone_id: {vector name: hospital}}.
         replay_grace_until: No version is built before this time. After a restore or a long outage, that gives hospitals
             time to resend their withdrawals of consent.
-        preceding_versions: The Pending versions of other policies that share the base model, if the other policy's name
-            sorts first. The anonymity check treats these versions as released, because two simultaneous merges could
-            together reveal a hospital's vector.
+        preceding_versions: Other policies' Pending versions of the same base model. The anonymity check treats them as
+            released, because two simultaneous merges could together reveal a hospital's vector. Only policies whose
+            names sort before this policy's are included, so that two policies cannot block each other.
         reports: The reports of finished jobs, by version.
         feature_statistics: Hospitals' feature statistics, by backbone_id and hospital.
         guests: The feature statistics of guests (participants that send no vectors), by backbone_id and guest.
@@ -78,8 +79,8 @@ class PolicyState:
         evaluators: The hospitals that have evaluated each Ready version.
         contradictions: {Ready version: {hospital: class indices}} for the classes on which the model does clearly worse
             than chance at that hospital. Such a result suggests wrong labels.
-        with_outdated_results: The Ready versions whose `contradictions` have changed. Their releases must be rewritten,
-            because a release omits the evaluation results listed there.
+        with_outdated_results: The Ready versions whose `contradictions` have changed since their release was written.
+            A release leaves out the suspect results that `contradictions` names, so it must be rewritten.
         versions_with_thresholds: The versions whose release has a decision threshold for at least one class.
         evaluation_results: The evaluation results of each Ready version. They are loaded only if the policy checks a
             model's quality before serving it (`spec.gate`).
@@ -94,7 +95,7 @@ class PolicyState:
         is_store_full: Whether the store lacks room for another vector and the version built from it.
         update: The saved progress of the policy's latest update (cycle of merging and retraining). It may belong to the
             policy's former base model.
-        agents: What each hospital's agent has done and declined.
+        agents: The status of each hospital's agent, such as when it last connected and which tasks it declines.
         marks: {vector name: sequence number}, for each vector that was trained in order to erase a patient. Its
             hospital will withdraw all its own vectors up to that number. See `erasures`.
     """
@@ -311,18 +312,19 @@ class PolicyState:
     def collected_backbone(self) -> str:
         """The ID of the backbone that the first round of training yields, or "" while that round is incomplete.
 
-        The round is incomplete while a hospital's newest vector is `waiting` or `withheld`: merging it would reveal a
-        hospital's vector, until more new vectors arrive.
+        The round is incomplete while some hospital's newest vector is left out to protect anonymity (`waiting` or
+        `withheld`).
         """
         row = self.table.generations[0]
         return "" if row.waiting or row.withheld else self.first_backbone
 
     @cached_property
     def built(self) -> tuple[ModelVersion, ...]:
-        """The Ready model versions that need no new merge: one per generation (round of training), in order.
+        """The Ready model version of each generation (round of training) that is already merged, from generation 0 on.
 
-        Each entry was built on the entry before it. The tuple ends at the first generation that has no Ready version
-        with exactly the vectors chosen for it. If several versions fit as the last entry, the newest is used.
+        A generation counts as merged if a Ready version adds exactly the vectors that `table` now chooses for it, uses
+        the policy's merge method, and is built on the previous entry. The tuple stops before the first generation that
+        is not merged. If the last merged generation has several such versions, the newest is used.
         """
         matches = [version for version in self.ready if version.spec.backbone_id == self.first_backbone]
         for row in self._rows[1:]:
@@ -356,10 +358,10 @@ class PolicyState:
         return generation < highest and (generation < len(self._rows) - 1 or self._will_refill(generation + 1))
 
     def _will_refill(self, generation: int) -> bool:
-        """Whether enough hospitals will redo a round of training whose vectors were dropped to erase a patient.
+        """Whether training round `generation` will be redone, after its vectors were dropped to erase a patient.
 
-        An anonymous merge needs `min_cohort_size` willing hospitals. The result is False if no erasure is under way
-        (`listed_versions` is empty).
+        It will be if at least `min_cohort_size` hospitals, enough for an anonymous merge, do not decline that round.
+        The result is False if no erasure is under way (`listed_versions` is empty), or if the policy has no such round.
         """
         if not self.table.listed_versions or generation > self.table.last_generation:
             return False
@@ -404,8 +406,11 @@ class PolicyState:
     def _would_lose_hospital(self, version: ModelVersion) -> bool:
         """Whether a new merge would have to leave out a hospital that `version` contains, to protect anonymity.
 
-        Only the first round of training is checked. A hospital is ignored (`left_later`) if the vector to be left out
-        was published before, but is not part of `version`.
+        Only the first round of training is checked.
+
+        The hospitals in `left_later` do not count. `version` has an outdated vector of theirs, and their newer vector
+        was published but cannot be merged again, for example because another hospital has withdrawn. Counting them
+        would keep `version` in place until they retrain, however long they are offline.
         """
         first = self.table.generations[0]
         left_later = {name for name, vector in first.withheld.items() if vector.name not in version.vector_names}
@@ -680,7 +685,7 @@ class PolicyState:
 
     @cached_property
     def _first_unmerged_arrivals(self) -> Mapping[str, datetime]:
-        """For each hospital, when its oldest upload since its last merged vector arrived.
+        """For each hospital, the arrival time of the first vector that it uploaded after its last merged one.
 
         The policy's longest wait for a merge (`maxWaitSeconds`) counts from this time. If it counted from the latest
         upload, a hospital could delay the merge for ever by replacing its vector again and again.
@@ -722,6 +727,8 @@ def _input_entry(vector: DataVector) -> dict[str, Any]:
 
 def _rare_classes(class_counts: Collection[Sequence[int]], classes: Classes) -> list[int]:
     """Return the indices of the classes that no hospital had enough images to train on.
+
+    To train on a class, a hospital needs MIN_TRAINING_IMAGES of it, and as many of another class in the same softmax.
 
     `class_counts` holds each hospital's number of images per class. If a hospital has reported no counts, the result is
     empty, because that hospital may have trained on any class.

@@ -7,11 +7,12 @@ The steps are:
 3. Fit the classification head on the feature statistics that hospitals upload.
 4. Choose decision thresholds from hospitals' evaluation results.
 
-A step normally waits up to the policy's `generations.waitSeconds` for the hospitals that have connected during the
-update. If the policy has an `expectedMembers` list, hospitals outside the list are not waited for.
+A step normally waits up to the policy's `generations.waitSeconds`. Step 1 waits for the hospitals that have not yet
+said whether they have new images. Later steps wait only for hospitals that have connected during the update. If the
+policy has an `expectedMembers` list, hospitals outside the list are not waited for.
 
-A step may lack the uploads that it needs for any result: an anonymous merge, for example, needs several vectors. It
-then waits up to MAX_STALL for any hospital that could supply them.
+Some uploads are essential: an anonymous merge, for example, is impossible without several vectors. A step that lacks
+essential uploads waits longer, up to MAX_STALL, for any hospital that could supply them.
 
 Tests: tests/aggregator/control/planning/test_updates.py, tests/aggregator/control/planning/test_update_start.py.
 """
@@ -40,8 +41,8 @@ class Step(NamedTuple):
         hospitals: The hospitals whose uploads the step is waiting for.
         until: When the update goes on without those hospitals. None if the step has no deadline, for example while it
             waits for a merge job.
-        delays_merge: Whether the next merge must wait for this step. The awaited uploads would trigger another merge,
-            and make an earlier one obsolete.
+        delays_merge: Whether the next merge must wait for this step. A model merged now would be obsolete as soon as
+            the awaited uploads arrive.
     """
 
     name: StepName
@@ -81,8 +82,11 @@ def has_timed_out(state: PolicyState, now: datetime) -> bool:
 def _merging_step(update: Update, state: PolicyState, now: datetime) -> Step:
     """Return the current step of an update (cycle of merging and retraining) whose first merge has not begun.
 
-    There may be too few new vectors to merge anonymously. Another hospital is then asked to train an extra vector (a
-    "top-up"). While that vector is expected, the step delays other merges, whose results would soon be obsolete.
+    Normally the step just waits for that merge, without a deadline.
+
+    If there are too few new vectors to merge anonymously, a hospital without a new vector is asked to train an extra
+    one (a "top-up"). If clients already have a finished model, the step then delays all merges until the top-up
+    arrives, for up to MAX_STALL. A model merged before that would soon be obsolete.
     """
     until = discard_future(update.started_at, now) + MAX_STALL
     is_unchanged = update.replaces_final_model and state.first_backbone == update.first_backbone
@@ -125,9 +129,11 @@ def _finishing_steps(state: PolicyState, now: datetime) -> Iterator[Step]:
 def _wait_for_retraining(state: PolicyState, start: ModelVersion, row: TableRow, now: datetime) -> Iterator[Step]:
     trainers = state.training_plan.trainers(row.number, now) & state.agents.keys()
     is_repair = state.update is not None and state.update.is_repair
-    # For anonymity, new vectors are merged only in a cohort: a group from at least `min_cohort_size` hospitals. A
-    # cohort is essential if this round of training has no vector that can be merged. It is also essential if the model
-    # is being repaired and a vector is still waiting, because the repair should include that vector.
+    # For anonymity, new vectors are merged only in a cohort: a group from at least `min_cohort_size` hospitals. This
+    # round of training cannot do without a new cohort in two cases:
+    # - None of its vectors can be merged yet.
+    # - The model is being rebuilt after a lost input or an administrator's action (`is_repair`), and should include a
+    #   vector that has no cohort yet (`row.waiting`).
     lacks_cohort = not row.merged or (is_repair and bool(row.waiting))
     is_cohort_possible = len(trainers | row.hospitals) >= state.min_cohort_size
     blocks_new_base = bool((trainers & _hospitals_to_move(state)) - row.hospitals)
@@ -182,8 +188,9 @@ def _wait(
     (cycle of merging and retraining). Nothing is yielded if there is nobody to wait for.
 
     Args:
-        is_needed: Whether the step cannot produce a result without `hospitals`. After the normal wait, it then waits
-            for all of them, up to MAX_STALL. That step is yielded even after its deadline, for `has_timed_out` to find.
+        is_needed: Whether the work of `hospitals` is essential. If so, a longer wait follows the normal one. It covers
+            all `hospitals`, connected or not, and lasts up to MAX_STALL. The longer wait is yielded even after its
+            deadline, so that `has_timed_out` can find it.
     """
     update = state.admission.update
     assert update  # noqa: S101  it has steps
@@ -204,8 +211,8 @@ def _same_backbone(state: PolicyState, version: ModelVersion) -> list[ModelVersi
 def _yet_to_evaluate(state: PolicyState, versions: Collection[ModelVersion]) -> set[str]:
     """Return the hospitals that are willing to evaluate models, but have not evaluated any of `versions`.
 
-    Older agents do not report whether they decline to evaluate. So a hospital counts as willing only if it has also
-    evaluated before, or accepts retraining.
+    A hospital is unwilling if its agent declines to evaluate. Older agents do not report that, so a hospital also
+    counts as unwilling if it declines retraining and has never evaluated a model.
     """
     names = {version.name for version in versions}
     willing = {

@@ -25,8 +25,11 @@ class VectorIndex(tuple[DataVector, ...]):
     def newest(self) -> tuple[DataVector, ...]:
         """The newest vector for each combination of hospital, policy and round of training (`vector.slot`).
 
-        A withdrawn vector can be the newest. A vector whose file was erased because it had been replaced cannot: it
-        would hide an older vector whose file has been restored from a backup.
+        Withdrawn vectors count. Two other kinds do not:
+
+        - Vectors whose file has not been stored yet.
+        - Vectors that were erased because a newer one replaced them. If they counted, they could hide an older vector
+          whose file has been restored from a backup.
         """
         arrived = (vector for vector in self if not vector.has_consent or vector.status.stored_at)
         candidates = (vector for vector in arrived if not is_erased_as_replaced(vector))
