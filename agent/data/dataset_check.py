@@ -69,14 +69,14 @@ def run_check(
         classes: a text file with one class per line. If neither this nor `base` is given, any label is accepted.
         base: folder of the base model, which overrides `classes`, `is_multilabel`, `max_images` and `preprocessing`.
         is_multilabel: whether an image can have several labels.
-        max_images: the maximum number of images in a case (images that share one label); 1 if there are no cases.
+        max_images: the most images in a case (several images that are labelled together); 1 if there are no cases.
         page: the HTML report to write.
         table: the CSV report to write.
         summary_file: where to save a summary that the hospital can send to the consortium's coordinator. The summary is
             printed too. If this is given without `page`, the cost of training is not estimated.
-        state: the agent's state folder. Patients whom it lists as trained on are kept out of the test split.
+        state: the agent's state folder. Its training history keeps earlier training patients out of the test split.
         min_patients: the fewest patients that a class needs to be trained on (`privacy.min_class_size`).
-        preprocessing: pixel value type, window and percentiles.
+        preprocessing: how to read the pixels: their type, and the intensities that map to black and white.
     """
     base_model = BaseModelFolder.load(base) if base else None
     class_names = read_classes(classes) if classes else ()
@@ -207,8 +207,8 @@ def estimate_training_cost(
     schedule = BatchSchedule(len(train_set), training.with_case_batch_size(model.recipe, case_sizes), min_steps)
     passes = schedule.total_steps / schedule.steps_per_pass
     seconds = passes * len(train_set.image_refs) / result.history[-1].images_per_second
-    # Add the time of the batches that need only a forward pass. The trial run began with such batches, so the gap
-    # between its first two `step_times` is the time of one.
+    # Add the time of the forward-only batches. If a training has any, it runs them first, so the gap between the trial
+    # run's first two `step_times` is the duration of one such batch.
     seconds += _count_forward_batches(model, images, training.epochs, device) * (step_times[1] - step_times[0])
     # Peak memory of this process. ru_maxrss is in bytes on macOS, and in KiB on Linux.
     memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
@@ -226,8 +226,8 @@ def estimate_training_cost(
 def _count_forward_batches(base: BaseModelFolder, images: ImageDataset, epochs: int, device: torch.device) -> int:
     """Count the batches of a training that need only a forward pass, for the estimate of the training time.
 
-    If the frozen layers' outputs are cached, these batches fill that cache. Otherwise they occur only if the head is
-    fitted by ridge regression: they compute the features for that fit, and for each validation.
+    If the base model caches its frozen layers' outputs, count the batches that fill the cache. Without that cache, a
+    head that is fitted by ridge regression needs batches for the fit and for each validation. Other models need none.
     """
     if base.caches_activations:
         return count_batches(len(images.image_refs), device)
@@ -240,10 +240,10 @@ def _count_forward_batches(base: BaseModelFolder, images: ImageDataset, epochs: 
 
 
 def _sample_records(records: Sequence[ImageRecord], image_count: int) -> Sequence[ImageRecord]:
-    """Pick dataset entries with about `image_count` images in total, for a short run that measures the training speed.
+    """Pick records with about `image_count` images in total, for a short run that measures the training speed.
 
-    If an entry can hold several images (a case), pick the largest entries, because they determine peak memory. Pick at
-    least two of those.
+    If records hold several images each (cases), pick at least two records. Take those with the most images, because
+    they determine peak memory.
     """
     if not any(record.extra_images for record in records):
         return records[:image_count]

@@ -14,8 +14,8 @@ from datavector.data.image_identity import short_digest
 # The most patient IDs that may share an image before it is treated as a blank or a placeholder, which identifies
 # nobody. Two are allowed, because one person may have been exported under two IDs.
 MAX_OWNERS = 2
-# If a smaller fraction of the current patients is recognised by their images, the agent allows for the possibility that
-# the hospital has changed all patient IDs.
+# The agent assumes that the old patient IDs are still valid if it recognises at least this fraction of the current
+# patients by their training images. Below that, the hospital may have changed all IDs.
 MIN_RECOGNISED_FRACTION = 0.2
 
 
@@ -61,7 +61,7 @@ class Recognition:
         trained, held_out: the earlier training images and test images, each with its patient's current ID.
         patients: the current patients, grouped by `Role`. Each patient is a list of `ImageRecord`s.
         vanished_fraction: the fraction of the earlier training images that are gone from the data, and whose patients
-            cannot be traced either.
+            the agent can no longer recognise by another image or by their ID.
     """
 
     def __init__(self, trained: Set[Use], held_out: Set[Use], records: Iterable[ImageRecord]) -> None:
@@ -75,8 +75,8 @@ class Recognition:
         self._shared = {pixels for pixels, owners in self._owners.items() if len(owners) > MAX_OWNERS}
         self._shared |= self._trained_pixels & self._held_out_pixels
 
-        # Map old patient IDs to current ones. If an old ID now corresponds to several, `Pseudonyms.of` keeps the last.
-        # So put `trained` last, to prefer the ID that has the training images.
+        # Map old patient IDs to current ones. One old ID's images may now be spread over several IDs, and then
+        # `Pseudonyms.of` keeps the last. So add `trained` to `owners` last, to prefer an ID that has training images.
         owners = self._find_owners(held_out) | self._find_owners(trained)
         pseudonyms = Pseudonyms.of((use.patient, owner) for use, owner in owners.items() if use.patient)
         self.trained = _with_current_ids(trained, owners, pseudonyms)
@@ -114,10 +114,10 @@ class Recognition:
         return owners
 
     def _find_vanished_fraction(self) -> float:
-        """Return the fraction of the earlier training images that are gone, and whose patients cannot be traced.
+        """Return the fraction of earlier training images that are gone, and whose patients can no longer be recognised.
 
-        A patient can be traced if one of their training images is still in the data. If enough patients are recognised
-        that way, the old patient IDs are assumed to be still valid, so that every patient with an ID can be traced.
+        A patient is recognised if one of their training images is still in the data. If such patients make up at least
+        MIN_RECOGNISED_FRACTION of the current ones, the old IDs are trusted, and an ID alone is enough for recognition.
         """
         distinctive = self._owners.keys() - self._shared
         recognised = {use.patient for use in self.trained if use.pixels in distinctive} - {""}

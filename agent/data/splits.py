@@ -68,8 +68,9 @@ def split_for_training(
     def was_trained_on(record: ImageRecord) -> bool:
         return record.image_refs[0] in trained
 
-    # `moved` holds the patients whom the hospital now marks as "test" only, although an earlier training used them.
-    # Leave them out of all splits. (`record.group` is the patient ID. An image without one counts as its own patient.)
+    # A patient who was trained on must not be used for testing. If the hospital has since marked all of that patient's
+    # images as "test", leave the patient out of all splits.
+    # `record.group` is the patient ID. A record without one counts as a patient of its own.
     moved = {record.group or record for record in images.subset("test") if was_trained_on(record)}
     moved -= {record.group for record in images.subset("train", "val")}
     usable = replace(images, records=[record for record in images if (record.group or record) not in moved])
@@ -106,10 +107,10 @@ def _with_twins_in_training(records: Sequence[ImageRecord]) -> Iterator[ImageRec
 
 
 def choose_test_fraction(images: ImageDataset, data: Data, recipe: Recipe | None, state: StateFolder | None) -> float:
-    """Return the fraction of patients to hold out for testing, which is at most `data.test`.
+    """Return the fraction of patients to hold out for testing: the smallest that is enough, and at most `data.test`.
 
-    It is lower if fewer patients suffice for an evaluation, and the recipe allows that (`trains_on_validation`). But it
-    is not lowered below the fraction of the hospital's first training, or test patients would move into training.
+    Do not go below the fraction that the hospital held out at its first training, or test patients would move into
+    training. If `recipe.trains_on_validation` is False, use all of `data.test`.
 
     Return 0 if the hospital first trained with an older DataVector that had no test split. Holding patients out now
     would force that hospital to train again.

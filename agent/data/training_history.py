@@ -26,8 +26,8 @@ logger = logging.getLogger(__name__)
 # such a conversion if more than this fraction of its earlier training images seems to be gone.
 MAX_VANISHED_FRACTION = 0.2
 USE_SEPARATOR = ":"
-# Stands in for the pixel digests of training images that were deleted before the agent could hash their pixels. It
-# matches no image, so `has_removed_images` reports those images as removed.
+# A placeholder for pixel digests that cannot be computed, because an older agent trained on images that were deleted
+# before the upgrade. It matches no image, so `has_removed_images` reports those images as removed.
 REMOVED_EARLIER = "removed"
 
 
@@ -39,19 +39,20 @@ class TrainingHistory(BaseModel):
 
     Attributes:
         images: each training or validation image, as "<pixel digest>:<patient ID digest>". The set also holds digests
-            in the format of older agents (see `compat.history`). One key holds both formats, because an older agent
-            would drop an unknown key after a downgrade.
+            in the format of older agents (see `compat.history`). Both formats share this field, because after a
+            downgrade, the older agent would drop any field that it does not know.
         held_out: the images of the test split, in the same form.
         unrevoked_pixels: the pixel digests of the images trained on since the hospital last withdrew all its vectors.
             None if an older agent wrote the file.
-        labelled_pixels: a digest of the pixels and labels of each sample, in any split, as of the latest training.
+        labelled_pixels: one digest per record of the latest training, in any split, made from its pixels and labels.
         unrevoked, samples: `unrevoked_pixels` and `labelled_pixels` in the format of older agents.
         whole: False if the hospital may have trained on patients whom this history cannot identify, for example because
             the file was damaged.
         trained: SHA-256 of the newest vector.
         replaced: SHA-256 of the vector before the newest. After a crash, `vector.json` may still name this one.
         delivered: SHA-256 of the newest vector that the aggregator accepted.
-        seed: an offset that is added to `training.seed`. It changes when an uploaded vector must be replaced.
+        seed: an offset that is added to `training.seed`. It changes when an uploaded vector must be replaced, for
+            example because the images have changed.
         joins_patients: whether patients who share an image are kept in one split. False if the history began before
             version 0.21, so that the existing splits do not change.
     """
@@ -114,9 +115,9 @@ class TrainingHistory(BaseModel):
         return history.model_copy(update=changes), recognition
 
     def find_splits(self, records: Sequence[ImageRecord], folder: Path) -> tuple[set[ImageRef], set[ImageRef]]:
-        """Return two subsets of `records`: patients who may have been trained on, and patients held out for testing.
+        """Return the records whose patients may have been trained on, and those whose patients were held out.
 
-        In the result, each record is represented by the reference to its first image.
+        Each record is represented by the reference to its first image.
         """
         if not self.images:
             return set(), set()
@@ -136,7 +137,8 @@ class TrainingHistory(BaseModel):
     def last_samples(self, records: Iterable[ImageRecord]) -> list[ImageRecord]:
         """Return those of `records` that were already in the hospital's data at its latest training.
 
-        Return an empty list if any sample from that time has since been removed or relabelled.
+        If any record from that time has since been removed or relabelled, that dataset cannot be rebuilt, so return an
+        empty list.
         """
         digests = _label_pixels(records)
         is_complete = self.labelled_pixels <= digests.keys()
@@ -147,10 +149,10 @@ class TrainingHistory(BaseModel):
         return not (self.unrevoked_pixels or frozenset()) <= _pixels(records)
 
     def reconciled(self, state: StateFolder, policy: PolicyInfo, vector: VectorInfo, previous: str) -> TrainingHistory:
-        """Return a copy of the history that accounts for earlier vectors that it has not recorded.
+        """Check whether the hospital has trained vectors that this history missed, and return a corrected copy.
 
-        Such a vector may appear in the agent's upload log (`state.ledger`), or at the aggregator (`policy`). If its
-        patients are unknown, the copy is marked as incomplete (`whole=False`).
+        The agent's upload log (`state.ledger`) or the aggregator (`policy`) may show such a vector. If it is unknown
+        which patients that vector was trained on, the copy is marked as incomplete (`whole=False`).
 
         Args:
             vector: the vector that has just been trained.
@@ -160,12 +162,12 @@ class TrainingHistory(BaseModel):
         # If this history does not know the `previous` vector, an older agent trained it without keeping a history.
         if previous not in ("", self.trained, self.replaced):
             announcements = state.ledger.announcements(vector.base_digest)
-            # The images of the earlier vectors were not recorded. If their number always equalled that of `vector`,
-            # assume that they were the same images, so that the history stays complete (`whole`).
+            # The images of the earlier vectors were not recorded. If each of those vectors had as many samples as
+            # `vector`, assume that all were trained on the same images, so that the history stays complete (`whole`).
             has_same_size = all(int(earlier.get("sampleCount", 0)) == vector.sample_count for earlier in announcements)
             history = history.model_copy(update={"delivered": previous, "whole": self.whole and has_same_size})
-        # The aggregator may have a vector from another installation of this hospital's agent. Its patients are unknown,
-        # so mark the history as incomplete, unless it is the hospital's only upload and equals `vector`.
+        # The aggregator may hold a vector that another installation of this hospital's agent trained, on unknown
+        # patients. That makes the history incomplete, unless that vector is the only upload and equals `vector`.
         repeats_only_vector = (policy.last_vector.sha256, policy.last_vector.sequence) == (vector.sha256, 1)
         if has_foreign_vector(state, policy) and not repeats_only_vector:
             history = history.model_copy(update={"whole": False})
@@ -249,7 +251,7 @@ def has_complete_history(state: StateFolder, policy: PolicyInfo, vector: VectorI
     `vector` is the metadata of this agent's vector. It is empty if the agent uploads none.
     """
     # If this agent has no vector but the aggregator has one from this hospital, the history may lack its patients. If
-    # this agent has a vector, its training has already made that check, and stored the result in `whole`.
+    # this agent has a vector, `reconciled` has already looked for unrecorded vectors, and stored the result in `whole`.
     is_lost = not vector.sha256 and policy.HasField("last_vector")
     return TrainingHistory.read(state).whole and not is_lost
 

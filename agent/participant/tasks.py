@@ -122,8 +122,8 @@ class Participant:
     def _requested_tasks(self, poll: PollReply) -> Iterator[Task]:
         """Yield the evaluation and retraining that `poll` asks for, then the tasks that adapt models to this hospital.
 
-        The caller must not poll between the evaluation and the retraining. The aggregator would conclude that the agent
-        has postponed the retraining.
+        The caller must not poll between the evaluation and the retraining. If an agent polls again without delivering
+        the requested vector, the aggregator concludes that the agent has postponed the retraining.
         """
         if isinstance(self.phase, Participating):
             yield Task(Activity.EVALUATION, partial(self._evaluate, self.phase, poll), poll.version)
@@ -167,7 +167,8 @@ class Participant:
     def stand_by(self) -> None:
         """Stop training and evaluating, because the hospital has withdrawn from the federation.
 
-        The agent checks whether it may resume after a day, or sooner if the ledger shows a new rejoin or withdrawal.
+        After a day, the agent checks whether it may resume. It checks sooner if a rejoin or another
+        withdrawal appears in its log of what it has sent (`state.ledger`).
         """
         self.phase = StandingBy(time.monotonic() + DAY, self.agent.state.ledger.decisions())
         self.agent.withdrawal_replay.schedule_now()  # the aggregator may not have received the withdrawal
@@ -191,8 +192,8 @@ class Participant:
     def images_read_for(self) -> int | None:
         """The number of the aggregator's training cycle for which the agent has already looked for new images.
 
-        0 asks the aggregator to wait: the agent has not looked yet, or has not delivered its vector yet. None means
-        that the agent will not look for new images.
+        The value is 0 while the agent has yet to look, or to deliver its vector. This asks the aggregator to wait for
+        the hospital's new images. None means that the agent will not look for new images.
         """
         if not self.trains or isinstance(self.phase, StandingBy):
             return None
@@ -251,8 +252,8 @@ class Participant:
         # 3. Check the patients' consent again, and upload the vector.
         if isinstance(phase := self.phase, Uploading):
             if has_polled:
-                # The aggregator may have asked for the previous training to be repeated with a new seed, and would
-                # mistake this vector for the answer. As a side effect, `describe` cancels that request.
+                # An earlier poll reply may have asked for a top-up: the previous training, repeated with a new seed.
+                # This vector is not a top-up. Call `describe`, because it also makes the aggregator stop expecting one.
                 self.agent.client.describe()
             with self._guard(phase).sending(self.agent.client, phase.permit):
                 deliver_first_vector(self.agent, phase.vector)
@@ -321,8 +322,8 @@ class Participant:
     # --- Helpers, and the remaining tasks
 
     def _guard(self, phase: Prepared) -> ConsentGuard:
-        # `update` is the number of the aggregator's current training cycle. Before the phase Participating, it is not
-        # yet known which cycle will use these images, so pass 0.
+        # `update` is the number of the aggregator's current training cycle. The agent follows that number only in the
+        # phase Participating. In earlier phases, pass 0, which means "unknown".
         update = phase.watch.update.number if isinstance(phase, Participating) else 0
         return ConsentGuard(self.agent.settings, phase.inputs.base, self.agent.stop, update)
 
