@@ -20,7 +20,7 @@ from datavector.data import ImageRecord
 from datavector.data.image_identity import short_digest
 
 TAIL_BYTES = 1 << 14
-# File endings with fewer distinct byte values than this are treated as padding, and are not used to identify a file.
+# A tail with fewer distinct byte values than this is treated as padding, and is not used to identify its file.
 MIN_DISTINCT_BYTES = 16
 SEPARATOR = "="  # a stored entry is "<digest of the file's name>=<digest of its last bytes>"
 
@@ -61,9 +61,10 @@ class LegacyDigests:
 
         The patient's digests are looked up in `trained` and `held_out`, from the most reliable to the least:
 
-        1. The patient ID, and the last bytes of each file (`tails`).
+        1. The patient ID, and each tail (a digest of a file's last bytes) that is in only one of the two sets.
         2. The file names. The hospital may have reused a name for another image.
-        3. Tails that are in both sets. These may be just a banner that a device puts on every image.
+        3. The tails that are in both sets. Different images can share a tail, for example if a scanner prints the same
+           text at the bottom of each.
         """
         ids = {*_patients(patient)}
         if not ids.isdisjoint(trained):
@@ -81,7 +82,7 @@ class LegacyDigests:
         """Whether any file that an older agent has trained on is missing from `records`. A renamed file is not missing.
 
         Args:
-            files: one "<name digest>=<content digest>" entry per training file; None if that agent saved no such list.
+            files: one "<name digest>=<tail digest>" entry per training file; None if that agent saved no such list.
             trained: the digests of the training file names and patient IDs. Used only if `files` is None.
         """
         if files is None:

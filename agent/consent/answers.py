@@ -17,8 +17,8 @@ from agent.transport.disclosure_ledger import Entry, EntryKind
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.utils.fs import write_json
 
-# When the hospital corrects labels, the agent offers to evaluate earlier models again, but at most this many. The limit
-# is high so that it includes the model in use, even if many newer models were evaluated but never released.
+# When the hospital corrects labels, the agent asks to evaluate earlier model versions again, but only the newest ones,
+# up to this many. The limit is high because the model in use may be older than many versions that were never released.
 MAX_CORRECTED_VERSIONS = 32
 
 
@@ -79,9 +79,9 @@ class Answers:
             return []
         entries = self._state.ledger.entries()
         reports = [(index, entry) for index, entry in enumerate(entries) if entry.what == EntryKind.EVALUATION]
-        # Find the position in `entries` at which each version's last report left the hospital. Usually that is its
-        # "sent" entry. For a report in an offline bundle (a file carried by hand), use its "written" entry instead. Its
-        # "sent" entry is added only when the reply arrives, perhaps after the labels were corrected.
+        # For each version, find the position in `entries` at which its last report left the hospital. The ledger
+        # usually marks that moment with a "sent" entry. For a report in an offline bundle (a file carried by hand), use
+        # the "written" entry: "sent" is logged only when the reply arrives, perhaps after the labels were corrected.
         written = {entry.sha256 for _, entry in reports if entry.state == "written"}
         positions = {
             entry.version: index
@@ -95,10 +95,10 @@ class Answers:
         return any(entry.version == version for entry in self._closed_with("validation", "sums", "guest"))
 
     def are_statistics_closed(self, version: str) -> bool:
-        """Whether the agent must not send statistics of its images' features under the model `version`.
+        """Whether the agent must not send statistics of the image features that the model `version` computes.
 
-        That is so if it sent such statistics before an image was last excluded: the difference would reveal the
-        excluded patient. Earlier statistics count if they came from any model with the same backbone weights.
+        It must not if it sent such statistics before an image was last excluded, for any model with the same backbone
+        weights. The difference between the old and the new statistics would reveal the excluded patient.
         """
         backbones = self._read().backbones
         closed = {backbones.get(entry.version, entry.version) for entry in self._closed_with("sums", "guest")}

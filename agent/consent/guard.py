@@ -148,9 +148,8 @@ class ConsentGuard:
     def sending(self, client: Client, permit: Permit) -> Iterator[None]:
         """Within the `with` block, make `client` check consent again before each attempt to send something.
 
-        If an image that the task has read (see `permit`) has since been excluded or edited, the client raises
-        WorkOutdated and sends nothing. Otherwise it notes which patients the upload used, for `datavector patient
-        show`.
+        If an image in `permit` has since been excluded or edited, the client raises WorkOutdated and sends nothing. If
+        the check passes, the upload's patients are recorded for `datavector patient show`.
         """
 
         def check_and_record(message: Message | None) -> None:
@@ -163,13 +162,14 @@ class ConsentGuard:
             yield
 
     def record_fit(self, permit: Permit, name: str, vector: str) -> None:
-        """Record which patients are used to personalise a released model. `datavector patient show` reads this.
+        """Record that the patients in `permit` are used to personalise a released model, for `datavector patient show`.
 
-        Call this twice: before the fit begins, and again before the fitted model is installed.
+        Call this twice: before the personalisation begins, and again before the personalised model is installed.
 
         Args:
             name: the version of the released model in the first call, and of the personalised model in the second.
-            vector: the SHA-256 of the hospital's own fine-tuned weights, if the fit may use them; otherwise "".
+            vector: the SHA-256 of the hospital's own vector, which the personalisation may also use; "" if no such
+                vector is available.
         """
         record = PatientRecord.read(self._state)
         record.add_work(name, permit.images, {"train": Use.TRAINING, "test": Use.TEST}, vector)
@@ -314,8 +314,8 @@ class ConsentGuard:
         is_withdrawn = (roster.base, roster.vector) in state.ledger.vectors(withdrawn=True)
         has_work_to_lose = settings.training.enabled and roster.base == self._base.digest and not is_withdrawn
         is_suspicious = has_work_to_lose and not self._data.allow_fewer_images and review.loss(review.remaining)
-        # Over a fifth of the training images, or a whole class, is gone, so a drive may be unmounted. Raise an error
-        # unless new images make up for the loss, as they do if the hospital always provides its last twelve months.
+        # If over a fifth of the training images, or a whole class, is gone, a drive may be unmounted. Raise an error,
+        # unless new images make up for the loss: a hospital may routinely replace its oldest images with new ones.
         if is_suspicious:
             readable = replace(review.current, records=[record for record in review.current if record.pixels])
             if loss := review.loss(assign_splits(readable, settings, self._base.recipe)):
@@ -323,10 +323,10 @@ class ConsentGuard:
         return review
 
     def _require_erased_patients_gone(self, review: Review) -> None:
-        """Raise DataError if the hospital's data contain a patient who is still being erased at the patient's request.
+        """Raise DataError if a patient is back in the hospital's data while that patient's erasure is unfinished.
 
-        An erasure is finished once the uploads that used the patient are withdrawn and replaced. If the patient
-        reappears after that, the agent assumes new consent.
+        An erasure is finished once the agent has withdrawn the uploads that used the patient, and has sent a
+        replacement. If the patient reappears after that, the agent assumes new consent.
         """
         for request in read_erasures(self._state.ledger):
             if request.withdrawn and request.replaced:
@@ -408,11 +408,12 @@ class ConsentGuard:
             logger.warning(MODEL_IN_USE)
 
     def _adopt_state_folder(self, review: Review, assigned: ImageDataset) -> None:
-        """Erase earlier results that may come from images which the hospital has since removed.
+        """Erase cached images and evaluation results that may come from images which the hospital has since removed.
 
         This is for a state folder that lacks its list of the images in use, for example after an upgrade or a restore.
         Nothing is erased if the training history or the image cache proves that all earlier images are still there.
-        Checkpoints are always kept, because the trainer resumes one only with the same images.
+
+        Training checkpoints need no erasing here, because the trainer never resumes one with different images.
         """
         state = self._state
         records = review.current.records
@@ -432,8 +433,8 @@ def may_write_spooled_work(settings: AgentSettings) -> bool:
 
     Return False, and log why, if an image in use has been excluded or edited, or if that cannot be checked.
 
-    The calling command may have other data settings than the agent had. So check with both `settings` and the settings
-    that the agent used last.
+    The `datavector` command that writes the bundle may run with other data settings than the agent did. So check with
+    both: the command's `settings`, and those that the agent saved in the roster.
     """
     state = StateFolder(settings.state)
     roster = Roster.read(state)

@@ -32,16 +32,17 @@ class Roster(BaseModel):
     Before each use, a consent check compares this list with the hospital's current data.
 
     Attributes:
-        samples: the images or cases, in training order. A checkpoint can be resumed only with the same order.
+        samples: one entry per image, or per case if the model reads several images together. They are in training
+            order, because a checkpoint can be resumed only with the same order.
         legacy_samples: the samples as agent version 0.19 stored them. The next consent check moves them to `samples`.
         base: the digest of the base model; "" if no list has been saved yet.
         settings: a digest of the settings that affect the trained vector.
-        data, is_guest: the settings `data` and `privacy.as_guest` when the agent last read its images. Other commands
-            use them to check consent too.
+        data, is_guest: the settings `data` and `privacy.as_guest` when the agent last read its images. They are saved
+            so that other `datavector` commands can check consent in the same way.
         training_size, training_classes: the size and the classes of the training split when the list was made. Classes
             with too few patients to train on are left out.
-        unread: the pixel digests of the images that the first training skipped because of a read error. They stay
-            unused until the agent makes a new list.
+        unread: the pixel digests of the images that could not be read during the training from the base model. They
+            stay unused until the agent makes a new list.
         unknown_files: a digest of each new or rewritten file that the last consent check could not read.
         stray_file_count: how many of those files matched no known image; see `agent.consent.unreadable_files`.
     """
@@ -66,9 +67,9 @@ class Roster(BaseModel):
     def read(cls, state: StateFolder) -> Roster:
         """Read the list of the images in use from `roster.json`.
 
-        Return an empty roster if the file is missing, damaged or out of date. It is out of date if it names another
-        vector than the one last trained from the base model (`announced`). That can happen after a downgrade, because
-        older agents do not write this file.
+        Return an empty roster if the file is missing, damaged or out of date. It is out of date if its `vector` is set,
+        but is not the hospital's latest vector from the base model (`announced`). That happens if an older agent has
+        trained after a downgrade, because older agents do not write this file.
         """
         try:
             content = state.roster.read_bytes()

@@ -37,10 +37,13 @@ def find_read_error(matching: Matching, files: KnownFiles, max_corrupt: float) -
 
 
 def without_doubtful_stand_ins(matching: Matching, files: KnownFiles, roster: Roster) -> Matching:
-    """Return `matching` with unreadable, rewritten files counted as missing, if they may now hold other images.
+    """Return `matching`, with an image marked as missing if its file is unreadable and may now hold another image.
+
+    `matching` pairs the images in use with the hospital's current files. For an unreadable, rewritten file it relies on
+    the name, which is doubtful if other images are missing: the hospital may have renumbered its files.
 
     For example, image A was in `1.dcm` and B in `2.dcm`. Now `2.dcm` is gone, and `1.dcm` is rewritten and unreadable.
-    Perhaps B was removed. Or perhaps A was removed, and B was renumbered to `1.dcm`. So both count as missing.
+    Perhaps B was removed. Or perhaps A was removed, and B was renumbered to `1.dcm`. So A counts as missing too.
 
     `matching` is returned unchanged if no image is missing, or if the missing images' files are still intact on disk.
     """
@@ -60,7 +63,7 @@ def require_certain_exclusions(matching: Matching, stray_files: Set[Path], known
     """Raise ConsentUnknown if the missing images might just have been moved into files that cannot be read.
 
     Args:
-        stray_files: the unreadable files that match no known image.
+        stray_files: the unreadable files that match no image in use.
         known_count: how many of `stray_files` existed before the images went missing, and so cannot hold them.
     """
     if matching.count_missing_files() <= len(stray_files) - known_count:

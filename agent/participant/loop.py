@@ -122,8 +122,9 @@ class Loop:
         agent = self._agent
         participant = self._participant
         if agent.settings.offline_dir and not isinstance(participant.phase, Participating):
-            # An offline agent writes its requests to a folder, and the aggregator later handles them in order. The
-            # vector's upload must come first, so do not poll before the phase Participating, which follows the upload.
+            # An offline agent writes its requests to a folder, and the aggregator later handles them in order. A poll
+            # written before the vector's upload would be answered without that vector. So poll only in the phase
+            # Participating, which follows the upload.
             return
         causes = (retry.cause for activity, retry in reversed(self._retries.items()) if activity not in UNREPORTED)
         limits = participant.limits(failure=next(filter(None, causes), ""))
@@ -174,8 +175,8 @@ class Loop:
         """End a run with --once: tell the aggregator what was left undone, and raise the first failed task's error."""
         phase = self._participant.phase
         settings = self._agent.settings
-        # A patient's erasure request may be waiting until this hospital's old vectors are replaced. This run may have
-        # replaced them, so an open request is a reason to poll again below, and withdraw them if possible.
+        # An open erasure request may be waiting for a new vector, which this run may just have uploaded. So the code
+        # below polls once more, and withdraws the old vectors if the aggregator no longer needs them.
         has_open_erasure = bool(open_erasures(self._agent.state.ledger))
         errors = [retry.error for retry in self._retries.values() if retry.error]
         if self._reply and isinstance(phase, Participating):
@@ -219,8 +220,8 @@ class Loop:
         if isinstance(error, AlreadyWithdrawn):
             delete_retraining_files(self._agent)
             # The upload was withdrawn, either because the hospital has left or because a patient's data were erased. If
-            # there is a new erasure, switch to RosterOutdated, which makes the agent start over and choose its images
-            # again.
+            # an erasure was requested after the agent chose its images, handle the error as RosterOutdated, which makes
+            # the agent start over and choose its images again.
             if self._participant.has_new_erasure:
                 error = RosterOutdated("an erasure has withdrawn what was being sent", remedy="starting again")
         if retry.needs_new_mounts(error) and restart_renews_mounts():
@@ -286,7 +287,7 @@ class Loop:
         self._agent.status.update(activity.name, message, level)
 
     def _replace_withdrawn_model(self) -> None:
-        """Replace the hospital's personalised model, which its withdrawal has erased, with the shared released model.
+        """Install the shared released model, because the hospital's withdrawal has erased its personalised model.
 
         Call this only before exiting. An agent that keeps running does the same in its main loop.
         """

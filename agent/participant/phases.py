@@ -77,7 +77,8 @@ class StandingBy:
 
     Attributes:
         until: the `time.monotonic()` value at which the agent checks again whether it may take part.
-        decisions: the hospital's withdrawals and rejoins so far. A new one triggers that check early.
+        decisions: the hospital's withdrawals and rejoins before this phase began. If the hospital makes another, the
+            agent checks without waiting for `until`.
     """
 
     until: float

@@ -74,9 +74,9 @@ def choose_images(settings: AgentSettings, base: BaseModelFolder, policy: Policy
 def calls_for_new_vector(review: Review, update: NextUpdate) -> bool:
     """Whether the hospital's images have changed enough to train a new vector from the base model.
 
-    That is so if images were added or edited, or if many were lost. If only a few training images were removed, wait
-    until the aggregator begins its next training cycle (`update`). Otherwise, a single patient who withdraws consent
-    would make all hospitals train again.
+    True if images were added or edited, or if many were lost. The removal of only a few training images counts only
+    from the aggregator's next cycle of merging and retraining (`update`) onwards. If it counted at once, a single
+    patient who withdraws consent would make all hospitals train again.
     """
     state = review.roster.state
     has_outdated_vector = isinstance(state, Outdated) and 0 < state.kept_for_update < update.number
@@ -113,9 +113,10 @@ def _is_current_vector(state: StateFolder, base: BaseModelFolder, policy: Policy
 
 
 def _aggregator_has_vector(state: StateFolder, policy: PolicyInfo) -> bool:
-    """Whether the hospital's vector was delivered, and the aggregator still has it.
+    """Whether the hospital's latest vector was delivered, and the aggregator still has it.
 
-    If `policy.last_vector` is older than that vector, the aggregator has lost it, or has set it aside as faulty.
+    The aggregator names its newest usable vector from this hospital in `policy.last_vector`. If it names an earlier
+    one, it has lost the latest, or has set it aside as faulty.
     """
     announced = state.read_announcement()
     is_missing = names_last_vector(policy) and policy.last_vector.sequence < announced.sequence
@@ -140,8 +141,8 @@ def take_current_images(
 ) -> ImageChoice:
     """Choose the hospital's current images, and assign them to the training, validation and test splits.
 
-    If the aggregator does not want new images yet, choose only those that the hospital had when it trained its last
-    vector. That restriction is dropped if any of those images is gone or relabelled.
+    If the aggregator does not want new images yet, leave out those added since the hospital's last training. But if an
+    image from that time is gone or relabelled, use the new images too.
     """
     state = StateFolder(settings.state)
     history = review.history
@@ -273,8 +274,9 @@ def _require_no_data_loss(state: StateFolder, base: BaseModelFolder, policy: Pol
         return
     if (last.base_digest, last.sha256) in state.ledger.vectors(withdrawn=True):
         return
-    # Normally, compare the last vector's image counts with the training split. But if the training history names
-    # another vector, an older agent trained `last`. That agent held out no test images, so compare with all images.
+    # Compare the last vector's image counts with the training split, unless an older agent trained that vector. Older
+    # agents held out no test images, so then compare with all images. They also did not record their vectors in the
+    # training history, which therefore names a different vector than `last`.
     is_in_history = is_foreign or TrainingHistory.read(state).trained in ("", last.sha256)
     training = images.subset("train") if is_in_history else images
     current_counts = training.class_counts
