@@ -29,7 +29,7 @@ class Admission:
     Attributes:
         update: The policy's latest update (cycle of merging and retraining). None before the first update with the
             current base model. No vector waits in that case.
-        agents: What each hospital's agent has done and declined, by hospital.
+        agents: {hospital: status of its agent}, such as the number of the last update during which the agent polled.
         vectors: All vectors of the policy's base model.
         versions: The policy's merged models of that base model, by name. Revoked ones are left out.
         marks: {name of a vector: n}, for each vector that was trained to erase a patient. The vector's hospital will
@@ -106,8 +106,8 @@ class Admission:
     def is_closed(self) -> bool:
         """Whether all new vectors and feature statistics must wait, because the policy is between two training cycles.
 
-        That period lasts from the end of one cycle until the next leaves the COLLECTING stage. Exception: if the policy
-        has no finished model yet (`has_final_model`), this is False, because a late upload may complete the model.
+        That means stage ENDED of one cycle, or stage COLLECTING of the next. The result is always False while the
+        policy has no finished model (see `has_final_model`), because a late upload may complete the model.
         """
         return self.has_final_model and self.stage in (Stage.ENDED, Stage.COLLECTING)
 
@@ -115,8 +115,8 @@ class Admission:
     def _taken(self) -> set[str]:
         """The uploads that are already accepted for merging, as vector names and digests of feature statistics.
 
-        Most are listed in `update.inputs`. The inputs of Ready models are added, because after a software downgrade an
-        older DataVector may have merged uploads without listing them there.
+        Most are listed in `update.inputs`. The inputs of Ready models count too: if the aggregator was downgraded for a
+        while, the older software may have merged uploads without listing them.
         """
         taken = set(self.update.inputs if self.update else ())
         for version in self.versions.values():
@@ -139,8 +139,8 @@ class Admission:
     def deferred_erasures(self) -> set[str]:
         """The hospitals that have sent a vector to erase a patient, but too late for the current training cycle.
 
-        Such a vector normally restarts the cycle. So a hospital is left out while its previous erasure is unfinished
-        (`admitted_erasures`). Otherwise it could cause endless restarts, by sending one such vector after another.
+        Such a vector normally restarts the cycle. To keep one hospital from causing endless restarts, the result omits
+        a hospital whose previous erasure is still in progress (`admitted_erasures`).
         """
         return listed_by(self.deferred, self.vectors, self.marks).keys() - self.admitted_erasures.keys()
 
@@ -160,8 +160,8 @@ class Admission:
         newcomer at its next upload.
         """
         vectors = (*self.admitted.usable, *self.admitted.quarantined)
-        # Also count the saved `update.members`, because a member may be missing from `vectors`. That happens if it
-        # uploads again before its vector is merged: the old vector is erased, and the new one may not be admitted yet.
+        # Also count the saved `update.members`, because a member may be missing from `vectors`. If a member uploads
+        # a second vector before its first is merged, the first is deleted, and the second may not be admitted yet.
         recorded = self.update.members if self.update else ()
         return {vector.spec.hospital for vector in vectors if not vector.spec.start}.union(recorded)
 
@@ -190,6 +190,7 @@ class Admission:
         """The hospitals that have uploaded a vector trained from the base model during this update (training cycle).
 
         An upload up to MAX_CLOCK_SKEW before the start counts too, such as the upload that triggered the update.
+        During the COLLECTING stage, a vector that an earlier update has accepted does not count.
         """
         if self.update is None:
             return set()
@@ -231,8 +232,8 @@ class Admission:
     def present(self) -> set[str]:
         """The hospitals that connected during this update (training cycle), unless they withdrew all their vectors.
 
-        An update that only repairs the model may start at short notice, for example after a vector is lost. Then
-        earlier connections count too, back to the last non-urgent update, whose number is `update.follows`.
+        An update that repairs the model, for example after a vector is lost, may begin without notice. So a repair also
+        counts earlier connections, back to the last update that began normally (number `update.follows`).
         """
         number = self.update.number if self.update else 0
         first = (self.update.follows or number) if self.update and self.update.is_repair else number

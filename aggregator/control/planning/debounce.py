@@ -22,18 +22,19 @@ def merge_due_at(state: PolicyState, now: datetime) -> datetime | None:
     """Return when the policy's next merge is due, or None if it need not wait.
 
     Normally the merge is due once nothing has been uploaded for quietPeriodSeconds. If uploads keep coming, it is due
-    maxWaitSeconds after enough hospitals had uploaded.
+    maxWaitSeconds after the upload that gave it the minimum number of hospitals.
 
     The merge waits longer:
 
-    - if a few hospitals in `expectedMembers` have yet to upload (see `TrainingPlan.merge_held_until`);
+    - if hospitals in `expectedMembers` have yet to upload, and are too few to be merged anonymously on their own later
+      (see `TrainingPlan.merge_held_until`);
     - after a restore or a long outage, until hospitals have had time to resend their withdrawals of consent.
 
     The merge skips the quiet period:
 
     - if it uses no new upload, for example after a change of the policy;
-    - if the policy has no Ready or Pending model, and the older vectors alone meet minHospitals. That can happen after
-      a withdrawal. It does not apply if all the policy's models are Failed.
+    - if the policy has no Ready or Pending model, for example after a withdrawal, and minHospitals is met even without
+      the new uploads. A policy whose models are all Failed still waits.
     """
     due_at = _debounced_time(state, now)
     if now < state.replay_grace_until:

@@ -1,4 +1,4 @@
-"""Checks whether the hospitals have enough images to fit the model's *final head*.
+"""Checks whether the largest hospital has enough images for the model to get a *final head*.
 
 A final head is a classification layer that is fitted on statistics of the features of the hospitals' images.
 """
@@ -18,13 +18,14 @@ MIN_HOSPITALS_FOR_HEAD = 2  # a head is never fitted on the feature statistics o
 def degrees_of_freedom(classes: Classes) -> int:
     """Return how many feature dimensions a linear classifier needs to separate all classes.
 
-    That is k - 1 for k exclusive classes. A multi-label task needs one per (absent, present) pair of classes.
+    That is k - 1 for k exclusive classes. A multi-label task needs one dimension per label, and `classes` has two
+    entries per label, such as "no effusion" and "effusion".
     """
     return len(classes) // 2 if classes.is_multilabel else len(classes) - 1
 
 
 def missing_statistics_reason(base: BaseModelFolder, image_counts: Collection[int]) -> str:
-    """Return a message if all hospitals have too few images to fit the classification head; otherwise return "".
+    """Return a message if even the largest hospital has too few images for a final head; otherwise return "".
 
     The head is fitted on statistics of image features. For privacy, the fewer images a hospital has, the fewer feature
     dimensions its statistics may cover. The largest hospital must be allowed enough dimensions to separate all classes.

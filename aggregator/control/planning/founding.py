@@ -3,9 +3,9 @@
 Founders often start on different days. Each late founder changes the merged model, so the others would have to retrain
 from it again. And since anonymity forbids merging a vector alone, another hospital would have to train an extra vector.
 
-To save that work, `TrainingPlan` postpones both kinds of training until all founders have uploaded, but for at most ten
-days after the first merge. Vectors trained from the base model are still merged meanwhile, so that clients have a
-model.
+To save that work, `TrainingPlan` asks for no retraining and no extra vectors until all founders have uploaded. It waits
+at most ten days from the first merge. Vectors trained from the base model are still merged meanwhile, so that clients
+have a model.
 """
 
 from __future__ import annotations

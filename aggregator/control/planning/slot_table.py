@@ -11,8 +11,8 @@ The *slot table* has one slot for each hospital and generation. A slot holds at 
   the same data with a new seed.
 - When model[g - 1] changes, the vectors of generation g stay in their slots until they are replaced. So a hospital that
   is offline and cannot retrain delays nobody.
-- Erasing a patient does empty slots (see `erasures`). Once the vector trained without the patient is merged, every
-  vector that was trained from a model with the patient's data is dropped.
+- To erase a patient, a hospital uploads a vector trained without that patient (see `erasures`). Once that vector can be
+  merged, every vector that was trained from a model with the patient's data is removed from its slot.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, current_vectors
 from datavector.artifacts.base_model import BaseModelFolder
 
-# A hospital must retrain if the merged model that it trained from is out of date. A model is out of date once it lacks
-# at least this share of the current vectors of one of its training rounds.
+# A hospital must retrain if the merged model that it trained from is out of date. That is so once the model lacks at
+# least this share of the vectors now chosen for a generation. Each generation in the model is checked separately.
 STALE_SHARE = Fraction(1, 5)
 
 VectorsByHospital = Mapping[str, DataVector]
@@ -60,8 +60,8 @@ class TableRow:
         waiting: New vectors that cannot be merged yet, because too few other hospitals have a new vector.
         withheld: Vectors that were in a published model, but must now be left out. For example, A and B were merged and
             B is withdrawn. Publishing A without B would reveal B by subtraction.
-        spare: The hospitals with an unused extra vector, which repeats their training with a new seed. It can provide
-            anonymity for another hospital's next vector.
+        spare: The hospitals with an unused top-up: an extra vector, trained on the same data with a new seed. A top-up
+            can be merged together with another hospital's next vector, to keep that vector anonymous.
         stale: The hospitals that should retrain, because their newest vector started from a model that is out of date.
     """
 
@@ -135,8 +135,8 @@ class SlotTable:
     def has_news(self, version: ModelVersion) -> bool:
         """Whether some vector that is ready to merge is new enough to justify replacing the merged model `version`.
 
-        The vector must be missing from `version`. If it was trained from the base model (row 0), that is enough.
-        Otherwise it must also never have been part of a published model.
+        A vector trained from the base model is new if `version` lacks it. A vector trained from a merged model is new
+        only if, in addition, no published model has ever contained it.
         """
         return any(
             vector.name not in version.vector_names and (not row.number or vector.name not in self.released_names)
@@ -172,10 +172,10 @@ class SlotTable:
         return TableRow(number, merged, waiting, withheld, frozenset(spare), stale_hospitals)
 
     def _is_top_up(self, vector: DataVector, in_use: DataVector, stale_names: set[str]) -> bool:
-        """Whether `vector` only repeats the training that produced `in_use`, the same hospital's merged vector.
+        """Whether `vector` is a top-up: it adds nothing new to `in_use`, the same hospital's merged vector.
 
-        If both were trained from the base model (generation 0), it is a repeat if they used the same data. Otherwise it
-        is a repeat if the model from which `in_use` was trained is still up to date.
+        In generation 0, it is a top-up if both were trained on the same data. In later generations, it is a top-up if
+        `in_use` was trained from a model that is still up to date, which means that `in_use` is not in `stale_names`.
         """
         if vector.spec.generation == 0:
             return self._origin(vector) == self._origin(in_use)

@@ -21,8 +21,9 @@ class UpdateStart(NamedTuple):
     Attributes:
         reason: Why the update is needed; None if it is not.
         interrupts: Whether it replaces the running update at once, instead of waiting for that one to end.
-        min_interval: The time that must pass after `last_start` before it begins. This can be set even without a
+        min_interval: The time that must pass between `last_start` and the next update. This can be set even without a
             `reason`, to tell how long new data would have to wait.
+        last_start: When `min_interval` began to run. Normally this is when the latest update began.
         is_erasure: Whether its purpose is to build a model without the data of an erased patient.
     """
 
@@ -44,12 +45,13 @@ class StartFacts(NamedTuple):
     Attributes:
         revoked: The names of the Revoked models, except those older than the model that clients get.
         failed: The names of the models that failed to build.
-        lost: The current model's inputs that are lost or quarantined.
+        lost: The current model's vectors that are lost or quarantined, and the published backbones being rebuilt.
         choices: The policy's settings, and the vectors that administrators have released from quarantine.
         first_backbone: The ID of the backbone that results from merging the vectors trained from the base model. Empty
             while one of those vectors must be left out for anonymity.
         has_deferred_work: Whether an upload arrived too late for the current cycle. The server that answers agents
-            overlooks late feature statistics here. That is harmless, because it only needs `UpdateStart.min_interval`.
+            does not load feature statistics, so there this may be wrongly False. That is harmless: the server only
+            calls `UpdateStart.not_before`, which does not depend on this field.
         had_other_base: Whether the last cycle used a different base model.
     """
 
@@ -129,9 +131,9 @@ def _has_admin_acted(update: Update, facts: StartFacts) -> bool:
 def _lacks_first_model(update: Update, admission: Admission) -> bool:
     """Whether the policy has no usable model yet, so that the next training cycle should begin without delay.
 
-    A model without a final head (a classifier fitted on hospitals' feature statistics) is unusable only if the last
-    cycle failed or timed out. Otherwise small consortia, which never get a final head, would never pause between
-    cycles.
+    That is so if there is no model at all. It is also so if the last cycle failed or timed out, and left the model
+    without a final head (a classifier fitted on hospitals' feature statistics). A missing final head alone is not
+    enough: small consortia never get one, and would never pause between cycles.
     """
     model = admission.current_model
     was_cut_short = update.outcome in (Outcome.FAILED, Outcome.TIMED_OUT)

@@ -104,7 +104,8 @@ def _begin(state: PolicyState, now: datetime) -> Update:
     is_urgent = start.interrupts or start.is_erasure or start.reason is UpdateReason.INPUT_LOST
     can_wait = admission.has_final_model and not is_urgent
     # Ask the existing hospitals for new images if one of them has sent new data; a newcomer's upload is not enough.
-    # Also ask if the policy has a minimum interval between training cycles, because their next chance is far away.
+    # Always ask them if the policy sets a minimum interval between training cycles, because images that miss this cycle
+    # would have to wait for that whole interval.
     has_member_sent_data = bool(admission.with_new_data - admission.joiners)
     asks_members = has_member_sent_data or state.policy.spec.trigger.min_interval_seconds
     update = Update(
@@ -172,9 +173,10 @@ def _end(update: Update, state: PolicyState, now: datetime) -> Update | None:
     outcome = Outcome.SERVED if result else _outcome(update, state, now)
     failed_version = state.desired_version.name if outcome is Outcome.FAILED else ""
     changes = {"outcome": outcome, "ended_at": now, "failed_version": failed_version, "lost": state.lost_inputs}
-    # Remove from `inputs` the uploads that came too late for the served model (`result`). Otherwise they would trigger
-    # another merge. Repeat, because removing a late vector changes the backbone of `desired_version`, and that backbone
-    # may have late feature statistics of its own.
+    # Remove from `inputs` the uploads that came too late for the served model (`result`), or they would trigger another
+    # merge. They are the uploads that the next model to build (`desired_version`) would use, but `result` lacks.
+    # One pass is not enough: without a late vector, the next model has a different backbone. Feature statistics belong
+    # to one backbone, so that model uses other statistics, which may be late too.
     while True:
         ended = update.model_copy(update={**changes, "stage": Stage.ENDED, "inputs": update.inputs | inputs})
         late = _input_names(replace(state, update=ended).desired_version) - _input_names(result) if result else set()
