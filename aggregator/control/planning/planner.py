@@ -3,11 +3,11 @@
 `Reconciler.reconcile` calls `plan_round`, hands the actions to the `executor`, and plans again. A merge starts in the
 last step of `plan_round`, under the conditions that `versions._start_merge_when_due` lists.
 
-Actions are grouped under keys called *scopes*: a policy's name, or a label such as "the files of VERSION". An error
-normally stops only the remaining actions under the same key. There are two exceptions:
+Actions are grouped by *scope*: a policy's name, or a label such as "the files of VERSION". An error normally stops only
+the remaining actions of its own scope. There are two exceptions:
 
 - If the file store is unusable, the only work planned is to revoke models that contain withdrawn data.
-- If an action under a policy's name has failed, `_plan_cleanup` is skipped. It stops jobs and erases files.
+- If an action in a policy's scope has failed, `_plan_cleanup` is skipped, so it stops no job and erases no file.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from aggregator.control.planning.versions import abandon_versions, plan_versions
 from aggregator.control.planning.withdrawn_results import plan_result_erasure
 from aggregator.resources.version import Phase
 
-# The planner groups its actions under keys ("scopes"), and errors are recorded under the same keys. Most keys name a
-# policy or resource. The keys below contain spaces, so they cannot clash with a policy's name.
+# A scope names a group of actions, and any error that they cause. Most scopes name a policy or resource. The scopes
+# below contain spaces, so they cannot clash with a policy's name.
 # STORE_SCOPE is only for errors: the file store is missing, or lost resources could not be restored.
 STORE_SCOPE = "the store"
 STATUS_SCOPE = "status updates"
@@ -40,13 +40,13 @@ def update_scope(policy: str) -> str:
 
 
 def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[str] = ()) -> dict[str, list[Action]]:
-    """Return the actions of the first step below that has work to do.
+    """Return the actions of the first step below that has work to do, by scope.
 
-    The actions are grouped under keys ("scopes"): a policy's name, or a label such as "the files of VERSION". The
-    caller executes the actions, takes a new snapshot, and calls this again until no work is left.
+    A scope names a group of actions: it is a policy's name, or a label such as "the files of VERSION". The caller
+    executes the actions, takes a new snapshot, and calls this again until no work is left.
 
     Args:
-        failed_scopes: The keys under which an error has occurred in this reconciliation. Their actions are left out.
+        failed_scopes: The scopes in which an error has occurred in this reconciliation. Their actions are left out.
     """
     # 1. Revoke the model versions that contain withdrawn data. Nothing may delay that, not even a missing file store.
     revocations: dict[str, list[Action]] = {}
@@ -69,7 +69,7 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
     # restore from a backup, because the backup may have brought such results back.
     erasures: dict[str, list[Action]] = {}
     for scope, action in _plan_result_erasures(snapshot, now):
-        # Withdrawals from two different versions can produce an identical action. Plan that action only once.
+        # Results withdrawn from two versions can both make the same model need manual approval. Plan that only once.
         if scope not in failed_scopes and [action] not in erasures.values():
             erasures[scope] = [action]
     if erasures:
@@ -116,10 +116,11 @@ def _plan_safely(
 
 
 def _plan_status_changes(snapshot: Snapshot, now: datetime) -> Iterator[Action]:
-    """Yield the actions that record past releases, and refresh the status of vectors and base models.
+    """Yield the actions that bring the status of vectors and base models up to date, and make two repairs.
 
-    Also mark a built model version as Superseded if its files have vanished from the store. That version is then no
-    longer served, and is built again if it is still needed.
+    - A released model version that is missing from the store's release history is added to it.
+    - A built version whose files have vanished from the store is marked as Superseded. It is then no longer served, and
+      is built again if it is still needed.
     """
     if snapshot.unrecorded_releases:
         yield RecordReleases(snapshot.unrecorded_releases)

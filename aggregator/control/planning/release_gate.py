@@ -87,7 +87,7 @@ def provisional_head_reason(version: ModelVersion, served: ModelVersion | None, 
     can miss rare classes far more often. So a provisional head may not replace a final head, except in two cases:
 
     - Both versions have the same base model, and its training recipe says not to wait for a final head.
-    - The new version's hospitals have too few images ever to get a final head.
+    - Even the largest hospital that contributed to `version` has too few images to fit a final head.
     """
     if served is None or version.has_final_head or not served.has_final_head:
         return ""
@@ -106,11 +106,14 @@ def unfinished_move_reason(
 ) -> str:
     """After a change of base model, return why `version` may not replace `served` yet, or "" if it may.
 
-    Every hospital in `served` must have contributed to `version`. The hospitals in the last training round (generation)
-    of `served` must also have finished their training rounds on the new base model.
+    The new model waits until the hospitals that trained the old one have caught up:
 
-    If the policy lists `expectedMembers`, only the listed hospitals are waited for. If that list has no hospital of
-    `served`, the hospitals of `version` must finish their training rounds instead.
+    - Every hospital that contributed to `served` must have contributed to `version`.
+    - Those that took part in the last training round (generation) of `served` must also have taken part in the last
+      round of `version`. That round must be the policy's final one, or at least as late as the last round of `served`.
+
+    If the policy lists `expectedMembers`, only the listed hospitals are waited for. If none of them contributed to
+    `served`, the only rule is the second one, applied to all hospitals that contributed to `version`.
     """
     base = bases.get(version.spec.base_model_ref)
     if served is None or base is None or served.spec.base_model_ref == base.digest:

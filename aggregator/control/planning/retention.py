@@ -28,16 +28,17 @@ def plan_erasure(
     now: datetime,
     blobs: Collection[tuple[str, str]] = (),
 ) -> dict[str, Action]:
-    """Return the actions that erase withdrawn or unneeded files.
+    """Return the actions that stop unneeded jobs, and erase withdrawn or unneeded files.
 
     Each action gets its own key, such as "the files of VERSION", so that one failed action does not stop the others.
 
     - If a version (merged model) is Superseded, Failed or Revoked, its job is stopped, and then its files are erased.
     - A vector's file is erased if the vector was withdrawn, replaced, or trained from a revoked version. The file stays
       while a version is being built from it.
-    - A replaced vector's file also stays while a policy's newest model contains that vector, because further merges
-      need it until its replacement can be merged.
-    - Hospitals' feature statistics are erased once every version with their backbone is Superseded, Failed or Revoked.
+    - A replaced vector's file also stays while a policy's newest model contains that vector. The replacement may have
+      to wait, and until it can be merged, new models are built from the old file.
+    - Hospitals compute feature statistics with a version's backbone, which several versions can share. The statistics
+      are erased once all those versions are Superseded, Failed or Revoked.
 
     Args:
         versions: All versions, including those of deleted policies.

@@ -34,15 +34,16 @@ class Snapshot:
             does not say so yet.
         revoked: The versions whose revocation has yet to be saved to their resource.
         unrecorded_withdrawals: The vectors whose withdrawal is saved in their resource or in the store, but not yet in
-            both. Unlike in `vectors`, their status is as saved.
+            both. These are copies of the resources as saved, so they may not appear as Withdrawn yet.
         bases: The store's base models, by digest.
-        file_sizes: {vector name: file size in bytes, or None if there is no file}. A vector is listed only if it is not
-            marked as stored, or if its file has disappeared.
-        released: The release history, as {backbone ID: {name of a vector merged into that backbone: hospital}}.
+        file_sizes: {vector name: file size in bytes, or None if there is no file}. A vector is listed only if its
+            status has no `stored_at` time yet, or if its file has disappeared.
+        released: The history of the models that were ever built and became Ready. For each model's backbone ID, it has
+            the vectors that the model added to its parent, as {vector name: hospital}.
         replay_grace_until: No version is built before this time. After a restore or a long outage, that gives hospitals
             time to resend their withdrawals of consent.
         restore: After a restore from a backup: whether merging is paused, and which hospitals have yet to connect.
-        unrecorded_releases: Released versions that are missing from the store's release history.
+        unrecorded_releases: The versions that became Ready, but are missing from the store's copy of `released`.
         on_disk: The names of the versions with any files in the store.
         releases: The names of the versions whose files for clients are complete.
         blobs: (hospital, SHA-256) of each vector file in the store.

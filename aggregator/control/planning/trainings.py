@@ -32,11 +32,11 @@ class Purpose(Enum):
     Attributes:
         EMPTY_SLOT: The hospital has no vector for this training round yet.
         STALE_START: The hospital's vector was trained from a merged model that is now out of date.
-        WITHHELD: The hospital's vector must be replaced. If it were merged again, comparing the new model with earlier
-            models would reveal a single hospital's vector.
-        LOST_TOP_UP: The aggregator has lost the file of an extra vector that it had requested (see TOP_UP).
+        WITHHELD: The hospital's vector is left out of new models, so it needs a replacement. If it were merged again,
+            comparing the new model with earlier models would reveal a single hospital's vector.
+        LOST_TOP_UP: The aggregator has lost the file of the hospital's top-up, an extra vector that it had requested.
         TOP_UP: For anonymity, another hospital's new vector must not be merged alone. This hospital trains an extra
-            vector to be merged with it.
+            vector (a top-up) to be merged with it.
     """
 
     EMPTY_SLOT = auto()
@@ -90,8 +90,9 @@ class TrainingPlan:
     Attributes:
         table: The policy's vectors, by hospital and generation (training round; 0 starts from the base model).
         built: The merged model of each generation, as far as they are built. Generation g + 1 trains from `built[g]`.
-        resting_chain: The policy's newest model, if DataVector 0.15 or older built it and nothing has been uploaded
-            since; otherwise None. See `chains`.
+        resting_chain: Usually None. It is the policy's newest model if DataVector 0.15 or older built that model and
+            nothing has been uploaded since. The policy keeps such a model, so that upgrading causes no extra training.
+            See the module `chains`.
         admission: Which uploads the current update (cycle of merging and retraining) may use.
         next_start: Why and when the next update may begin.
     """
@@ -122,10 +123,10 @@ class TrainingPlan:
         return {hospital: request for hospital, request in requests.items() if self._is_allowed(request)}
 
     def open_cohort(self, now: datetime) -> OpenCohort | None:
-        """Return the group of new vectors that is too small to merge anonymously, so that other hospitals can fill it.
+        """Return the cohort (group of new vectors) that is too small to merge anonymously, and who can fill it.
 
-        Those hospitals are asked to train an extra vector (a top-up). Only the earliest training round with such a
-        group is considered. Return None if there is no such group, or if no extra vector should be requested now.
+        Other hospitals fill a cohort by training an extra vector each. Only the earliest training round with too small
+        a cohort is considered. Return None if there is no such round, or if no extra vector should be requested now.
         """
         row = next((row for row in self._open_generations(now) if row.waiting), None)
         if row is None:
@@ -165,7 +166,7 @@ class TrainingPlan:
 
     @cached_property
     def unretrained(self) -> set[str]:
-        """The hospitals that have fine-tuned the base model on their current data, but not yet a merged model."""
+        """The hospitals whose current data has been used to train the base model, but not to retrain a merged model."""
         retrained = {
             vector.spec.hospital: vector.spec.sequence
             for vector in self.table.vectors.oldest_first
@@ -179,17 +180,18 @@ class TrainingPlan:
         # A wait that is still running at `latest` is impossibly long. It comes from a wrong clock, so ignore it.
         latest = now + self.policy.spec.generations.max_wait + MAX_CLOCK_SKEW
         waits = {number: wait for number, wait in self._deadlines.items() if not wait.is_running(latest)}
-        # A new policy waits ten days for its expected hospitals ("founders"), instead of round 0's usual one day.
-        # Replace the usual wait even after the ten days, or a later upload would start another day of waiting.
+        # In a new policy, a ten-day wait for the expected hospitals ("founders") replaces round 0's usual one-day wait.
+        # This holds even once the ten days are over, so that a late upload does not start another day of waiting.
         if founders := self.missing_founders(now):
             waits[0] = founders
         return {number: wait for number, wait in sorted(waits.items()) if wait.is_running(now)}
 
     def missing_founders(self, now: datetime) -> Wait | None:
-        """Return a new policy's ten-day wait for the hospitals in `expectedMembers` that have not uploaded yet.
+        """Return a new policy's ten-day wait for those of its founders (`expectedMembers`) that have not uploaded yet.
 
-        The wait is returned even after its deadline. Return None if no hospital is missing, or if
-        `may_wait_for_founders` rules out such a wait.
+        The wait is returned even after its deadline. Return None if no founder is missing, or if the policy has no such
+        wait, for example because its first update (cycle of merging and retraining) is over. `may_wait_for_founders`
+        has all the conditions.
         """
         may_wait = self.rows and may_wait_for_founders(self.admission, self.table, now)
         hospitals = self._awaited_hospitals(self.rows[0]) if may_wait else set()
@@ -201,19 +203,20 @@ class TrainingPlan:
         return founders is not None and founders.is_running(now)
 
     def takes_corrections(self, now: datetime) -> bool:
-        """Whether a hospital's vector with new data may be merged now, instead of waiting for the next training cycle.
+        """Whether a *correction*, a hospital's new vector trained on changed data, may be merged now.
 
-        This is allowed while a new policy waits for its expected hospitals, because the next cycle may be ten days
-        away. To keep hospitals from training daily, two delays must be over first: the policy's minimum interval
-        between cycles (`next_start.not_before`), and `corrections_held_until`.
+        Normally it must wait for the next update (cycle of merging and retraining). But while a new policy waits for
+        its expected hospitals, that update may be ten days away. So corrections are merged meanwhile, once two delays
+        are over: the policy's minimum interval between updates, and `corrections_held_until`. These delays keep
+        hospitals from training daily.
         """
         return self.awaits_founders(now) and not (self.next_start.not_before(now) or self.corrections_held_until(now))
 
     def corrections_held_until(self, now: datetime) -> datetime | None:
-        """Return until when a hospital's new data must wait, so that the last merged model can be finished first.
+        """Return until when corrections (new vectors trained on changed data) are held back, or None if they are not.
 
-        The wait ends early once that model is served with its final classification head. It applies only while a new
-        policy waits for its expected hospitals (`awaits_founders`). Return None if there is no wait.
+        This gives the last merged model time to get its final classification head and be served. The hold ends early
+        once both have happened. It applies only while a new policy waits for expected hospitals (`awaits_founders`).
         """
         update = self.admission.update
         if update is None or not self.awaits_founders(now):
@@ -237,10 +240,10 @@ class TrainingPlan:
         return are_both_unmerged and self.awaits_founders(now) and founders_deadline(self.admission) is not None
 
     def is_founding(self, now: datetime) -> bool:
-        """Whether a policy with `expectedMembers` is in its first cycle of merging and retraining, and not overdue.
+        """Whether a policy with `expectedMembers` is still in its first update (cycle of merging and retraining).
 
-        The cycle is overdue one day after the ten-day deadline for those hospitals' uploads. Unlike `awaits_founders`,
-        this stays true after they have all uploaded.
+        Unlike `awaits_founders`, this stays true after the expected hospitals have all uploaded. It turns false at the
+        latest one day after their ten-day deadline. It is also false if `may_wait_for_founders` denies them that time.
         """
         spec = self.policy.spec
         if not (spec.expected_members and may_wait_for_founders(self.admission, self.table, now)):
@@ -251,8 +254,8 @@ class TrainingPlan:
     def merge_held_until(self, generation: int, now: datetime) -> datetime | None:
         """Return until when a training round's merge waits for hospitals in `expectedMembers`, or None if it does not.
 
-        It waits only if fewer than `min_cohort_size` hospitals are missing. So few vectors could not be merged
-        anonymously later, unless another hospital trained an extra vector to go with them.
+        The merge waits only if fewer than `min_cohort_size` hospitals are missing. If it went ahead, their vectors
+        would be too few to merge anonymously later, and another hospital would have to train an extra vector.
         """
         wait = self.waits(now).get(generation)
         if wait is None or len(wait.hospitals) >= self.table.min_cohort_size:
@@ -313,8 +316,9 @@ class TrainingPlan:
     def _lost_top_ups(self) -> set[str]:
         """The hospitals that must train again, because the aggregator has lost the file of their top-up.
 
-        A top-up is an extra vector, requested so that another hospital's vector is not merged alone. Agents keep no
-        copy of it. Only each hospital's newest vector trained from the base model is checked.
+        A top-up is an extra vector, requested so that another hospital's vector is not merged alone. Agents cannot send
+        it again, because they keep no copy. Only each hospital's newest vector of round 0 is checked: later rounds do
+        not mark their top-ups with `top_up_of`.
         """
         vectors = self.table.in_generation(self.table.vectors.oldest_first, 0)
         newest = {vector.spec.hospital: vector for vector in vectors}
@@ -418,8 +422,8 @@ class TrainingPlan:
     def _first_arrival_since(self, row: TableRow, used_names: frozenset[str]) -> datetime | None:
         """Return the earliest arrival time among the vectors of `row` that came after all those in `used_names`.
 
-        The hospitals in `row.spare` are ignored, because their latest upload only repeats an earlier training. Return
-        None if no vector qualifies.
+        Hospitals with an unused top-up (`row.spare`) are ignored. A top-up is an extra vector that only keeps another
+        hospital's vector anonymous, so it brings nothing new. Return None if no vector qualifies.
         """
         vectors = self.table.in_generation(self.table.vectors.oldest_first, row.number)
         used_at = max((vector.arrived_at for vector in vectors if vector.name in used_names), default=UNIX_EPOCH)

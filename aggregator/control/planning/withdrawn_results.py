@@ -14,7 +14,8 @@ from aggregator.control.planning.actions import Action, RecordEvaluations, SaveS
 from aggregator.resources.policy import ReleaseGate
 from aggregator.resources.version import RESULTS_WITHDRAWN, Evaluation, ModelVersion, Phase, newest_served
 
-NEEDS_APPROVAL = "NeedsApproval"  # as the reason of RESULTS_WITHDRAWN: serve this model only after manual approval
+# A reason of a version's status condition RESULTS_WITHDRAWN. It means: serve this version only after manual approval.
+NEEDS_APPROVAL = "NeedsApproval"
 
 
 def plan_result_erasure(
@@ -22,8 +23,9 @@ def plan_result_erasure(
 ) -> Action:
     """Return the next action towards erasing these hospitals' evaluation results from a model version.
 
-    A version in the phase Ready takes several calls. The first actions set the status condition RESULTS_WITHDRAWN on
-    the affected versions. The last action, `RecordEvaluations`, erases the results.
+    If the version is Ready, the erasure takes several actions, one per call. The first ones set the status condition
+    RESULTS_WITHDRAWN: on any unserved version that `gate` judges by these results, and on `version` itself. The last
+    action, `RecordEvaluations`, erases the results.
 
     Args:
         gate: The policy's quality criteria for serving a version, or None if it has none.
@@ -52,9 +54,9 @@ def _judged_by_results_of(
 ) -> Iterator[ModelVersion]:
     """Yield the unserved models for which passing the release `gate` depends on the evaluation results of `version`.
 
-    Usually that is at most `version` itself. But the gate measures sensitivity and specificity at a threshold that is
-    chosen from the served model's results. So if `version` is that model and the gate checks one of those metrics, all
-    unserved models in `ready` with enough evaluations are affected.
+    Usually the only candidate is `version` itself. But if `version` is the served model and the gate checks sensitivity
+    or specificity, every model in `ready` is a candidate, because the results of `version` set the threshold for both
+    metrics. A candidate is yielded if it is not served and at least `gate.min_hospitals` hospitals have evaluated it.
     """
     has_criterion_at_threshold = any(criterion.measure != "auroc" for criterion in gate.demands)
     gives_threshold = has_criterion_at_threshold and version == newest_served(ready)
