@@ -180,7 +180,8 @@ class ConsentGuard:
         """Yield a callback that the trainer calls after each epoch, to check consent during a long training.
 
         The callback checks at most once in TRAINING_CHECK_SECONDS. It raises WorkOutdated if one of the training's
-        images was excluded or edited. That stops the training early, since its vector could never be sent.
+        images was excluded or edited, apart from its label. That stops the training early, since its vector could never
+        be sent.
         """
         checked_at = time.monotonic()
         review: Review | None = None  # the result of the latest check, until `_apply` has acted on it

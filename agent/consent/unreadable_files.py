@@ -3,10 +3,9 @@
 A read error alone does not exclude an image. If the file is unchanged, the agent assumes that it holds the same image
 as before. If the file is new or was rewritten, only its name can identify it:
 
-- A *stand-in* has the file name of an image in use, and is assumed to hold that image.
-- A *stray* file matches no image in use.
-
-Names are not trusted if the hospital seems to have renumbered its files.
+- A *stand-in* has the file name of an image in use, and is assumed to hold that image. If the hospital seems to have
+  renumbered its files, the name proves nothing, and the image counts as missing.
+- Any other such file is a *stray*. If the strays could hold all missing images, the check raises ConsentUnknown.
 """
 
 from __future__ import annotations

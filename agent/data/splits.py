@@ -55,7 +55,8 @@ def split_for_training(
     """Assign the images to the training, validation and test splits.
 
     A patient who was trained on earlier is never chosen for testing. An earlier test patient stays in the test split,
-    unless the hospital defines that split itself or sets `data.test` to 0.
+    unless the hospital defines that split itself or sets `data.test` to 0, or all of the patient's images are copies of
+    training or validation images.
 
     Args:
         images: the images, which must already have their pixel digests.

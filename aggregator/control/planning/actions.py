@@ -101,7 +101,7 @@ class EraseFeatureStatistics(Action):
 
 @dataclass(frozen=True)
 class EraseBlob(Action):
-    """Delete a vector's file, then save the resource `vector`, whose status already says that the file is erased."""
+    """Delete a vector's file, and then save `vector`. The planner has marked it as erased, but has not saved it yet."""
 
     vector: DataVector
 

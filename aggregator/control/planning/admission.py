@@ -154,7 +154,7 @@ class Admission:
 
     @cached_property
     def members(self) -> set[str]:
-        """The hospitals that take part in the training: a vector that they trained from the base model was accepted.
+        """The hospitals that take part in the training: those with an accepted vector trained from the base model.
 
         A quarantined vector (an outlier that awaits review) counts too. Otherwise its hospital would be mistaken for a
         newcomer at its next upload.

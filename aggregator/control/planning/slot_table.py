@@ -227,10 +227,10 @@ class SlotTable:
         return stale
 
     def _origin(self, vector: DataVector) -> Hashable:
-        """Return a key for what a vector was trained from. A repeat of the training with a new seed has the same key.
+        """Return a key that is equal for vectors whose trainings differ only in the seed.
 
-        If it was trained from a merged model, the key is (hospital, ID of that model's backbone). If it was trained
-        from the base model, the key is (hospital, number that identifies the training data).
+        For a vector trained from a merged model, the key is (hospital, ID of that model's backbone). For a vector
+        trained from the base model, the key is (hospital, number that identifies the training data).
         """
         spec = vector.spec
         if start := self.versions.get(spec.start or ""):
