@@ -93,9 +93,11 @@ def test_patient_is_erased_while_all_requests_succeed(space, shell):
         return space.get("mergepolicies/trial").get("status", {}).get("update", {}).get("outcome") == "Served"
 
     def serves_a_personalised_model_of_the_served_one():
+        version = space.get("mergepolicies/trial")["status"]["latestVersion"]
         latest = dict(answers()[-2:])
         personalised = latest.get("east-serving", "")
-        return is_personalised(personalised) and personalised.startswith(latest.get("aggregator-serving", "none"))
+        is_loaded = latest.get("aggregator-serving") == version and personalised.startswith(version)
+        return is_loaded and is_personalised(personalised)
 
     def record():
         command = ("datavector", "patient", "show", "--json", PATIENT)
