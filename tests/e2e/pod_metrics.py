@@ -24,10 +24,13 @@ DEFINITION = {
 }
 
 
+def has_metrics_server(cluster):
+    return f"{GROUP}/v1beta1" in cluster.kubectl("api-versions").split()
+
+
 @contextmanager
 def pod_metrics_api(cluster):
     """Serve the API during the block. Without it, an autoscaler only keeps the replicas within its limits."""
-    assert f"{GROUP}/" not in cluster.kubectl("api-versions"), "this test needs a cluster without a metrics server"
     cluster.kubectl("create", "-f-", input=DEFINITION)
     try:
         cluster.kubectl("wait", "--for=condition=Established", f"crd/pods.{GROUP}", "--timeout=15m")

@@ -13,7 +13,7 @@ from devcluster.images import AGGREGATOR
 from devcluster.pages import blocks, not_printed, page, section
 from devcluster.ports import free_port
 from tests.e2e.conftest import terminal
-from tests.e2e.pod_metrics import pod_metrics_api, report_cpu
+from tests.e2e.pod_metrics import has_metrics_server, pod_metrics_api, report_cpu
 from tests.e2e.space import Space
 from tests.e2e.test_network_policies import CONNECT, GRPC, HTTP, UPLOADS
 from tests.integration.conftest import draw_images
@@ -150,6 +150,9 @@ def space(cluster, consortium):
 def test_lasting_clients_lose_no_request_to_a_scale_up_an_eviction_a_lapsed_certificate_and_a_rollback(
     cluster, shell, space
 ):
+    if has_metrics_server(cluster):
+        pytest.skip("this test reports the servers' load itself, so it needs a cluster without a metrics server")
+
     def statuses():
         return Counter(space.kubectl("logs", "lasting-clients").splitlines())
 
