@@ -58,14 +58,14 @@ class ScriptedReceiver(Receiver):
         reply.policies[0].next_update.CopyFrom(self.update)
         return reply
 
-    async def _offer_work(self, reply, hospital, request, **_):
+    async def _offer_work(self, reply, call, request, **_):
         reply.next_update.CopyFrom(self.update)
         if self.to_evaluate:
             await self._offer_weights(reply, self._versions[self.to_evaluate])
             reply.directions = np.eye(2, self.base.features, dtype=FLOAT).tobytes()
             if request.guest:
                 reply.frame.CopyFrom(to_frame_message(ClippingFrame(np.zeros(2), 5.0)))
-        sequence = last_sequence(self.resources.vectors(), hospital, self.base.digest)
+        sequence = last_sequence(self.resources.vectors(), call.hospital, self.base.digest)
         if self.to_train_from is None or not sequence:
             return
         training = reply.network if self.to_train_from else reply.anew
