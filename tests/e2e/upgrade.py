@@ -98,7 +98,8 @@ def test_model_survives_upgrade_rollback_and_restore(cluster, helm, old_checkout
     cluster.kubectl("create", "namespace", space.name)
     space.create(claim("copies"))
     draw_images(platform.folder / "reference", seed=9)
-    platform.follow(section(page(INSTALL, TEST_HOSTS | smaller | old_charts), "With Helm"))
+    installation, _ = page(INSTALL, TEST_HOSTS | smaller | old_charts).split("\n## 6. Admit a hospital\n")
+    platform.follow(installation)
     images = hospital.folder / "images"
     draw_images(images, seed=0, images=25)
     values = f"--set data.hostPath={images} {QUICK_TRAINING} --set training.retrain=false"
