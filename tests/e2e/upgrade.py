@@ -91,6 +91,7 @@ def test_model_survives_upgrade_rollback_and_restore(cluster, helm, old_checkout
     # 1. The last release builds a model, and backs it up.
     smaller = {
         "minHospitals: 2, quietPeriodSeconds: 10": "minHospitals: 1, quietPeriodSeconds: 0, minIntervalSeconds: 0",
+        "expectedMembers: [north, south]": "",
         "type: LoadBalancer": "type: ClusterIP",
         "--images reference": "--images reference --size 42 --epochs 1 --blocks 2",
         "crds: {enabled: true}": "crds: {enabled: true}\nbackup: {existingClaim: copies, schedule: '@yearly'}",
