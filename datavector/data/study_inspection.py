@@ -110,18 +110,9 @@ def find_scouts_and_screens(headers: Headers) -> dict[Path, str]:
         elif header.kind == CAPTURE_KIND:
             if "SCREEN" in header.image_type or (is_cross_sectional and not header.normal):
                 kinds[file] = SCREEN_KIND
-        elif is_cross_sectional and LOCALIZER.search(_ct_image_type(header) or header.description):
+        elif is_cross_sectional and LOCALIZER.search(header.ct_image_type or header.description):
             kinds[file] = SCOUT_KIND
     return kinds
-
-
-def _ct_image_type(header: DicomInfo) -> str:
-    """Return the third value of a CT's ImageType, such as AXIAL, VOLUME or LOCALIZER; "" if there is none.
-
-    Only for CT must this value tell a slice from a localizer. So it overrules a description such as "Skeletal Survey".
-    """
-    values = header.image_type.split("\\")
-    return values[2].strip() if header.modality == "CT" and len(values) > 2 else ""
 
 
 def _declared_kind(header: DicomInfo) -> str:
@@ -142,7 +133,7 @@ def _has_three_planes(series: Iterable[DicomInfo]) -> bool:
     axes = Counter(
         dominant_axis(header.normal)
         for header in series
-        if header.normal and header.modality in CROSS_SECTIONAL and not _ct_image_type(header)
+        if header.normal and header.modality in CROSS_SECTIONAL and not header.ct_image_type
     )
     return len(axes) == 3 and max(axes.values()) <= MAX_LOCALIZER_SLICES
 

@@ -167,6 +167,14 @@ class DicomInfo:
         index = max(frame, 1) - 1
         return self.planes[index] if index < len(self.planes) else None
 
+    @property
+    def ct_image_type(self) -> str:
+        """The third value of a CT's ImageType, such as AXIAL, VOLUME or LOCALIZER; "" if there is none.
+
+        Only for CT must this value tell a slice from a localizer. So it overrules a description like "Skeletal Survey".
+        """
+        return _ct_image_type(self.modality, self.image_type)
+
 
 def is_dicom(path: Path) -> bool:
     """Return whether a file's content is DICOM. Raise OSError if it cannot be read, which is not the same as False."""
@@ -352,11 +360,16 @@ def _classify_object(text: Mapping[str, str], frames: int) -> str:
     return kind or (NON_IMAGE_KIND if sop_class_words and not frames and "Image" not in sop_class_words else "")
 
 
+def _ct_image_type(modality: str, image_type: str) -> str:
+    values = image_type.upper().split("\\")
+    return values[2].strip() if modality == "CT" and len(values) > 2 else ""
+
+
 def image_type_words(modality: str, image_type: str) -> list[str]:
     """Return the values of ImageType that decide the kind. If a CT has a third value, no other can make it a scout."""
     words = [value.strip().upper() for value in image_type.split("\\")]
-    if modality == "CT" and any(words[2:3]):
-        return [word for word in words if word == words[2] or KIND_BY_KEYWORD.get(word) != SCOUT_KIND]
+    if ct_type := _ct_image_type(modality, image_type):
+        return [word for word in words if word == ct_type or KIND_BY_KEYWORD.get(word) != SCOUT_KIND]
     return words
 
 
