@@ -7,7 +7,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import sys
 from enum import StrEnum
 from pathlib import Path
@@ -16,8 +15,8 @@ from datavector.commands.main import exit_on_error
 from datavector.errors import UsageError
 from devcluster.local.node import PACKAGES, PROGRAMS, require_node
 from devcluster.local.node_lock import require_no_demo
-from devcluster.prerequisites import require_kind, require_programs
-from devcluster.programs import NoCluster, install
+from devcluster.prerequisites import require_kind, require_on_path, require_programs
+from devcluster.programs import install
 
 
 class ClusterChoice(StrEnum):
@@ -57,16 +56,15 @@ def require_cluster(*, with_node: bool) -> None:
 
 def require_e2e_programs() -> None:
     """Raise NoCluster with all missing programs: those of the chosen cluster, and those that the tests start."""
-    programs = {
-        ClusterChoice.KUBECONFIG: ("kubectl", "helm"),
-        ClusterChoice.KIND: ("docker", "kind", "kubectl", "helm"),
-        ClusterChoice.HERE: ("micromamba", *PROGRAMS, "Orthanc"),  # only this node reaches a PACS on this machine
-    }[e2e_choice()]
-    if missing := [name for name in (*programs, "bash", "curl", "git", "tar") if not shutil.which(name)]:
-        remedy = "install them (docs/run-on-kubernetes.md#requirements)"
-        if e2e_choice() is ClusterChoice.HERE:
+    for_tests = "bash", "curl", "git", "tar"
+    match e2e_choice():
+        case ClusterChoice.KUBECONFIG:
+            require_on_path("kubectl", "helm", *for_tests)
+        case ClusterChoice.KIND:
+            require_on_path("docker", "kind", "kubectl", "helm", *for_tests)
+        case ClusterChoice.HERE:  # only this node reaches a PACS on this machine
             remedy = f"install micromamba, and run: apt-get install {' '.join(PACKAGES)} orthanc curl git"
-        raise NoCluster(f"these programs are not on PATH: {', '.join(missing)}", remedy=remedy)
+            require_on_path("micromamba", *PROGRAMS, "Orthanc", *for_tests, remedy=remedy)
 
 
 def main() -> None:

@@ -21,14 +21,16 @@ MIN_VERSIONS = {  # with the arguments that print the version
 # During a merge, all Pods together request about 1.9 cores and 4.6 GiB. With less, the Job would stay Pending.
 MIN_CORES = 2
 MIN_MEMORY_BYTES = 5 << 30
+INSTALL_REMEDY = "install them (docs/run-on-kubernetes.md#requirements); `make demo` and `make test` need no cluster"
+
+
+def require_on_path(*names: str, remedy: str = INSTALL_REMEDY) -> None:
+    if missing := [name for name in names if not shutil.which(name)]:
+        raise NoCluster(f"these programs are not on PATH: {', '.join(missing)}", remedy=remedy)
 
 
 def require_programs(*names: str) -> None:
-    if missing := [name for name in names if not shutil.which(name)]:
-        raise NoCluster(
-            f"these programs are not on PATH: {', '.join(missing)}",
-            remedy="install them (docs/run-on-kubernetes.md#requirements); `make demo` and `make test` need no cluster",
-        )
+    require_on_path(*names)
     for name in sorted(MIN_VERSIONS.keys() & names):
         arguments, minimum = MIN_VERSIONS[name]
         version = re.search(r"(\d+)\.(\d+)", _output(name, *arguments.split()))
