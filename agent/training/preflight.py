@@ -261,7 +261,7 @@ def check_guarantee(settings: PrivacySettings, ledger: Ledger, policy: PolicyInf
     return detail
 
 
-def check_about(settings: AgentSettings) -> str:
+def check_datasheet(settings: AgentSettings) -> str:
     """Check that the dataset description (setting `datasheet`) is readable, and name its missing fields."""
     filled_fields = read_about(settings.datasheet).stated() if settings.datasheet else {}
     if not filled_fields:
