@@ -4,8 +4,8 @@
 {{- with .Values.serving }}
 {{- $folders := ternary (list "releases" "overview" "seen") (list "releases" "overview") .web }}
 {{- $scheme := empty .tls | ternary "HTTP" "HTTPS" }}
-{{- /* A stopping Pod waits 5 seconds, until every node has removed it from the Service's endpoints. A server that may be
-       evicted also waits until its connections have reached their maximum age, because stopping a gRPC server cancels
+{{- /* A stopping Pod waits 5 seconds, until every node has removed it from the Service's endpoints. With serving.policy,
+       it also waits until its connections have reached their maximum age, because stopping a gRPC server cancels
        the calls that are just arriving. */}}
 {{- $drainSeconds := empty .policy | ternary 5 40 }}
 apiVersion: apps/v1
