@@ -3,6 +3,7 @@
     current             a link to the model to serve: one of the next two
     RELEASE/            the aggregator's served release
     RELEASE.DIGEST/     the personalised model
+    rejected/           the releases that this hospital must not serve: see datavector.release.rejections
     signer.crt          the certificate of the agent's signing key
 
 Only the agent adds models. `revocation.end_models` removes them.
@@ -21,6 +22,7 @@ from datavector.errors import ReleaseError, TryAgain
 from datavector.release import CURRENT_LINK
 from datavector.release.lineage import read_description
 from datavector.release.personalised import is_personalised, release_of
+from datavector.release.rejections import REJECTED_FOLDER
 from datavector.utils.fs import locked, replace_symlink
 
 logger = logging.getLogger(__name__)
@@ -79,7 +81,8 @@ class PersonalisedFolder:
 
     def _folders(self) -> list[Path]:
         with suppress(PermissionError):  # a client may run beside another user's agent
-            return [path for path in self.root.glob("*") if path.is_dir() and not path.is_symlink()]
+            folders = [path for path in self.root.glob("*") if path.is_dir() and not path.is_symlink()]
+            return [folder for folder in folders if folder.name != REJECTED_FOLDER]
         return []
 
     def _erase(self, is_due: Callable[[Path], bool], reason: str = "") -> bool:
