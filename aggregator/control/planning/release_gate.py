@@ -55,7 +55,7 @@ class _ClassScores(NamedTuple):
         """Return the score threshold that aims at 95% sensitivity for this class, or None if there is none."""
         pooled = pool_scores(plausible(self.results.values()))
         points = {} if pooled is None else operating_points(*pooled[self.class_index])
-        return points["screening"].threshold if points else self.released_threshold
+        return points["sensitivity95"].threshold if points else self.released_threshold
 
     def stratified(self, hospitals: Collection[str]) -> StratifiedScores:
         """Return the class's scores separately for each of these hospitals. At least one must have sent histograms."""
