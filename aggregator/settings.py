@@ -11,9 +11,9 @@ import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Any, Self
 
-from pydantic import BeforeValidator, Field, Json
+from pydantic import Field, Json, model_validator
 
 from datavector import config
 from datavector.config import LogFormat, LogLevel, MetricsPort, Section
@@ -45,12 +45,33 @@ class Tls(Section):
 
 
 class Signing(Section):
-    """The release-signing key. Without one, releases are unsigned, and clients cannot detect a forged one."""
+    """The release-signing key."""
 
-    certificate: Path = Field(
-        description="PEM file of the certificate that signs releases; without `signing`, they are not signed."
-    )
+    certificate: Path = Field(description="PEM file of the certificate that signs releases.")
     key: Path = Field(description="PEM file of its private key; keep it outside the store.")
+
+
+class SigningSettings(Section):
+    """Settings of a process that publishes releases. It signs them, or is told not to."""
+
+    signing: Signing | None = None
+    unsigned: bool = Field(
+        default=False,
+        description="Publish releases without a signature, in place of `signing`. Clients then need `--unsigned`, and "
+        "cannot detect a forged release.",
+    )
+
+    @model_validator(mode="after")
+    def _require_one_choice(self) -> Self:
+        if self.signing and self.unsigned:
+            raise ConfigError("both signing and unsigned are set", remedy="set unsigned = false, to sign releases")
+        if not self.signing and not self.unsigned:
+            raise ConfigError(
+                "no key is set to sign releases",
+                remedy="set signing.certificate and signing.key to releases.crt and releases.key of `datavector certs "
+                "init`, or set unsigned = true to publish releases that clients cannot verify",
+            )
+        return self
 
 
 class Limits(Section):
@@ -79,7 +100,6 @@ class Limits(Section):
     poll_seconds: float = Field(
         default=15, gt=0, description="Interval in seconds at which a waiting agent polls for a newer release."
     )
-    meeting_grace_seconds: Any = Field(default=None, deprecated="is ignored: hospitals do not meet any more")
 
 
 class ReceiverSettings(Section):
@@ -95,15 +115,6 @@ class ReceiverSettings(Section):
     )
 
 
-def _reject_config_map_setting(_: Any) -> None:
-    """Reject a removed setting. Ignoring it would silently disable the deny list."""
-    raise ConfigError(
-        "the receiver does not read deny_list_config_map any more",
-        remedy="set DATAVECTOR_OPERATOR_DENY_LIST_CONFIG_MAP, which copies the ConfigMap to the file `denied` in the "
-        "store, and name that file in the receiver's tls.deny_list",
-    )
-
-
 class ClusterReceiverSettings(ReceiverSettings):
     """Settings of the standalone receiver process in a cluster."""
 
@@ -114,13 +125,9 @@ class ClusterReceiverSettings(ReceiverSettings):
     metrics_port: MetricsPort = 0
     log_format: LogFormat = "text"
     log_level: LogLevel = "info"
-    namespace: Any = Field(default=None, deprecated="is ignored: the receiver does not talk to Kubernetes any more")
-    deny_list_config_map: Annotated[Any, BeforeValidator(_reject_config_map_setting)] = Field(
-        default=None, deprecated=True
-    )
 
 
-class AggregatorSettings(ClusterReceiverSettings):
+class AggregatorSettings(SigningSettings, ClusterReceiverSettings):
     """Settings of the embedded aggregator, which runs receiver and reconciler in one process without Kubernetes."""
 
     policy: Path = Field(description="YAML file with MergePolicy documents, see docs/aggregator.md#merge-policy.")
@@ -128,7 +135,6 @@ class AggregatorSettings(ClusterReceiverSettings):
     restore_from: str | None = Field(
         default=None, description="Target of `datavector backup`, from which an empty store is restored at start."
     )
-    signing: Signing | None = None
 
 
 def load_aggregator_settings(file: Path | None, flags: Mapping[str, Any]) -> AggregatorSettings:
@@ -141,7 +147,7 @@ def load_aggregator_settings(file: Path | None, flags: Mapping[str, Any]) -> Agg
     return settings.model_copy(update={"restore_from": str(file.parent.absolute() / target)})
 
 
-class OperatorSettings(Section):
+class OperatorSettings(SigningSettings):
     """Settings of the Kubernetes operator."""
 
     store: Path = Field(description="Folder that the operator shares with the receiver and the Jobs.")
@@ -160,7 +166,6 @@ class OperatorSettings(Section):
     backed_up: bool = Field(
         default=False, description="Whether backups are scheduled. If so, a metric reports the time of the last one."
     )
-    signing: Signing | None = None
     metrics_port: MetricsPort = 0
     log_level: LogLevel = "info"
     poll_seconds: float = Field(

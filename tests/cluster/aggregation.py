@@ -135,6 +135,7 @@ class RunningOperator:
             "DATAVECTOR_OPERATOR_JOB_IMAGE": IMAGE,
             "DATAVECTOR_OPERATOR_NAMESPACE": namespace.name,
             "DATAVECTOR_OPERATOR_POLL_SECONDS": "0.5",
+            "DATAVECTOR_OPERATOR_UNSIGNED": str("signing__key" not in settings),
             "PYTHONUNBUFFERED": "1",
             **{f"DATAVECTOR_OPERATOR_{name.upper()}": str(value) for name, value in settings.items()},
         }

@@ -42,7 +42,9 @@ def test_missing_settings_exit_2_and_are_named(tmp_path):
 
 
 def test_missing_kubeconfig_exits_2_with_remedy(tmp_path):
-    result = run_operator(tmp_path, store=str(tmp_path / "store"), store_claim="store", job_image="job")
+    result = run_operator(
+        tmp_path, store=str(tmp_path / "store"), store_claim="store", job_image="job", unsigned="true"
+    )
     assert result.returncode == 2
     assert "no Kubernetes API server is configured" in result.stderr
     assert "set KUBECONFIG" in result.stderr
@@ -78,7 +80,7 @@ with contextlib.suppress(SystemExit):  # there is no cluster
 for name in ("aggregator.cluster.controller", "kopf"):
     print(logging.getLevelName(logging.getLogger(name).getEffectiveLevel()))
 """
-    settings = {"store": str(tmp_path), "store_claim": "store", "job_image": "job"}
+    settings = {"store": str(tmp_path), "store_claim": "store", "job_image": "job", "unsigned": "true"}
     if log_level:
         settings["log_level"] = log_level
     environment = operator_environment(tmp_path, settings)

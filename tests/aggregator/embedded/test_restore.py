@@ -241,7 +241,7 @@ def test_embedded_aggregator_restores_empty_store_at_start(store, authority, tmp
     policy.write_text(
         "apiVersion: datavector.dev/v1alpha1\nkind: MergePolicy\nmetadata: {name: small}\nspec: {baseModelRef: small}\n"
     )
-    settings = {"tls": make_settings(authority).tls, "store": tmp_path / "new", "policy": policy}
+    settings = {"tls": make_settings(authority).tls, "store": tmp_path / "new", "policy": policy, "unsigned": True}
     with pytest.raises(TargetError):
         run(AggregatorSettings(**settings, restore_from=str(tmp_path / "unmounted")))
     assert not (tmp_path / "new").exists()
@@ -257,5 +257,5 @@ def test_relative_restore_from_resolves_against_settings_file(tmp_path, value, e
     file.write_text(
         f'store = "s"\npolicy = "p"\nrestore_from = "{value}"\ntls = {{certificate = "c", key = "k", ca = "a"}}\n'
     )
-    assert load_aggregator_settings(file, {}).restore_from == expected.format(tmp_path)
-    assert load_aggregator_settings(file, {"restore_from": "typed"}).restore_from == "typed"
+    assert load_aggregator_settings(file, {"unsigned": True}).restore_from == expected.format(tmp_path)
+    assert load_aggregator_settings(file, {"unsigned": True, "restore_from": "typed"}).restore_from == "typed"
