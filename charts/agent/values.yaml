@@ -12,7 +12,7 @@ hospital: ""
 
 # TOML file inside the image volume, such as datasheet.toml, that describes the dataset: where the images come from and
 # who labelled them. It is included in the report of each release.
-datasheet: null
+datasheet: ""
 
 # Log format: text, or json (one object per line) for log collectors.
 logFormat: text
@@ -52,16 +52,13 @@ data:
   # Chooses the manifest's rows with these values, such as {Frontal/Lateral: Frontal}. With study-level labels,
   # SeriesDescription selects the series. Do not use it for consent.
   select: {}
-  # Superseded by data.consent and data.select: see docs/old-names.md. A row without these values excludes its images,
-  # even if another row lists them. Default: {}.
-  filter: null
   # Meaning of -1 in a finding's column: unknown, yes or no. Required if the manifest contains -1.
   uncertain: ""
   # Meaning of an empty cell in multi-label data: unknown or no. Required if the manifest has one.
   blank: ""
   # Findings that were assessed on every image, such as [effusion, nodule], if the manifest lists only positive
-  # findings. By default all findings that it lists for any image. Default: [].
-  assessedFindings: null
+  # findings. By default all findings that it lists for any image.
+  assessedFindings: []
   # Fraction of the training images held out to select the epoch, unless the data define splits. With full fine-tuning,
   # only a hospital without a test split holds them out.
   validation: 0.15
@@ -120,8 +117,6 @@ training:
   weightDecay: 0.01
   # Seed for the data order, augmentation and validation split.
   seed: 0
-  # Deprecated and ignored.
-  workers: 0
   # Device for training and evaluation. auto uses a GPU if PyTorch supports it, otherwise the CPU. cuda requires an
   # NVIDIA GPU, and mps Apple silicon.
   device: "auto"
@@ -133,8 +128,8 @@ training:
   # Train and upload vectors. false: only evaluate releases, on all images if it has never trained.
   enabled: true
   # Retrain and upload further vectors when the aggregator asks: from a merged model, or to complete a cohort for
-  # another hospital's vector. Needs evaluation.enabled. Default: true.
-  retrain: null
+  # another hospital's vector. Needs evaluation.enabled.
+  retrain: true
   # Highest generation (asynchronous round) for which to retrain; 0 never retrains.
   maxGeneration: 3
   # Maximum number of retrainings within 24 hours.
@@ -146,27 +141,27 @@ training:
 # Evaluation of releases on this hospital's images. A few kilobytes of evaluation results and feature statistics are
 # uploaded; docs/privacy.md describes what they reveal.
 evaluation:
-  # Evaluate releases on this hospital's images. Its vector is merged either way. Default: true.
-  enabled: null
-  # Maximum number of evaluations within 24 hours. Default: 24.
-  maxPerDay: null
+  # Evaluate releases on this hospital's images. Its vector is merged either way.
+  enabled: true
+  # Maximum number of evaluations within 24 hours.
+  maxPerDay: 24
 
 # Limits on what uploads reveal.
 privacy:
   # Maximum distance of a release from the base model, as a multiple of the norm of this hospital's vector. Benign
-  # releases stay below 3, unless this hospital learnt far less than the others. Default: 10.
-  maxUpdateNormRatio: null
+  # releases stay below 3, unless this hospital learnt far less than the others.
+  maxUpdateNormRatio: 10
   # Training images required per projection dimension of the feature statistics. Whatever the value, d dimensions also
-  # need 4d² patients, or without a reference set 4d² images. Default: 8.
-  minImagesPerDimension: null
+  # need 4d² patients, or without a reference set 4d² images.
+  minImagesPerDimension: 8
   # Classes with fewer patients are suppressed in announcements, evaluation results, subgroups and feature statistics,
-  # and are not trained on. Default: 5.
-  minClassSize: null
+  # and are not trained on.
+  minClassSize: 5
   # Take part as a guest: do not train, and send only differentially private feature statistics. The value bounds the
-  # AUROC of any membership inference attack, such as 0.7. 1 turns guest mode off. Default: 1.
-  dpMaxAuroc: null
-  # Number of DP queries, at most one per day, that share a guest's privacy budget. Default: 4.
-  dpMaxQueries: null
+  # AUROC of any membership inference attack, such as 0.7. 1 turns guest mode off.
+  dpMaxAuroc: 1
+  # Number of DP queries, at most one per day, that share a guest's privacy budget.
+  dpMaxQueries: 4
 
 # GPUs of the Pod. training.processes and training.batchSize determine how many of them train.
 gpu:

@@ -24,9 +24,9 @@ from pydantic import BaseModel
 from pydantic.alias_generators import to_camel
 from pydantic.fields import FieldInfo
 
-from agent.settings import PREFIX, AgentSettings, Data, EvaluationSettings, PrivacySettings, Training
+from agent.settings import Data, EvaluationSettings, PrivacySettings, Training
 from aggregator.resources.base_model import BaseModelResource
-from aggregator.resources.policy import IGNORED_DESCRIPTION, MergePolicy
+from aggregator.resources.policy import MergePolicy
 from aggregator.settings import Limits, OperatorSettings
 from datavector.errors import ClusterError, DataError, DataVectorError, Interrupted, ReleaseError, UsageError
 from tests.tools.check_crds import schema as definition
@@ -47,12 +47,6 @@ WITH_VALUES: dict[str, dict[str, tuple[type[BaseModel], str]]] = {
         "privacy": (PrivacySettings, "max_update_norm_ratio"),
     },
     "aggregator": {"limits": (Limits, "vectors_per_hospital"), "operator": (OperatorSettings, "poll_seconds")},
-}
-# Renamed settings whose values default to null, so that the old name applies. `agent.renamedSettings` has the others.
-RENAMED = {
-    new: old
-    for new, old in AgentSettings.OLD_NAMES.items()
-    if "." in new and old not in ("data.fewer", "training.most_again")
 }
 NOT_RECEIVER_ERRORS = (
     UsageError,
@@ -105,17 +99,10 @@ def insert_settings(text: str, schema: Json, group: str, kind: type[BaseModel], 
     for name in names[names.index(first) :]:
         field = kind.model_fields[name]
         field_schema = field_schemas[name]
-        if field.deprecated:
-            schema["properties"][group]["properties"][to_camel(name)] = {"deprecated": True}
-            continue
         description = field_schema.pop("description")
         default = json.dumps(field.get_default(call_default_factory=True))
         constraints = {key: value for key, value in field_schema.items() if key not in ("title", "default")}
         constraints |= FRACTION if field_schema["type"] == "number" else {}
-        if f"{group}.{name}" in RENAMED:
-            description, default = f"{description} Default: {default}.", "null"
-            types = constraints["type"]
-            constraints["type"] = [*(types if isinstance(types, list) else [types]), "null"]
         lines += textwrap.fill(description, 120, initial_indent="  # ", subsequent_indent="  # ")
         lines += f"\n  {to_camel(name)}: {default}\n"
         schema["properties"][group]["properties"][to_camel(name)] = constraints
@@ -127,23 +114,8 @@ def value_name(setting: str) -> str:
     return ".".join(map(to_camel, setting.split(".")))
 
 
-def format_renamed_values() -> str:
-    """Return the table from which the agent's chart sets the old variables of renamed values."""
-    settings = dict(fields(AgentSettings))
-    lines = ["# Made by `make values`: by variable, a value's name, its old name, and its default."]
-    for new, old in RENAMED.items():
-        default = json.dumps(settings[new].get_default(call_default_factory=True))
-        variable = PREFIX + old.upper().replace(".", "__")
-        lines.append(f"{variable}: {{name: {value_name(new)}, old: {value_name(old)}, default: {default}}}")
-    return "\n".join(lines) + "\n"
-
-
-def has_default(value: object) -> bool:
-    return any(map(has_default, value.values())) if value and isinstance(value, dict) else value is not None
-
-
 def align_schema(schema: Json, values: Json, path: str = "") -> None:
-    """Make a schema require the keys that have a default, and allow the other `values` and the `deprecated` ones.
+    """Make a schema require exactly the keys of `values`.
 
     The schema then rejects unknown keys, and null, which helm treats as an absent key.
     A parent chart may add keys to `global`, and Helm copies `global` into the values of the subchart `crds`.
@@ -155,11 +127,8 @@ def align_schema(schema: Json, values: Json, path: str = "") -> None:
     if unknown := values.keys() - declared.keys():
         sys.exit(f"values.schema.json does not say what {path}{min(unknown)} may be")
     current = {name: declared[name] for name in values}
-    deprecated = {name: value_schema for name, value_schema in declared.items() if value_schema.get("deprecated")}
     from_helm = {"global": {"type": "object"}} if path == "crds." else {}
-    properties = current | deprecated | from_helm
-    required = [name for name, value in values.items() if has_default(value)]
-    schema |= {"additionalProperties": path == "global.", "required": required, "properties": properties}
+    schema |= {"additionalProperties": path == "global.", "required": list(values), "properties": current | from_helm}
     for name, value in values.items():
         if "properties" in current[name]:
             align_schema(current[name], value, f"{path}{name}.")
@@ -206,8 +175,6 @@ def page_with_table(page: Path, rows: Iterable[tuple[str, str, str]]) -> str:
     for name, default, description in rows:
         if not description:
             sys.exit(f"{name} has no description")
-        if description == IGNORED_DESCRIPTION:
-            continue
         table += f"| `{name}` | {default} | {description} |\n"
     return replace_generated_part(page, format_markdown(table, page))
 
@@ -241,7 +208,6 @@ def expected_contents() -> dict[Path, str]:
     """Return the expected text of each generated file."""
     page = ROOT / "docs" / "troubleshooting.md"
     contents = {page: replace_generated_part(page, "".join(reason_lines()))}
-    contents[CHARTS / "agent" / "renamed-values.yaml"] = format_renamed_values()
     for chart, groups in WITH_VALUES.items():
         text = (CHARTS / chart / "values.yaml").read_text()
         schema = json.loads((CHARTS / chart / "values.schema.json").read_text())

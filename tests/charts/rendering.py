@@ -58,7 +58,7 @@ AGENTS: dict[str, Json] = {
         **AGENT,
         "mode": "job",
         "gpu": {"count": 2, "runtimeClassName": "nvidia"},
-        "training": {"device": "cuda", "workers": 4, "learningRate": 0.0003, "epochs": 1000000},
+        "training": {"device": "cuda", "learningRate": 0.0003, "epochs": 1000000},
         "sharedMemory": "8Gi",
     },
     "scheduling": {**AGENT, **SCHEDULING, "podSecurityContext": {"supplementalGroups": [5000]}},
@@ -102,7 +102,7 @@ AGENTS: dict[str, Json] = {
         "hospital": "north",
         "tls": {"trustDomain": "example.org", "certManager": {"issuerRef": {"name": "datavector"}}},
     },
-    "another policy": {**AGENT, "policy": "brain-mri", "base": f"sha256:{'0' * 64}", "visits": {"enabled": False}},
+    "another policy": {**AGENT, "policy": "brain-mri", "base": f"sha256:{'0' * 64}", "evaluation": {"enabled": False}},
     "storage": {**AGENT, "state": {"size": "100Gi", "storageClassName": "fast", "accessModes": ["ReadWriteOncePod"]}},
 }
 AGGREGATOR: Json = {"tls": {"secret": "aggregator-tls"}}

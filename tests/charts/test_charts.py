@@ -13,7 +13,6 @@ import yaml
 from agent.settings import PREFIX, AgentSettings
 from aggregator.settings import ClusterReceiverSettings, Limits, OperatorSettings
 from datavector.commands.main import command_line
-from datavector.commands.old_names import _translate_flags
 from datavector.config import Section, load_settings
 from datavector.data import ManifestOptions
 from tests.charts.rendering import (
@@ -22,7 +21,6 @@ from tests.charts.rendering import (
     AGGREGATOR,
     AGGREGATORS,
     CHARTS,
-    MIRROR,
     NAMESPACE,
     SCHEDULING,
     HelmFailed,
@@ -70,8 +68,20 @@ DIGEST = "sha256:" + "0" * 64
         ({"training": {"learningRate": 0.01}}, "/training/learningRate"),
         ({"training": {"learningRate": "fast"}}, "/training/learningRate"),
         ({"training": {"batch_size": 8}}, "'batch_size' not allowed"),
-        ({"visits": {"enabled": "no"}}, "/visits/enabled"),
-        ({"visits": {"largestDistance": 0}}, "/visits/largestDistance"),
+        ({"evaluation": {"enabled": "no"}}, "/evaluation/enabled"),
+        ({"privacy": {"maxUpdateNormRatio": 0}}, "/privacy/maxUpdateNormRatio"),
+        ({"data": {"hostPath": "/a", "filter": {"consent": "yes"}}}, "'filter' not allowed"),
+        ({"data": {"hostPath": "/a", "only": {"consent": "yes"}}}, "'only' not allowed"),
+        ({"visits": {"smallestClass": 20}}, "'visits' not allowed"),
+        ({"tasks": {"evaluate": False}}, "'tasks' not allowed"),
+        ({"training": {"again": False}}, "'again' not allowed"),
+        (
+            {
+                "data": {"hostPath": "/a", "consent": {"research": "yes"}},
+                "extraEnv": [{"name": f"{PREFIX}DATA__CONSENT", "value": "{}"}],
+            },
+            "would replace data.consent",
+        ),
         ({"gpu": {"count": "all"}}, "/gpu/count"),
         ({"state": {"size": "20GB"}}, "/state/size"),
         ({"state": {"accessModes": ["ReadOnlyMany"]}}, "/state/accessModes"),
@@ -128,6 +138,7 @@ def test_invalid_agent_value_is_rejected_by_name(helm: Path, change: Json, expec
         ({**AGGREGATOR, "serving": {"web": True}}, "set serving.token"),
         ({**AGGREGATORS["serving on a gpu"], "image": {"digest": f"sha256:{'0' * 64}"}}, "image.gpuDigest"),
         ({**AGGREGATORS["serving on a gpu"], "image": {"gpuDigest": f"sha256:{'0' * 64}"}}, "image.gpuDigest"),
+        ({**AGGREGATOR, "serving": {"atMostDays": 1}}, "'atMostDays' not allowed"),
         ({**AGGREGATOR, "serving": {"largest": 0}}, "/serving/largest"),
         ({**AGGREGATOR, "networkPolicy": {"apiServerPorts": []}}, "/networkPolicy/apiServerPorts"),
         ({**AGGREGATOR, "serviceMonitor": {"interval": "often"}}, "/serviceMonitor/interval"),
@@ -177,10 +188,10 @@ def test_agent_chart_defaults_match_settings_defaults(helm: Path):
 
 def test_chart_values_reach_agent_settings(helm: Path):
     values: Json = {"mode": "job", "data": {"hostPath": "/a", "path": "b/manifest.csv"}, "policy": "p", "base": DIGEST}
-    values["about"] = "b/about.toml"
+    values["datasheet"] = "b/about.toml"
     values["data"] |= {"columns": {"label": "dx"}, "labels": {'no "x" & <y>': "naïve", "1": ""}, "root": "images"}
     values["training"] = {"epochs": 1000000, "learningRate": "0.0003", "device": "cuda"}
-    values["visits"] = {"enabled": False, "largestDistance": 2.5, "aDay": 1}
+    values |= {"evaluation": {"enabled": False, "maxPerDay": 1}, "privacy": {"maxUpdateNormRatio": 2.5}}
     pod = agent_pod(render(helm, "agent", {**AGENT, **values, "hospital": "north"}))
     settings = load_settings(AgentSettings, None, {}, prefix=PREFIX, environment=environment(pod))
     assert settings.data is not None
@@ -520,6 +531,15 @@ def test_serving_pod_mounts_releases_but_neither_vectors_nor_tls_key(helm: Path)
     assert mounted_folders(web=True, token="serving-token") == {"releases", "seen", "overview"}
 
 
+@pytest.mark.parametrize(
+    ("limit", "expected"), [("0.5Gi", "0.5Gi"), ("800M", "800M"), (600_000_000, 600_000_000), ("1G", "768Mi")]
+)
+def test_inference_server_requests_at_most_its_limit(helm: Path, limit: str | int, expected: str | int):
+    values = {"serving": AGGREGATORS["serving"]["serving"] | {"resources": {"limits": {"memory": limit}}}}
+    (container,) = pod(render(helm, "aggregator", values), "north-serving")["spec"]["containers"]
+    assert container["resources"]["requests"]["memory"] == expected
+
+
 def test_serving_gpu_gives_one_gpu_to_the_server_container_only(helm: Path):
     objects = render(helm, "aggregator", AGGREGATORS["serving on a gpu"])
     spec = pod(objects, "north-serving")["spec"]
@@ -557,7 +577,7 @@ def test_serve_command_parses_chart_arguments_and_its_files_are_mounted(helm: Pa
     command, *arguments = container["args"]
     program: Any = typer.main.get_command(command_line())
     serve = program.commands[command]
-    options = serve.make_context(command, [*_translate_flags(serve, arguments)]).params  # the chart has old flags
+    options = serve.make_context(command, arguments).params
     files = {options[option].parent for option in ("ca", "token", "certificate", "key") if options[option]}
     mounted = {Path(mount["mountPath"]) for mount in container["volumeMounts"]}
     assert files == ({Path("/tls"), Path("/token"), Path("/https")} if name == "serving" else set())
@@ -575,21 +595,10 @@ def test_log_format_reaches_receiver_and_operator(helm: Path):
 
 
 @pytest.mark.parametrize(("part", "settings"), [("receiver", ClusterReceiverSettings), ("operator", OperatorSettings)])
-def test_log_level_is_rendered_only_if_not_default(helm: Path, part: str, settings: type[Section]):
+def test_log_level_reaches_receiver_and_operator(helm: Path, part: str, settings: type[Section]):
     prefix = f"DATAVECTOR_{part.upper()}_"
     variables = environment(pod(render(helm, "aggregator", {**AGGREGATOR, "logLevel": "debug"}), f"north-{part}"))
     assert load_settings(settings, None, {}, prefix=prefix, environment=variables).log_level == "debug"
-    # Older images reject the variable.
-    assert f"{prefix}LOG_LEVEL" not in environment(pod(render(helm, "aggregator", AGGREGATOR), f"north-{part}"))
-
-
-def test_precision_is_rendered_only_if_not_default(helm: Path):
-    def variables(**training: str) -> dict[str, str]:
-        return environment(pod(render(helm, "agent", {**AGENT, "training": training}), "north"))
-
-    name = "DATAVECTOR_AGENT_TRAINING__PRECISION"
-    assert variables(precision="float32")[name] == "float32"
-    assert name not in variables(), "older images reject the variable"
 
 
 def test_network_policies_deny_receiver_and_serving_egress_and_all_job_traffic(helm: Path):
@@ -626,22 +635,6 @@ def test_registry_mirror_and_unset_user_apply_to_all_pods(helm: Path, chart: str
     assert not any(
         key in str(spec) for spec in without_user for key in ("runAsUser", "runAsGroup", "fsGroup'", "10001")
     )
-
-
-def test_values_of_older_charts_keep_their_meaning(helm: Path):
-    tasks = {"recalibrate": True, "evaluate": False, "statistics": True, "maxImages": 9, "meetingWaitSeconds": 600}
-    older = {"imagePullSecrets": [{"name": "registry"}], "supplementalGroups": [5000], "tasks": tasks}
-    agent = agent_pod(render(helm, "agent", {**AGENT, **MIRROR, **older}))
-    assert agent["spec"]["imagePullSecrets"] == [{"name": "registry"}]
-    assert agent["spec"]["securityContext"]["supplementalGroups"] == [5000]
-    assert not load_settings(AgentSettings, None, {}, prefix=PREFIX, environment=environment(agent)).evaluation.enabled
-
-    older = {"imagePullSecrets": [{"name": "registry"}], "jobImage": {"repository": "datavector-job", "tag": ""}}
-    objects = render(helm, "aggregator", {**AGGREGATOR, **older, "limits": {"meetingGraceSeconds": 3}})
-    assert pod(objects, "north-receiver")["spec"]["imagePullSecrets"] == [{"name": "registry"}]
-    assert find(objects, "ServiceAccount", "north-job")["imagePullSecrets"] == [{"name": "registry"}]
-    variables = environment(pod(objects, "north-receiver"))
-    load_settings(ClusterReceiverSettings, None, {}, prefix="DATAVECTOR_RECEIVER_", environment=variables)
 
 
 def agent_pod(objects: list[Json]) -> Json:

@@ -88,10 +88,9 @@ def test_stopping_server_waits_until_its_clients_have_reconnected(helm):
     assert spec["terminationGracePeriodSeconds"] > before_sigterm + 2 * GRACE_SECONDS
 
 
-@pytest.mark.parametrize("name", ["maxStaleDays", "atMostDays"])
-def test_limit_on_stale_models_applies_under_either_name(helm, name):
-    objects = render(helm, "aggregator", {"serving": VALUES["serving"] | {name: 7}})
-    assert "--at-most=7" in pod(objects, "serving")["spec"]["containers"][0]["args"]
+def test_limit_on_stale_models_reaches_the_server(helm):
+    objects = render(helm, "aggregator", {"serving": VALUES["serving"] | {"maxStaleDays": 7}})
+    assert "--max-stale-days=7" in pod(objects, "serving")["spec"]["containers"][0]["args"]
 
 
 def test_preferred_anti_affinity_adds_to_the_spread_over_zones(helm):

@@ -93,7 +93,7 @@ def consortium(shell):
         shell.type(command)
     with ExitStack() as running:
         consortium = Consortium(folder / "outside", folder / "certs", folder / "base", folder, {"epochs": 4}, running)
-        consortium.agent("south", forward_receiver(shell), "--once", visits={"enabled": False}).succeed()
+        consortium.agent("south", forward_receiver(shell), "--once", evaluation={"enabled": False}).succeed()
         yield consortium
 
 

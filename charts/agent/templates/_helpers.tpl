@@ -55,82 +55,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end }}
 {{- end -}}
 
-{{/* A renamed value, as text. Takes (dict "root" $ "name" ... "old" ... "default" ...). Values files are often copies of
-     a chart's defaults, so a name that has the default counts as not set, unless values.yaml has null for it
-     ("nullByDefault"). Two values are an error, except that a stricter default under `privacy` wins. */}}
-{{- define "agent.renamedValue" -}}
-{{- $default := include "agent.setting" .default -}}
-{{- $chosen := $default -}}
-{{- range $name := list .old .name -}}
-  {{- $value := $.root.Values -}}
-  {{- range $key := splitList "." $name }}{{ $value = index ($value | default dict) $key }}{{ end -}}
-  {{- $text := kindIs "invalid" $value | ternary $default (include "agent.setting" $value) -}}
-  {{- if and (kindIs "float64" $.default) (float64 $text) }}{{ $text = float64 $text | toJson }}{{ end -}}
-  {{- $isExplicit := and $.nullByDefault (eq $name $.name) (not (kindIs "invalid" $value)) -}}
-  {{- if and (or $isExplicit (ne $text $default)) (ne $text $chosen) -}}
-    {{- $stricter := hasPrefix "privacy.min" $name | ternary (maxf $text $chosen) (minf $text $chosen) | toJson -}}
-    {{- $isStricterDefault := and (hasPrefix "privacy." $name) (eq $text $default) (eq $text $stricter) -}}
-    {{- if and (ne $chosen $default) (not $isStricterDefault) -}}
-      {{- fail (printf "%s is %s, but its older name %s is %s: give both the value that you want" $.name $text $.old $chosen) -}}
-    {{- end -}}
-    {{- $chosen = $text -}}
-  {{- end -}}
-{{- end -}}
-{{- $chosen -}}
-{{- end -}}
-
-{{/* The row filter, with the entries of both its names: either may exclude patients without consent. */}}
-{{- define "agent.filter" -}}
-{{- $filter := deepCopy (.Values.data.only | default dict) -}}
-{{- range $column, $value := .Values.data.filter -}}
-  {{- if and (hasKey $filter $column) (ne (get $filter $column) $value) -}}
-    {{- $common := list -}}
-    {{- range splitList "|" (get $filter $column) -}}
-      {{- if has (lower .) (splitList "|" (lower $value)) }}{{ $common = append $common . }}{{ end -}}
-    {{- end -}}
-    {{- if not $common -}}
-      {{- fail (printf "data.filter.%s is %q, but its older name data.only.%s is %q: give both the value that you want" $column $value $column (get $filter $column)) -}}
-    {{- end -}}
-    {{- $value = join "|" $common -}}
-  {{- end -}}
-  {{- $_ := set $filter $column $value -}}
-{{- end -}}
-{{- /* A variable of the same name in extraEnv would replace this one, whereas the agent combines the two names. */ -}}
-{{- $variables := list "DATAVECTOR_AGENT_DATA__ONLY" "DATAVECTOR_AGENT_DATA__FILTER" -}}
-{{- if $filter }}{{ range .Values.extraEnv }}{{ $variables = without $variables .name }}{{ end }}{{ end -}}
-- name: {{ first $variables | required "extraEnv has two row filters: move their entries to data.filter" }}
-  value: {{ toJson $filter | quote }}
-{{- end -}}
-
-{{/* Renamed settings go by their older names wherever those can express them, so that older images keep working. */}}
-{{- define "agent.renamedSettings" -}}
-{{- range $variable, $setting := .Files.Get "renamed-values.yaml" | fromYaml }}
-{{- if eq $setting.name "data.filter" }}
-{{ include "agent.filter" $ }}
-{{- else }}
-- name: {{ $variable }}
-  value: {{ include "agent.renamedValue" (set (set $setting "nullByDefault" true) "root" $) | quote }}
-{{- end }}
-{{- end }}
-{{- $allowFewer := include "agent.renamedValue" (dict "root" . "name" "data.allowFewerImages" "old" "data.fewer" "default" false) -}}
-{{- $generation := include "agent.renamedValue" (dict "root" . "name" "training.maxGeneration" "old" "training.mostAgain" "default" 3) -}}
-{{- $perDay := include "agent.renamedValue" (dict "root" . "name" "training.maxRetrainsPerDay" "old" "training.mostAgain" "default" 3) -}}
-{{- if ne $allowFewer "false" }}
-- name: DATAVECTOR_AGENT_DATA__FEWER
-  value: {{ $allowFewer | quote }}
-{{- end }}
-{{- if ne $generation $perDay }}
-- name: DATAVECTOR_AGENT_TRAINING__MAX_GENERATION
-  value: {{ $generation | quote }}
-- name: DATAVECTOR_AGENT_TRAINING__MAX_RETRAINS_PER_DAY
-  value: {{ $perDay | quote }}
-{{- else if ne $generation "3" }}
-- name: DATAVECTOR_AGENT_TRAINING__MOST_AGAIN
-  value: {{ $generation | quote }}
-{{- end }}
-{{- end -}}
-
-{{/* The environment: the settings of docs/reference.md. A new setting in data or training needs no line here. */}}
+{{/* The environment: the settings of docs/reference.md. A new setting in one of the four groups needs no line here. */}}
 {{- define "agent.env" -}}
 {{- $root := .root -}}
 {{- with $root.Values -}}
@@ -164,53 +89,23 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 - name: DATAVECTOR_AGENT_DATA__ROOT
   value: {{ printf "/data/%s" . | quote }}
 {{- end }}
-{{- with include "agent.renamedValue" (dict "root" $root "name" "datasheet" "old" "about" "default" "" "nullByDefault" true) }}
-- name: DATAVECTOR_AGENT_ABOUT
+{{- with .datasheet }}
+- name: DATAVECTOR_AGENT_DATASHEET
   value: {{ printf "/data/%s" . | quote }}
 {{- end }}
-{{- range $group := list "data" "training" }}
-{{- range $key, $value := omit (get $root.Values $group) "hostPath" "nfs" "existingClaim" "path" "root" "allowFewerImages" "fewer" "maxGeneration" "maxRetrainsPerDay" "mostAgain" "precision" "watch" "consent" "select" "filter" "only" "assessedFindings" "known" "retrain" "again" }}
+{{- range $group := list "data" "training" "evaluation" "privacy" }}
+{{- range $key, $value := omit (get $root.Values $group) "hostPath" "nfs" "existingClaim" "path" "root" }}
 {{- if and (eq $key "device") (eq (toString $value) "auto") (int $root.Values.gpu.count) }}{{ $value = "cuda" }}{{ end }}
 {{- $value = ternary $.device $value (and (eq $key "device") (hasKey $ "device")) }}
+{{- if not (has (toJson $value) (list "{}" "[]")) }}
 - name: DATAVECTOR_AGENT_{{ upper $group }}__{{ $key | snakecase | upper }}
   value: {{ include "agent.setting" $value | quote }}
 {{- end }}
 {{- end }}
-{{- include "agent.renamedSettings" $root }}
-{{- /* Defaults are left out, because an older image refuses settings that it does not know. */}}
-{{- if .personalisedModel }}
-- name: DATAVECTOR_AGENT_PERSONALISED_MODEL
-  value: "true"
 {{- end }}
-{{- range $key, $table := pick .data "consent" "select" }}
-{{- if $table }}
-{{- $variable := printf "DATAVECTOR_AGENT_DATA__%s" (upper $key) }}
-{{- range $root.Values.extraEnv }}
-{{- if eq .name $variable }}{{ fail (printf "%s in extraEnv would replace data.%s: move its entries there" $variable $key) }}{{ end }}
-{{- end }}
-- name: {{ $variable }}
-  value: {{ toJson $table | quote }}
-{{- end }}
-{{- end }}
-{{- if .data.watch }}
-- name: DATAVECTOR_AGENT_DATA__WATCH
-  value: "true"
-{{- end }}
-{{- if ne .training.precision "auto" }}
-- name: DATAVECTOR_AGENT_TRAINING__PRECISION
-  value: {{ .training.precision | quote }}
-{{- end }}
-{{- if ne .logFormat "text" }}
-- name: DATAVECTOR_AGENT_LOG_FORMAT
-  value: {{ .logFormat | quote }}
-{{- end }}
-{{- if ne .logLevel "info" }}
-- name: DATAVECTOR_AGENT_LOG_LEVEL
-  value: {{ .logLevel | quote }}
-{{- end }}
-{{- if has false (pick (.tasks | default dict) "recalibrate" "evaluate" | values) }}
-- name: DATAVECTOR_AGENT_TASKS__EVALUATE  # disabled in the values of an older chart; this disables evaluation
-  value: "false"
+{{- range $key, $value := pick . "personalisedModel" "logFormat" "logLevel" }}
+- name: DATAVECTOR_AGENT_{{ $key | snakecase | upper }}
+  value: {{ $value | quote }}
 {{- end }}
 {{- include "agent.proxySettings" $root }}
 {{- with .extraEnv }}
@@ -281,13 +176,11 @@ annotations:
 {{- end }}
 {{- end -}}
 
-{{/* A Pod's spec without containers and volumes, for restricted Pod Security. The Pod has no API token. The values
-     imagePullSecrets and supplementalGroups come from older charts. */}}
+{{/* A Pod's spec without containers and volumes, for restricted Pod Security. The Pod has no API token. */}}
 {{- define "agent.podWithoutVolumes" -}}
-{{- $groups := concat (.Values.podSecurityContext.supplementalGroups | default list) (.Values.supplementalGroups | default list) | uniq -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
-{{- with concat .Values.global.imagePullSecrets (.Values.imagePullSecrets | default list) | uniq }}
+{{- with .Values.global.imagePullSecrets }}
 imagePullSecrets:
   {{- toYaml . | nindent 2 }}
 {{- end }}
@@ -296,7 +189,7 @@ priorityClassName: {{ . }}
 {{- end }}
 terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
 securityContext:
-  {{- merge (dict "supplementalGroups" $groups) .Values.podSecurityContext | toYaml | nindent 2 }}
+  {{- toYaml .Values.podSecurityContext | nindent 2 }}
 {{- with .Values.nodeSelector }}
 nodeSelector:
   {{- toYaml . | nindent 2 }}

@@ -15,6 +15,11 @@
 {{- $path := get $.Values.data $name }}
 {{- if or (hasPrefix "/" $path) (has ".." (splitList "/" $path)) }}{{ fail (printf "data.%s is %q, but must be relative to the volume and stay inside it, such as --set data.%s=brain-mri" $name $path $name) }}{{ end -}}
 {{- end }}
+{{- range $key, $table := pick .data "consent" "select" }}
+{{- range $.Values.extraEnv }}
+{{- if and $table (eq .name (printf "DATAVECTOR_AGENT_DATA__%s" (upper $key))) }}{{ fail (printf "%s in extraEnv would replace data.%s: move its entries there" .name $key) }}{{ end -}}
+{{- end }}
+{{- end }}
 
 {{- $issuer := .tls.certManager.issuerRef.name -}}
 {{- if and .tls.secret $issuer }}{{ fail "tls.secret and tls.certManager.issuerRef.name exclude one another: set tls.secret where there is a Secret, else only the issuer" }}{{ end -}}

@@ -121,11 +121,6 @@ datavector.dev/metrics: "true"
 {{- if kindIs "string" . }}{{ . }}{{ else }}{{ toJson . }}{{ end -}}
 {{- end -}}
 
-{{/* The log level; empty for the default, because images before 0.14.0 reject the setting. */}}
-{{- define "aggregator.logLevel" -}}
-{{ if ne .Values.logLevel "info" }}{{ .Values.logLevel }}{{ end }}
-{{- end -}}
-
 {{- define "aggregator.containerSecurity" -}}
 allowPrivilegeEscalation: false
 readOnlyRootFilesystem: true
@@ -195,9 +190,8 @@ affinity:
       {{- end }}
 {{- end -}}
 
-{{/* Image pull secrets, including those of the deprecated top-level value. */}}
 {{- define "aggregator.imagePullSecrets" -}}
-{{- with concat .Values.global.imagePullSecrets (.Values.imagePullSecrets | default list) | uniq }}
+{{- with .Values.global.imagePullSecrets }}
 imagePullSecrets:
   {{- toYaml . | nindent 2 }}
 {{- end }}

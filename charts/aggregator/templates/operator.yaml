@@ -46,9 +46,7 @@ spec:
             - {name: DATAVECTOR_OPERATOR_NAMESPACE, value: $(NAMESPACE)}
             - {name: DATAVECTOR_OPERATOR_DENY_LIST_CONFIG_MAP, value: {{ .Release.Name }}-denied}
             - {name: DATAVECTOR_OPERATOR_METRICS_PORT, value: "9090"}
-            {{- with include "aggregator.logLevel" . }}
-            - {name: DATAVECTOR_OPERATOR_LOG_LEVEL, value: {{ . }}}
-            {{- end }}
+            - {name: DATAVECTOR_OPERATOR_LOG_LEVEL, value: {{ .Values.logLevel }}}
             {{- if include "aggregator.backupPlace" . }}
             - {name: DATAVECTOR_OPERATOR_BACKED_UP, value: "true"}
             {{- end }}

@@ -41,9 +41,7 @@ spec:
             - {name: DATAVECTOR_RECEIVER_LISTEN, value: "0.0.0.0:8443"}
             - {name: DATAVECTOR_RECEIVER_METRICS_PORT, value: "9090"}
             - {name: DATAVECTOR_RECEIVER_LOG_FORMAT, value: {{ .Values.logFormat }}}
-            {{- with include "aggregator.logLevel" . }}
-            - {name: DATAVECTOR_RECEIVER_LOG_LEVEL, value: {{ . }}}
-            {{- end }}
+            - {name: DATAVECTOR_RECEIVER_LOG_LEVEL, value: {{ .Values.logLevel }}}
             - {name: DATAVECTOR_RECEIVER_TLS__CERTIFICATE, value: /tls/tls.crt}
             - {name: DATAVECTOR_RECEIVER_TLS__KEY, value: /tls/tls.key}
             - {name: DATAVECTOR_RECEIVER_TLS__CA, value: /tls/ca.crt}

@@ -75,10 +75,8 @@ spec:
             - --listen=0.0.0.0:8000
             - --grpc=0.0.0.0:8001
             - --metrics-port=9090
-            - --largest={{ .largest }}
-            {{- with .maxStaleDays | default .atMostDays }}  {{- /* not --max-stale-days, which images before 0.14.0 reject */}}
-            - --at-most={{ . }}
-            {{- end }}
+            - --max-request-mib={{ .largest }}
+            - --max-stale-days={{ .maxStaleDays }}
             - {{ empty $signed | ternary "--unsigned" "--ca=/tls/ca.crt" }}
             {{- if .token }}
             - --token=/token/token
