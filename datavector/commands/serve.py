@@ -32,8 +32,12 @@ def serve(
     signer: SignerOption = None,
     unsigned: UnsignedOption = False,
     token: Annotated[
-        Path | None, typer.Option(help="File with bearer tokens, one per line; every request must present one.")
+        Path | None,
+        typer.Option(help="File with bearer tokens, one per line. Required on another address than loopback."),
     ] = None,
+    is_open: Annotated[
+        bool, typer.Option("--open", help="Without --token, answer everybody who reaches the server.")
+    ] = False,
     certificate: Annotated[Path | None, typer.Option(help="PEM file with the server's certificate, for TLS.")] = None,
     key: Annotated[Path | None, typer.Option(help="PEM file with the certificate's key.")] = None,
     max_request_mib: Annotated[int, typer.Option(min=1, max=2000, help="Maximum request size in MiB.")] = 64,
@@ -69,7 +73,7 @@ def serve(
 ) -> None:
     """Serve predictions over HTTP and gRPC. New versions are loaded and revoked ones unloaded automatically."""
     from datavector.apps.serving.server import BackgroundTask, ServerOptions, run
-    from datavector.apps.serving.web_ui import make_web_routes
+    from datavector.apps.serving.web_ui import WebHandlers
     from datavector.config import load_settings, read_state_path, read_tls_path
     from datavector.release.current_link import find_followed_folder
     from datavector.release.personalised import PERSONALISED_FOLDER, SIGNER_FILE
@@ -93,6 +97,7 @@ def serve(
         log_level=log_level,
         log_format=log_format,
         client_certificate=read_tls_path(config, "certificate") if config else None,
+        is_open=is_open,
     )
     background_tasks: list[BackgroundTask] = []
     if pacs:
@@ -105,7 +110,7 @@ def serve(
     run(
         source,
         options,
-        pages=make_web_routes(source, options) if web else lambda _: (),
+        pages=lambda models: WebHandlers(models, source, max_request_mib).routes() if web else (),
         fetch_command=(*python_module("datavector"), *fetch_arguments) if config else (),
         background_tasks=background_tasks,
     )

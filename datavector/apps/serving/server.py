@@ -68,6 +68,7 @@ class ServerOptions:
         max_stale_days: reject requests if the aggregator's last confirmation is older; 0 for no limit.
         frequencies: a file with the local class prevalence; by default the one beside each release.
         client_certificate: the one with which releases are fetched. Its expiry is a metric.
+        is_open: other machines may use the server without a token. `tokens` overrules it.
     """
 
     ca: Trust | None = None
@@ -83,6 +84,7 @@ class ServerOptions:
     log_level: LogLevelName = "info"
     log_format: LogFormatName = "text"
     client_certificate: Path | None = None
+    is_open: bool = False
 
 
 RouteFactory = Callable[[ModelPool], Sequence[BaseRoute]]
@@ -109,6 +111,7 @@ def run(
         background_tasks: run for as long as the server does. If one ends, the server stops.
     """
     configure_logging(options.log_format, options.log_level)
+    check_addresses(options)
     if fetch_command:
         source.mkdir(parents=True, exist_ok=True)
     release_freed_memory_early()
@@ -124,8 +127,6 @@ async def _serve(
     background_tasks: Sequence[BackgroundTask],
 ) -> None:
     _allow_many_connections()
-    _require_hosts(options)
-    warn_if_exposed(options)
     tokens = Tokens(options.tokens) if options.tokens else None
     certificate = _load_certificate(options)
     if options.frequencies:
@@ -277,34 +278,31 @@ def _load_certificate(options: ServerOptions) -> Certificate | None:
     return None
 
 
-def _require_hosts(options: ServerOptions) -> None:
-    """Reject an address without a host, which would silently listen on all interfaces."""
-    for address in (options.listen, options.grpc):
-        if address and not address.rpartition(":")[0]:
+def check_addresses(options: ServerOptions) -> None:
+    """Require a token, or `--open`, at each address that other machines can reach, and warn if it has no TLS."""
+    for address in filter(None, (options.listen, options.grpc)):
+        host = address.rpartition(":")[0].strip("[]")
+        if not host:  # would silently listen on all interfaces
             raise UsageError(
                 f"{address} names no host",
                 remedy="give HOST:PORT; 127.0.0.1 is for this machine alone, and 0.0.0.0 for all networks",
             )
+        if _is_loopback(host):
+            continue
+        if not (options.tokens or options.is_open):
+            raise UsageError(
+                f"everybody who reaches {address} could use the models",
+                remedy="run `openssl rand -hex 32 > token` and give --token token, or give --open if that is intended",
+            )
+        if not options.certificate:
+            logger.warning("images and tokens can be read on their way to %s; give --certificate and --key", address)
 
 
-def is_loopback(address: str) -> bool:
-    """Return whether a HOST:PORT is reachable from this machine only."""
-    host = address.rpartition(":")[0].strip("[]")
+def _is_loopback(host: str) -> bool:
     try:
         return host == "localhost" or ip_address(host).is_loopback
     except ValueError:
         return False
-
-
-def warn_if_exposed(options: ServerOptions) -> None:
-    """Warn if other machines can reach the server without TLS or without a token."""
-    for address in (options.listen, options.grpc):
-        if not address or is_loopback(address):
-            continue
-        if not options.certificate:
-            logger.warning("images and tokens can be read on their way to %s; give --certificate and --key", address)
-        if not options.tokens:
-            logger.warning("everybody who reaches %s may use the models; give --token FILE", address)
 
 
 def _allow_many_connections() -> None:

@@ -14,8 +14,7 @@ from starlette.routing import Route
 
 from datavector.apps.serving.model_pool import ModelPool
 from datavector.apps.serving.prediction_page import HEADERS, PredictionPage
-from datavector.apps.serving.server import RouteFactory, ServerOptions, is_loopback
-from datavector.errors import NotFound, ReleaseError, UsageError
+from datavector.errors import NotFound, ReleaseError
 from datavector.evaluation.classification import format_with_margin
 from datavector.release.formatting import model_warning
 from datavector.release.lineage import RELEASE_2, has_provisional_head, read_description
@@ -30,24 +29,12 @@ from datavector.templates import render
 MAX_PLOTTED_VERSIONS = 8  # per model; more labels do not fit on a phone
 
 
-def make_web_routes(source: Path, options: ServerOptions) -> RouteFactory:
-    """Return the factory for the web UI's routes.
+class WebHandlers:
+    """The request handlers of the web UI.
 
     Args:
         source: the served folder. An aggregator's store also provides the status overview.
-    Raises:
-        UsageError: other machines could reach the web UI without a token.
     """
-    if not (options.tokens or is_loopback(options.listen)):
-        raise UsageError(
-            f"--web would show the web UI to everybody who reaches {options.listen}",
-            remedy="give --token FILE, or listen on 127.0.0.1",
-        )
-    return lambda models: WebHandlers(models, source, options.max_request_mib).routes()
-
-
-class WebHandlers:
-    """The request handlers of the web UI."""
 
     def __init__(self, models: ModelPool, source: Path, max_request_mib: int) -> None:
         self._models = models

@@ -36,7 +36,7 @@ from datavector.apps.serving.metrics import METRICS
 from datavector.apps.serving.model_pool import ModelPool, ServedModel
 from datavector.apps.serving.release_watcher import ReleaseWatcher
 from datavector.apps.serving.request_files import as_file
-from datavector.apps.serving.server import ServerOptions, warn_if_exposed
+from datavector.apps.serving.server import ServerOptions, check_addresses
 from datavector.config import read_tls_path
 from datavector.errors import NotReady, UnreadableData, UsageError
 from datavector.inference.predict import Model, predict
@@ -715,20 +715,33 @@ def test_ca_path_is_read_from_agent_settings(tmp_path: Path) -> None:
         ({"listen": "127.0.0.1:8000", "grpc": "localhost:8001"}, []),
         ({"listen": "0.0.0.0:8000", "tokens": Path(), "certificate": Path()}, []),
         ({"listen": "0.0.0.0:8000", "tokens": Path()}, ["can be read on their way to 0.0.0.0:8000"]),
-        ({"grpc": "[::]:8001", "certificate": Path()}, ["everybody who reaches [::]:8001 may use"]),
-        (
-            {"listen": "192.0.2.1:80"},
-            ["can be read on their way to 192.0.2.1:80", "everybody who reaches 192.0.2.1:80"],
-        ),
+        ({"grpc": "[::]:8001", "certificate": Path(), "is_open": True}, []),
+        ({"listen": "[::1]:80", "grpc": "[::]:81", "is_open": True}, ["can be read on their way to [::]:81"]),
     ],
 )
-def test_non_loopback_address_without_tls_or_token_logs_warning(
+def test_non_loopback_address_without_tls_logs_warning(
     options: dict, warnings: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    warn_if_exposed(ServerOptions(**options))
+    check_addresses(ServerOptions(**options))
     printed = [record.message for record in caplog.records if record.levelname == "WARNING"]
     assert len(printed) == len(warnings)
     assert all(warning in line for warning, line in zip(warnings, printed, strict=True))
+
+
+@pytest.mark.parametrize("protocol", ["listen", "grpc"])
+@pytest.mark.parametrize("address", ["0.0.0.0:8000", "[::]:8000", "192.0.2.1:8000", "merge.example.org:8000"])
+def test_non_loopback_address_needs_token_or_open(protocol: str, address: str) -> None:
+    with pytest.raises(UsageError, match=r"--token .* --open"):
+        check_addresses(ServerOptions(**{protocol: address}, certificate=Path()))
+    check_addresses(ServerOptions(**{protocol: address}, tokens=Path()))
+    check_addresses(ServerOptions(**{protocol: address}, is_open=True))
+
+
+def test_serve_on_all_interfaces_without_token_exits_2(make_release: Callable[[str], Path]) -> None:
+    command = (sys.executable, "-m", "datavector", "serve", make_release("brain-1"), "--unsigned", "--listen=0.0.0.0:0")
+    result = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    assert result.returncode == 2
+    assert "everybody who reaches 0.0.0.0:0 could use the models" in result.stderr
 
 
 def test_serve_fails_at_startup_on_invalid_address_folder_or_option(
@@ -834,7 +847,7 @@ def test_server_responds_with_more_connections_than_default_file_limit(
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, 1024), hard))
     try:
-        server = serve(make_release("brain-1"), "--listen=0.0.0.0:0")
+        server = serve(make_release("brain-1"), "--listen=0.0.0.0:0", "--open")
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     port = int(server.url.rpartition(":")[2])

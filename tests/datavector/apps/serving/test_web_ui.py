@@ -7,8 +7,6 @@ import json
 import os
 import re
 import shutil
-import subprocess
-import sys
 import time
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator
@@ -20,9 +18,7 @@ import starlette.requests
 from PIL import Image
 
 from datavector.apps.serving.http import read_form
-from datavector.apps.serving.server import ServerOptions
-from datavector.apps.serving.web_ui import _histories, make_web_routes
-from datavector.errors import UsageError
+from datavector.apps.serving.web_ui import _histories
 from datavector.inference.prevalence import Prevalence
 from datavector.release.formatting import PROVISIONAL_WARNING
 from datavector.status.overview import (
@@ -373,25 +369,6 @@ def test_multilabel_model_predicts_through_api_and_page(image: Path, tmp_path: P
     best = max(prediction["probabilities"], key=prediction["probabilities"].get)
     assert set(prediction["findings"]) <= set(FINDINGS) == set(prediction["probabilities"])
     assert f"The highest probability is for {best}" in text_of(page)
-
-
-@pytest.mark.parametrize("listen", ["127.0.0.1:8000", "localhost:8000", "[::1]:8000"])
-def test_web_page_on_loopback_needs_no_token(listen: str):
-    make_web_routes(Path(), ServerOptions(listen=listen))
-
-
-@pytest.mark.parametrize("listen", ["0.0.0.0:8000", ":8000", "[::]:8000", "192.0.2.1:8000", "merge.example.org:8000"])
-def test_web_page_on_non_loopback_address_requires_token(listen: str):
-    with pytest.raises(UsageError, match="give --token FILE"):
-        make_web_routes(Path(), ServerOptions(listen=listen))
-    make_web_routes(Path(), ServerOptions(listen=listen, tokens=Path("tokens")))
-
-
-def test_serve_web_on_public_address_without_token_exits_2(store: Path):
-    command = (sys.executable, "-m", "datavector", "serve", str(store), "--unsigned", "--web", "--listen=0.0.0.0:0")
-    result = subprocess.run(command, capture_output=True, text=True)
-    assert result.returncode == 2
-    assert "give --token FILE, or listen on 127.0.0.1" in result.stderr
 
 
 def test_page_accepts_token_as_basic_auth_password(store: Path, tmp_path: Path):
