@@ -65,6 +65,9 @@ class Data(Section):
     root: Path | None = Field(
         default=None, description="Folder that the manifest's paths are relative to; by default the manifest's folder."
     )
+    encoding: str = Field(
+        default="utf-8", description="Encoding of a manifest that is a text file, such as cp1252 or utf-16."
+    )
     columns: TextMap = Field(
         default_factory=dict,
         description="Your names for the manifest's columns, such as {label: Diagnose, patient: PID}. The "
@@ -80,8 +83,7 @@ class Data(Section):
         default_factory=dict,
         description="The manifest's columns for consent, with the values that mean yes, such as {consent: 'yes'}. Any "
         "other answer excludes all of that patient's images: see docs/consent.md#consent-in-the-manifest. "
-        "Helm's --set-json replaces the table, so use --set-string. Before a rollback to 0.20.0 or older, move the "
-        "entries to data.filter.",
+        "Helm's --set-json replaces the table, so use --set-string.",
     )
     select: TextMap = Field(
         default_factory=dict,
@@ -92,6 +94,16 @@ class Data(Section):
         default_factory=dict,
         description="Superseded by data.consent and data.select: see docs/old-names.md. A row without these values "
         "excludes its images, even if another row lists them.",
+    )
+    ignore_columns: TextList = Field(
+        default=(),
+        description="The manifest's columns that are irrelevant, such as [consent_form_version]. They are not read, "
+        "even if their names speak of consent.",
+    )
+    ignore_sheets: TextList = Field(
+        default=(),
+        description="The workbook's sheets that are irrelevant, such as [Archive]. They are not read, even if they "
+        "list images or consent.",
     )
     uncertain: CellMeaning = Field(
         default="",
