@@ -70,6 +70,7 @@ RECORDED = {
     "9c8c35c": LOW_RANK | {"epochs": 12},
     "d4256ac": LOW_RANK | {"epochs": 12},
     "299b788": LOW_RANK | {"epochs": 12},
+    "7a039ed": LOW_RANK | {"epochs": 12},
 }
 STORED_CNN = {"epochs": 8, "learning_rate": 3e-4, "method": "scaled-sum"}
 TUNED_HEAD = {"head_scale": 0.0, "mode": "tuned-head"}
