@@ -16,10 +16,10 @@ import numpy as np
 
 from datavector.artifacts.base_model import is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorSpec
-from datavector.artifacts.training_recipe import CNN_RECIPE
 from datavector.checkpoints.tensor_names import describe_mismatch
 from datavector.errors import ArtifactError, UsageError, WrongLayout
 from datavector.merge import configure_method, merge_tensors
+from datavector.merge.batchnorm import default_method, pool_tensors
 from datavector.merge.vector_set import VectorSet
 
 StateDict = Mapping[str, Any]
@@ -30,7 +30,7 @@ Vector = dict[str, FloatArray]
 
 
 def compute_vector(base: StateDict, fine_tuned: StateDict) -> Vector:
-    """Compute the data vector (task vector) `fine_tuned - base`, without integer tensors and BatchNorm statistics.
+    """Compute the data vector (task vector) `fine_tuned - base`, without integer tensors.
 
     Raises:
         DataVectorError: the state dicts differ in their tensors' names or shapes, or a difference is not finite.
@@ -40,12 +40,12 @@ def compute_vector(base: StateDict, fine_tuned: StateDict) -> Vector:
         >>> datavector.compute_vector({"weight": np.ones(2)}, {"weight": np.array([1.5, 0.0])})["weight"].tolist()
         [0.5, -1.0]
     """
-    base_weights = _mergeable_tensors(base, "base")
-    tuned_weights = _mergeable_tensors(fine_tuned, "fine_tuned")
-    _require_same_shapes(base_weights, tuned_weights, "fine_tuned does not match base")
+    base_tensors = _float_tensors(base, "base")
+    tuned_tensors = _float_tensors(fine_tuned, "fine_tuned")
+    _require_same_shapes(base_tensors, tuned_tensors, "fine_tuned does not match base")
     vector = {}
-    for name, tensor in base_weights.items():
-        vector[name] = np.asarray(_to_float32(tuned_weights[name]) - _to_float32(tensor))
+    for name, tensor in base_tensors.items():
+        vector[name] = np.asarray(_to_float32(tuned_tensors[name]) - _to_float32(tensor))
     _require_finite(vector, "fine_tuned - base")
     if not any(delta.any() for delta in vector.values()):
         warnings.warn(
@@ -62,11 +62,11 @@ def merge_vectors(
     parameters: Mapping[str, float] | None = None,
     samples: Sequence[int] = (),
 ) -> Vector:
-    """Merge data vectors into one. Their order does not affect the result.
+    """Merge data vectors into one. Their order does not affect the result. BatchNorm statistics are pooled.
 
     Args:
         vectors: results of `compute_vector` for the same base weights.
-        method: name of the merge method. Default: scaled-sum, as in `merge_checkpoints`.
+        method: name of the merge method. Default: scaled-sum, or mean if the vectors change BatchNorm statistics.
         parameters: the method's parameters, such as {"density": 0.2}.
         samples: number of training images behind each vector, for weighted methods.
 
@@ -79,36 +79,45 @@ def merge_vectors(
         >>> datavector.merge_vectors(vectors, method="mean")["weight"].tolist()
         [0.5, 1.5]
     """
-    configured_method = configure_method(method or CNN_RECIPE.method, parameters or {})
-    vector_set = _to_vector_set(vectors, samples)
+    vector_set, statistics = _to_vector_set(vectors, samples)
+    method = method or default_method(delta for deltas in statistics for delta in deltas.values())
+    configured_method = configure_method(method, parameters or {})
     merged: Vector = {spec.name: np.empty(spec.shape, dtype=FLOAT) for spec in vector_set.tensors}
 
     def write(values: FloatArray, tensor: str, start: int) -> None:
         merged[tensor].reshape(-1)[start : start + len(values)] = values
 
     merge_tensors(_Zeros(), vector_set, configured_method, write)
-    return merged
+    return merged | pool_tensors(statistics)
 
 
 def apply_vector(base: StateDict, vector: StateDict, *, scale: float = 1.0) -> dict[str, Any]:
     """Return the state dict `base + scale * vector`. Its tensors have the types, dtypes and devices of those in `base`.
 
-    Tensors that the vector lacks are those of `base` itself, not copies.
+    Tensors that the vector lacks are those of `base` itself, not copies. BatchNorm statistics describe the training
+    images, so they are not scaled: any positive `scale` applies them in full, and any other keeps those of `base`.
 
     Raises:
-        DataVectorError: the vector has a tensor that `base` lacks, or has in another shape.
+        DataVectorError: the vector has a tensor that `base` lacks, or has in another shape, or it makes a variance
+            negative.
 
     Example:
         >>> import numpy as np
         >>> datavector.apply_vector({"weight": np.ones(2)}, {"weight": np.ones(2)}, scale=0.5)["weight"].tolist()
         [1.5, 1.5]
     """
-    deltas = _mergeable_tensors(vector, "vector")
-    targets = {name: tensor for name, tensor in _mergeable_tensors(base, "base").items() if name in deltas}
+    deltas = _float_tensors(vector, "vector")
+    targets = {name: tensor for name, tensor in _float_tensors(base, "base").items() if name in deltas}
     _require_same_shapes(targets, deltas, "vector does not match base")
     state_dict = dict(base)
     for name, tensor in targets.items():
-        values = np.asarray(_to_float32(tensor) + scale * _to_float32(deltas[name]))
+        factor = float(scale > 0) if is_batchnorm_statistic(name) else scale
+        values = np.asarray(_to_float32(tensor) + factor * _to_float32(deltas[name]))
+        if name.endswith(".running_var") and (values < 0).any():
+            raise ArtifactError(
+                f"base + vector has a negative variance in {name}",
+                remedy="combine vectors with merge_vectors, and apply the result once, to the base that they came from",
+            )
         state_dict[name] = tensor.new_tensor(values) if _is_torch_tensor(tensor) else values.astype(tensor.dtype)
         _require_finite({name: _to_float32(state_dict[name])}, "base + scale * vector")
     return state_dict
@@ -137,8 +146,12 @@ class _Zeros:
         values.fill(0)
 
 
-def _to_vector_set(vectors: Sequence[StateDict], samples: Sequence[int]) -> VectorSet:
-    """Validate the vectors, and sort them by their digests, so that rounding does not depend on the given order."""
+def _to_vector_set(vectors: Sequence[StateDict], samples: Sequence[int]) -> tuple[VectorSet, list[Vector]]:
+    """Validate the vectors, and sort them by their digests, so that rounding does not depend on the given order.
+
+    Returns:
+        The weights, and each vector's BatchNorm statistics.
+    """
     if isinstance(vectors, Mapping) or not vectors:
         raise UsageError("vectors is not a list of data vectors", remedy="give a list of at least one vector")
     sample_counts = list(samples) or [1] * len(vectors)
@@ -149,7 +162,7 @@ def _to_vector_set(vectors: Sequence[StateDict], samples: Sequence[int]) -> Vect
     sources: list[_ArraySource] = []
     for index, vector in enumerate(vectors):
         argument = f"vectors[{index}]"
-        arrays = {name: _to_float32(tensor) for name, tensor in _mergeable_tensors(vector, argument).items()}
+        arrays = {name: _to_float32(tensor) for name, tensor in _float_tensors(vector, argument).items()}
         _require_finite(arrays, argument)
         if sources:
             _require_same_shapes(sources[0].arrays, arrays, f"{argument} does not match vectors[0]")
@@ -157,22 +170,23 @@ def _to_vector_set(vectors: Sequence[StateDict], samples: Sequence[int]) -> Vect
 
     digests = [source.digest() for source in sources]
     order = sorted(range(len(sources)), key=lambda index: (digests[index], sample_counts[index]))
-    return VectorSet(
-        tensors=tuple(TensorSpec(name, array.shape) for name, array in sorted(sources[0].arrays.items())),
+    shapes = _shapes(sources[0].arrays)
+    statistic_names = list(filter(is_batchnorm_statistic, shapes))
+    weights = VectorSet(
+        tensors=tuple(TensorSpec(name, shapes[name]) for name in sorted(shapes.keys() - statistic_names)),
         sources=tuple(sources[index] for index in order),
         sample_counts=tuple(sample_counts[index] for index in order),
         ids=tuple(digests[index] for index in order),
     )
+    return weights, [{name: sources[index].arrays[name] for name in statistic_names} for index in order]
 
 
-def _mergeable_tensors(state_dict: StateDict, argument: str) -> StateDict:
-    """Return the floating-point tensors that are not BatchNorm statistics. `argument` names the dict in errors."""
+def _float_tensors(state_dict: StateDict, argument: str) -> StateDict:
+    """Return the floating-point tensors. `argument` names the dict in errors."""
     remedy = "give a dictionary of PyTorch tensors or NumPy arrays, such as model.state_dict()"
     if not isinstance(state_dict, Mapping):
         raise UsageError(f"{argument} is a {type(state_dict).__name__}, not a state dict", remedy=remedy)
-    tensors = {
-        name: tensor for name, tensor in state_dict.items() if _is_float(tensor) and not is_batchnorm_statistic(name)
-    }
+    tensors = {name: tensor for name, tensor in state_dict.items() if _is_float(tensor)}
     if not tensors:
         raise UsageError(f"{argument} has no floating-point weights", remedy=remedy)
     return tensors

@@ -43,10 +43,11 @@ class Alignment:
 
     Attributes:
         merged: the base's tensors to which the merge method applies.
-        models: for each model, its counterparts of `merged`.
+        models: for each model, its counterparts of `merged` and `pooled`.
         tied: names that share their weights with a tensor in `merged`, mapped to that tensor's name.
-        copied: the base's tensors that are not merged, such as integers and BatchNorm statistics.
-        new_heads: for each model, the tensors of the head that replaced the base's. Empty unless all heads match.
+        copied: tensors that are not merged, such as integers.
+        pooled: tensors that are averaged whatever the method: the base's BatchNorm statistics, and the head that
+            replaced the base's, if all heads match.
         notes: messages for the user.
     """
 
@@ -54,7 +55,7 @@ class Alignment:
     models: Sequence[StateDict]
     tied: Mapping[str, str]
     copied: StateDict
-    new_heads: Sequence[StateDict]
+    pooled: StateDict
     notes: Sequence[str]
 
 
@@ -89,10 +90,12 @@ def align(base: Checkpoint, models: Sequence[Checkpoint]) -> Alignment:
 
     replaced = {name for match in matches for name in match.replaced}
     heads = [match.new_head for match in matches]
-    new_heads = []
+    new_head: StateDict = {}
+    counterparts = [match.counterparts for match in matches]
     dropped: set[str] = set()
     if heads[0] and all(_shapes(head) == _shapes(heads[0]) for head in heads):
-        new_heads = heads
+        new_head = heads[0]
+        counterparts = [{**match.counterparts, **match.new_head} for match in matches]
         dropped = replaced | set(heads[0])
         notes.append(
             f"the models have a new head, {describe_tensors(sorted(heads[0]))}: the output has the mean of their "
@@ -107,7 +110,8 @@ def align(base: Checkpoint, models: Sequence[Checkpoint]) -> Alignment:
 
     merged: dict[str, StoredTensor] = {}
     tied = {}
-    copied = {}
+    copied = {name: tensor for name, tensor in new_head.items() if not tensor.is_float}
+    pooled = {name: tensor for name, tensor in new_head.items() if tensor.is_float}
     first_name_of: dict[tuple[StoredTensor, ...], str] = {}
     for name, tensor in base.tensors.items():
         if name in dropped:
@@ -115,16 +119,19 @@ def align(base: Checkpoint, models: Sequence[Checkpoint]) -> Alignment:
         if not all(name in match.counterparts for match in matches):
             copied[name] = tensor
             continue
+        if is_batchnorm_statistic(name):
+            pooled[name] = tensor
+            continue
         first_name = first_name_of.setdefault(tuple(match.counterparts[name] for match in matches), name)
         if first_name != name and _is_tied(tensor, merged[first_name]):
             # Tied weights are merged once. A random method such as DARE would otherwise give them different values.
             tied[name] = first_name
         else:
             merged[name] = tensor
-    unmerged = [name for name, tensor in copied.items() if _is_mergeable(name, tensor) and name not in replaced]
+    unmerged = [name for name, tensor in copied.items() if tensor.is_float and name not in replaced]
     if unmerged:
         notes.append(f"not in all models, and therefore copied from the base: {describe_tensors(unmerged)}")
-    return Alignment(merged, [match.counterparts for match in matches], tied, copied, new_heads, notes)
+    return Alignment(merged, counterparts, tied, copied, pooled, notes)
 
 
 def _match_model(base: Checkpoint, model: Checkpoint) -> _ModelMatch:
@@ -147,7 +154,7 @@ def _match_model(base: Checkpoint, model: Checkpoint) -> _ModelMatch:
     auxiliary = {name for name in extra if is_auxiliary(name, network_modules)}
     tolerated = head | duplicates | auxiliary | {name for name in differing if TRAINING_ONLY.search(name)}
 
-    counterparts = {base_names[name]: actual[name] for name in matching if _is_mergeable(name, expected[name])}
+    counterparts = {base_names[name]: actual[name] for name in matching if expected[name].is_float}
     mismatch = describe_mismatch(_mergeable_shapes(expected, tolerated), _mergeable_shapes(actual, tolerated))
     if (mismatch or not counterparts) and any("lora_" in name for name in extra):
         raise WrongLayout(

@@ -21,18 +21,16 @@ import numpy as np
 
 from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, BaseModelFolder, is_batchnorm_statistic
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorSpec
-from datavector.artifacts.training_recipe import CNN_RECIPE
 from datavector.artifacts.weights_files import write_full_weights
 from datavector.checkpoints import StoredTensor, load_checkpoint
 from datavector.checkpoints.alignment import Alignment, align
 from datavector.checkpoints.output import SafetensorsWriter, in_storage_order, require_not_an_input, safetensors_target
 from datavector.errors import ArtifactError, UsageError
 from datavector.merge import MergeInput, configure_method, gram_matrix, merge_tensors, merge_vector_files
+from datavector.merge.batchnorm import default_method, pool_batchnorm_statistics, pool_tensors
 from datavector.merge.vector_set import DoubleArray, VectorSet
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import atomic_write, user_path
-
-BATCHNORM_NOTE = "the output's BatchNorm statistics are the base's: recalibrate them on your data before use"
 
 
 @dataclass(frozen=True)
@@ -42,13 +40,11 @@ class MergeResult:
     Attributes:
         output: the file that was written.
         method: name of the merge method that was used.
-        has_batchnorm: the model has BatchNorm statistics. They are not merged, and need recalibration.
         notes: messages for the user, for example about ignored tensors or a replaced head.
     """
 
     output: Path
     method: str
-    has_batchnorm: bool
     notes: tuple[str, ...]
 
 
@@ -66,9 +62,9 @@ def merge_checkpoints(
 
         merge_checkpoints("base.safetensors", ["north.ckpt", "south.ckpt"], "merged.pth", method="ties")
 
-    The output has the base's tensor names and dtypes. Integer tensors and BatchNorm statistics are copied from the
-    base. If all models replaced the base's head with heads of one shape, the output has the mean of those heads. The
-    order of `models` does not affect the output's bytes.
+    The output has the base's tensor names and dtypes. Integer tensors are copied from the base, and BatchNorm
+    statistics are pooled. If all models replaced the base's head with heads of one shape, the output has the mean of
+    those heads. The order of `models` does not affect the output's bytes.
 
     Args:
         base: a checkpoint (a safetensors or PyTorch file, a shard index or a `save_pretrained` folder, optionally
@@ -76,7 +72,8 @@ def merge_checkpoints(
         models: checkpoints that were fine-tuned from `base`, or data vectors of that base model.
         output: the file to write, atomically. It is a PyTorch state dict if the name ends in .pt, .pth, .bin, .ckpt
             or .pth.tar, and otherwise safetensors. It must not be one of the inputs.
-        method: name of the merge method. Default: the one that the base model names; for checkpoints, scaled-sum.
+        method: name of the merge method. Default: the one that the base model names; for checkpoints, scaled-sum,
+            or mean if training has changed their BatchNorm statistics.
         parameters: the method's parameters, such as {"density": 0.2}.
         samples: number of training images of each model, for weighted methods.
         progress: called with the number of elements merged so far, and their total.
@@ -107,9 +104,8 @@ def merge_checkpoints(
         if (base / BASE_DESCRIPTION_FILE).is_file():
             result = _merge_data_vectors(BaseModelFolder.load(base), inputs, target, method, parameters or {}, progress)
         else:
-            result = _merge_fine_tuned(base, inputs, target, method or CNN_RECIPE.method, parameters or {}, progress)
-    notes = (*result.notes, BATCHNORM_NOTE) if result.has_batchnorm else result.notes
-    return replace(result, output=output, notes=notes)
+            result = _merge_fine_tuned(base, inputs, target, method, parameters or {}, progress)
+    return replace(result, output=output)
 
 
 def checkpoint_gram_matrix(base: str | Path, models: Sequence[str | Path]) -> DoubleArray:
@@ -183,23 +179,28 @@ def _merge_data_vectors(
     progress: ProgressCallback | None,
 ) -> MergeResult:
     method = method or base.recipe.method
-    merge_vector_files(base, vectors, method, parameters, output, progress=progress)
+    statistics = pool_batchnorm_statistics(base, [vector.path for vector in vectors])
+    merge_vector_files(base, vectors, method, parameters, output, batchnorm_statistics=statistics, progress=progress)
     if base.trained:  # only some layers are trainable, so the frozen ones must be added
         write_full_weights(output, base, output)
-    return MergeResult(output, method, has_batchnorm=bool(base.batchnorm_layers), notes=())
+    return MergeResult(output, method, notes=())
 
 
 def _merge_fine_tuned(
     base_path: Path,
     models: Sequence[MergeInput],
     output: Path,
-    method: str,
+    method: str | None,
     parameters: Mapping[str, float],
     progress: ProgressCallback | None,
 ) -> MergeResult:
-    configured_method = configure_method(method, parameters)
     base = load_checkpoint(base_path)
     alignment = align(base, [load_checkpoint(model.path) for model in models])
+    to_pool = [{name: model[name].read().astype(FLOAT) for name in alignment.pooled} for model in alignment.models]
+    statistics = {name: tensor.read() for name, tensor in alignment.pooled.items() if is_batchnorm_statistic(name)}
+    deltas = (model[name] - start.astype(FLOAT) for model in to_pool for name, start in statistics.items())
+    method = method or default_method(deltas)
+    configured_method = configure_method(method, parameters)
     metadata = {
         "format": "pt",  # transformers requires it
         **base.metadata,
@@ -208,9 +209,8 @@ def _merge_fine_tuned(
         "base": base_path.name,
         "models": json.dumps(sorted(model.path.name for model in models)),
     }
-    new_head = alignment.new_heads[0] if alignment.new_heads else {}
     tied_tensors = {name: base.tensors[name] for name in alignment.tied}
-    templates = {**alignment.merged, **tied_tensors, **alignment.copied, **new_head}
+    templates = {**alignment.merged, **tied_tensors, **alignment.copied, **alignment.pooled}
     base_weights = _BaseWeights(alignment.merged)
     vectors = _task_vectors(alignment, base_weights, [model.samples for model in models])
 
@@ -225,6 +225,8 @@ def _merge_fine_tuned(
 
         try:
             merge_tensors(base_weights, vectors, configured_method, write_merged, progress=progress)
+            for name, values in pool_tensors(to_pool).items():
+                writer.write_slice(values, name, 0)
         except ArtifactError:  # Looking for the cause only now saves reading every file twice.
             _require_finite(base_path, alignment.merged)
             for model, tensors in zip(models, alignment.models, strict=True):
@@ -232,13 +234,7 @@ def _merge_fine_tuned(
             raise
         for name, tensor in alignment.copied.items():
             writer.write_unconverted(tensor.read(), name)
-        for name, tensor in new_head.items():
-            if tensor.is_float:
-                writer.write_slice(_mean([head[name] for head in alignment.new_heads]), name, 0)
-            else:
-                writer.write_unconverted(tensor.read(), name)
-    has_batchnorm = any(is_batchnorm_statistic(name) for name in templates)
-    return MergeResult(output, method, has_batchnorm, tuple(alignment.notes))
+    return MergeResult(output, method, tuple(alignment.notes))
 
 
 def _require_finite(path: Path, tensors: Mapping[str, StoredTensor]) -> None:
@@ -248,11 +244,3 @@ def _require_finite(path: Path, tensors: Mapping[str, StoredTensor]) -> None:
                 f"{path} has NaN or infinity in {name}",
                 remedy="its training diverged: use an earlier checkpoint, or leave it out",
             )
-
-
-def _mean(tensors: Sequence[StoredTensor]) -> FloatArray:
-    """Return the flattened element-wise mean."""
-    total = np.zeros(tensors[0].shape).reshape(-1)
-    for tensor in tensors:
-        total += tensor.read().reshape(-1).astype(np.float64)
-    return (total / len(tensors)).astype(FLOAT)

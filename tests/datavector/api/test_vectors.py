@@ -30,8 +30,8 @@ FINE_TUNED = [make_model(seed).state_dict() for seed in range(1, 6)]
 VECTORS = [compute_vector(BASE, state_dict) for state_dict in FINE_TUNED]
 
 
-def test_compute_vector_returns_fine_tuned_minus_base_parameters():
-    assert VECTORS[0].keys() == dict(make_model(0).named_parameters()).keys()
+def test_compute_vector_returns_fine_tuned_minus_base():
+    assert VECTORS[0].keys() == BASE.keys() - {"1.num_batches_tracked"}
     for name, delta in VECTORS[0].items():
         np.testing.assert_array_equal(delta, (FINE_TUNED[0][name] - BASE[name]).numpy(), strict=True)
 
@@ -46,8 +46,8 @@ def test_compute_vector_warns_when_base_aliases_the_fine_tuned_weights():
 
 def test_weighted_mean_weights_vectors_by_sample_count():
     merged = merge_vectors(VECTORS[:2], method="weighted-mean", samples=[40, 60])
-    for name, delta in merged.items():
-        np.testing.assert_allclose(delta, 0.4 * VECTORS[0][name] + 0.6 * VECTORS[1][name], atol=1e-6)
+    for name, _ in make_model(0).named_parameters():
+        np.testing.assert_allclose(merged[name], 0.4 * VECTORS[0][name] + 0.6 * VECTORS[1][name], atol=1e-6)
 
 
 @pytest.mark.parametrize("method", [None, *(name for name in method_names() if name != "dare")])  # DARE is random
@@ -66,6 +66,38 @@ def test_merge_vectors_is_order_independent_and_does_not_mutate_inputs(method: s
     forward = merge_vectors(VECTORS, method=method, samples=SAMPLES)
     np.testing.assert_equal(forward, merge_vectors(VECTORS[::-1], method=method, samples=SAMPLES[::-1]))
     np.testing.assert_equal(VECTORS, originals)
+
+
+@pytest.mark.parametrize("scale", [0.5, 1, 2])
+def test_batchnorm_statistics_are_those_of_all_data(scale: float):
+    def statistics(values: torch.Tensor) -> dict[str, torch.Tensor]:
+        variance, mean = torch.var_mean(values, dim=0, correction=0)
+        return {"bn.weight": values[0], "bn.running_mean": mean, "bn.running_var": variance}
+
+    torch.manual_seed(0)
+    base = statistics(torch.randn(50, 4))
+    hospitals = [shift + 0.1 * torch.randn(50, 4) for shift in (3, 4, 6)]
+    vectors = [compute_vector(base, statistics(values)) for values in hospitals]
+    merged = apply_vector(base, merge_vectors(vectors, method="sum"), scale=scale)
+    for name in ("bn.running_mean", "bn.running_var"):
+        torch.testing.assert_close(merged[name], statistics(torch.cat(hospitals))[name])
+
+
+def test_default_method_is_the_mean_only_if_batchnorm_statistics_have_changed():
+    np.testing.assert_equal(merge_vectors(VECTORS), merge_vectors(VECTORS, method="mean"))
+    frozen = [{name: delta * (".running_" not in name) for name, delta in vector.items()} for vector in VECTORS]
+    np.testing.assert_equal(merge_vectors(frozen), merge_vectors(frozen, method="scaled-sum"))
+
+
+def test_vector_at_scale_zero_changes_nothing():
+    torch.testing.assert_close(apply_vector(BASE, VECTORS[0], scale=0), dict(BASE), rtol=0, atol=0)
+
+
+def test_apply_vector_rejects_a_negative_variance():
+    vector = {"bn.running_var": np.array([-0.9])}
+    once = apply_vector({"bn.running_var": np.ones(1)}, vector)
+    with pytest.raises(ArtifactError, match="negative variance"):
+        apply_vector(once, vector)
 
 
 def test_merge_vectors_handles_large_non_contiguous_tensor():

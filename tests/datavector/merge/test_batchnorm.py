@@ -1,9 +1,11 @@
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 from datavector.artifacts.vector import write_vector
 from datavector.errors import WrongLayout
 from datavector.merge.batchnorm import pool_batchnorm_statistics
+from datavector.merge.checkpoints import merge_checkpoints
 from tests.datavector.merge.helpers import read_tensors
 
 
@@ -27,6 +29,12 @@ def test_pooled_batchnorm_statistics_equal_those_of_concatenated_data(base, tmp_
     assert {tensor.dtype for tensor in pooled.values()} == {np.dtype(np.float32)}
     np.testing.assert_allclose(pooled["norm.running_mean"], concatenated.mean(axis=0), rtol=1e-5, atol=1e-6)
     np.testing.assert_allclose(pooled["norm.running_var"], concatenated.var(axis=0), rtol=1e-5)
+
+
+def test_merge_of_data_vectors_pools_their_statistics(base, tmp_path):
+    vectors = [write_batchnorm_vector(tmp_path / str(mean), base, [mean] * 4, [1] * 4) for mean in (2, 6)]
+    merged = load_file(merge_checkpoints(base.path, vectors, tmp_path / "merged.safetensors").output)
+    np.testing.assert_allclose([merged["norm.running_mean"], merged["norm.running_var"]], [[4] * 4, [5] * 4], rtol=1e-6)
 
 
 def test_pooled_batchnorm_variance_is_clamped_at_zero(base, tmp_path):

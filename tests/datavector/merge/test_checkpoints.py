@@ -42,16 +42,15 @@ def model_paths(folder, suffix=".safetensors"):
     return [folder / f"m{seed}{suffix}" for seed in (1, 2, 3)]
 
 
-def test_sum_adds_all_deltas_to_base_and_keeps_base_buffers(files):
-    result = merge_checkpoints(files / "base.safetensors", model_paths(files), files / "out.safetensors", method="sum")
-    assert result.has_batchnorm
+def test_sum_adds_all_deltas_to_base_and_pools_batchnorm_statistics(files):
+    merge_checkpoints(files / "base.safetensors", model_paths(files), files / "out.safetensors", method="sum")
     base = load_file(files / "base.safetensors")
     merged = load_file(files / "out.safetensors")
     tuned = [load_file(path) for path in model_paths(files)]
     for name in ("conv.weight", "fc.weight", "fc.bias"):
         expected = base[name].double() + sum(model[name].double() - base[name].double() for model in tuned)
         torch.testing.assert_close(merged[name], expected.float(), rtol=0, atol=1e-6)
-    torch.testing.assert_close(merged["bn.running_mean"], base["bn.running_mean"])
+    torch.testing.assert_close(merged["bn.running_mean"], sum(model["bn.running_mean"] for model in tuned) / 3)
     assert merged["bn.num_batches_tracked"] == 0
 
 
@@ -329,7 +328,6 @@ def test_merge_command_merges_and_compares_checkpoints(files):
     )
     assert (merge_process.returncode, merge_process.stderr) == (0, "")
     assert "ties of 3 models" in merge_process.stdout
-    assert "BatchNorm statistics are the base's" in merge_process.stdout
     compare_process = run_merge_command("--base", base, "--compare", "--plot", plot, *model_paths(files))
     assert compare_process.returncode == 0
     assert "1.000" in compare_process.stdout
