@@ -264,7 +264,6 @@ class AgentSettings(Section):
         "datasheet": "about",
         "evaluation.enabled": "visits.enabled",
         "evaluation.max_per_day": "visits.a_day",
-        "export_class_counts": "export_frequencies",
         "offline_dir": "post",
         "privacy.dp_max_auroc": "visits.guarantee",
         "privacy.dp_max_queries": "visits.most_looks",
@@ -309,20 +308,10 @@ class AgentSettings(Section):
         description="TOML file that describes the dataset: where the images come from and who labelled them. It is "
         "included in the report of each release.",
     )
-    export_class_counts: bool = Field(
-        default=True,
-        description="Let `release fetch` write this hospital's number of patients by class beside the release, with "
-        "small classes as 0. These numbers can be computed from any prediction. false: write none, and remove them.",
-    )
     personalised_model: bool = Field(
         default=False,
         description="Adapt each served release to this hospital, in the state folder's personalised/current. That "
         "model is never uploaded, and reveals who was a patient. Not for guests.",
-    )
-    export_local_head: bool = Field(
-        default=False,
-        description="Let `release fetch` write the model with this hospital's local head beside the release. It "
-        "reveals who was a patient.",
     )
     metrics_port: MetricsPort = 0
     log_format: LogFormat = "text"

@@ -19,12 +19,10 @@ answers.json            which evaluation reports were sent before the last exclu
 uses-manifest           exists once the images were read through a manifest
 again/<hash>/           one folder per retraining that the aggregator requests: training/, vector, starting weights
 visit/                  weights of the release that is being evaluated
-frequencies.json        number of patients per class
 releases.json           the folders into which releases were fetched
 revoked/                an empty file for each release that is known to be revoked: see agent.releases.revoked_versions
 evaluation.*            local report on the newest release, as HTML, JSON and CSV
 baselines/              cached outputs of networks, for that report and for the personalised model
-local-heads/            a head for each evaluated release, fitted on the hospital's images; never sent
 personalised/           the model to serve in this hospital: see agent.releases.personalised_folder; never sent
 personalised.json       what it was fitted from
 signer.key              signs it
@@ -92,11 +90,9 @@ class StateFolder:
         self.retrainings = root / "again"
         self.evaluation_folder = root / "visit"
         self.evaluation_weights = self.evaluation_folder / "weights.safetensors"
-        self.frequencies = root / "frequencies.json"
         self.releases = root / "releases.json"
         self.page = root / "evaluation.html"
         self.baselines = root / "baselines"
-        self.local_heads = root / "local-heads"
         self.personalised = root / PERSONALISED_FOLDER
         self.personalised_outputs = self.baselines / PERSONALISED_FOLDER
         self.last_fit = root / "personalised.json"

@@ -4,7 +4,7 @@
     python -m bench.recorded DATA/knee --recipe RECIPE   # the matrix, the verdict and the other tables
 
 Rows may come from separate runs, which must have the default settings. Another seed gets the folder RECIPE-seed-N.
-Personalised models, local heads, FedAvg and pooled training are added only from a run with one retraining.
+Personalised models, FedAvg and pooled training are added only from a run with one retraining.
 The files hold no labels; those are read from the data set.
 """
 
@@ -27,7 +27,7 @@ from datavector.apps.simulation.inputs.partition import Sources, read_partition
 from datavector.apps.simulation.inputs.workspace import INPUTS_FILE, load_federation
 from datavector.apps.simulation.options import FedAvgOptions, PolicyOptions, RowKind, load_agent_settings
 from datavector.apps.simulation.report.chart import draw_chart
-from datavector.apps.simulation.report.cross_site import LOCAL_HEADS, PERSONALISED, CrossSite, ModelLogits
+from datavector.apps.simulation.report.cross_site import PERSONALISED, CrossSite, ModelLogits
 from datavector.apps.simulation.report.results import Row, SimulationResult
 from datavector.apps.simulation.report.verdict import with_verdict
 from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
@@ -47,7 +47,6 @@ SHARED_MODELS = {
     merged_name(0): RowKind.MERGED,
     merged_name(1): RowKind.MERGED,
     PERSONALISED: None,
-    LOCAL_HEADS: None,
     FULL_HEAD: RowKind.FED3R,
     FEDAVG: RowKind.FEDAVG,
     POOLED_TRAINING: RowKind.POOLED,
@@ -163,7 +162,7 @@ def add_models(simulation: Path, predictions: Path, data: Path) -> str:
         if model:
             labels_by_model[model].append(label)
     if _trained_epochs(simulation) != 2 * base.recipe.epochs:  # these rows' names do not say how long they trained
-        for model in (PERSONALISED, LOCAL_HEADS, FEDAVG, POOLED_TRAINING):
+        for model in (PERSONALISED, FEDAVG, POOLED_TRAINING):
             labels_by_model.pop(model, None)
     recipe = recipe_name(base)
     folder = RESULTS / data.name / (f"{recipe}-seed-{seed}" if seed else recipe)

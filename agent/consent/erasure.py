@@ -18,7 +18,7 @@ from datavector.utils.fs import sha256_file
 
 def erase_reports(state: StateFolder) -> None:
     """Delete what evaluations have left in the state folder: cached features and logits, and the local report."""
-    _delete([state.baselines, *state.local_heads.glob("*.npy"), *state.root.glob(f"{state.page.stem}.*")])
+    _delete([state.baselines, *state.root.glob(f"{state.page.stem}.*")])
     # An evaluation that was killed leaves a folder of cached activations behind.
     _delete(filter(Path.is_dir, state.evaluation_folder.glob("*")))
 

@@ -44,7 +44,6 @@ from agent.consent.samples import Sample, list_records
 from agent.data.patient_record import PatientRecord, Use, record_upload
 from agent.data.splits import assign_splits
 from agent.data.training_history import TrainingHistory
-from agent.local_head.files import erase_local_heads
 from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
@@ -351,10 +350,9 @@ class ConsentGuard:
             self._stop_repeats()
         if review.removals:
             self._erase_all_but(review.remaining)
-        if any(sample.split in TRAINING_SPLITS for sample in review.excluded):
-            erase_local_heads(state)
-            if erase_trainings(state) or isinstance(stored.state, TrainingBegun):
-                record_restart(state)
+        excludes_training_image = any(sample.split in TRAINING_SPLITS for sample in review.excluded)
+        if excludes_training_image and (erase_trainings(state) or isinstance(stored.state, TrainingBegun)):
+            record_restart(state)
         if review.corrected_labels:
             Answers(state).note_corrected_labels(review.corrected_labels)
         if not (state.manifest_marker.exists() or is_image_folder(self._data.path)):
@@ -425,8 +423,6 @@ class ConsentGuard:
         logger.info("some earlier images may be gone, so the local report is erased, and no earlier result is repeated")
         self._stop_repeats()
         self._erase_all_but(assigned)
-        if review.history.has_removed_images(records):
-            erase_local_heads(state)
 
 
 def may_write_spooled_work(settings: AgentSettings) -> bool:

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agent.evaluation.model_comparison import Comparison
-from agent.evaluation.prevalence_adjusted import BASE, LOCAL_HEAD, interval
+from agent.evaluation.prevalence_adjusted import BASE, interval
 from datavector.evaluation.decisions import ClassDecisions
 from datavector.evaluation.roc import wilson_estimate
 from datavector.personalisation.overview import OWN_MODEL, PERSONALISED, RELEASE
@@ -17,7 +17,6 @@ from datavector.utils.fs import write_json
 FORMAT = "datavector-evaluation/1"
 MODEL_KEYS = {
     RELEASE: "release",
-    LOCAL_HEAD: "local_head",
     OWN_MODEL: "own",
     BASE: "base",
     PERSONALISED: "personalised",
@@ -103,8 +102,8 @@ def _overall(comparison: Comparison) -> Iterator[Figure]:
     if gain := comparison.gain():
         model = ON_OWN_CLASSES if comparison.untrained_classes() else MODEL_KEYS[RELEASE]
         yield Figure(model, "balanced_accuracy", *interval(gain), minus=MODEL_KEYS[OWN_MODEL])
-    for (name, baseline), gain in comparison.adjusted.gains().items():
-        yield Figure(MODEL_KEYS[name], "adjusted_accuracy", *interval(gain), minus=MODEL_KEYS[baseline])
+    if gain := comparison.adjusted.gain():
+        yield Figure(MODEL_KEYS[RELEASE], "adjusted_accuracy", *interval(gain), minus=MODEL_KEYS[OWN_MODEL])
     for subgroup, patients, auroc, classes in comparison.subgroups():
         if auroc:
             yield Figure(MODEL_KEYS[RELEASE], "auroc", *auroc, samples=patients, classes=classes, subgroup=subgroup)

@@ -22,10 +22,8 @@ from agent.data.training_history import TrainingHistory
 from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import MODEL_KEYS, table_paths, write_tables
 from agent.evaluation.model_comparison import Comparison, Counterpart
-from agent.evaluation.prevalence_adjusted import LOCAL_HEAD
 from agent.evaluation.threshold_check import OperatingPoints
 from agent.identity import Identity
-from agent.local_head.files import local_head_path
 from agent.releases.personalised_folder import PersonalisedFolder
 from agent.releases.revoked_versions import is_revoked
 from agent.settings import AgentSettings
@@ -45,7 +43,6 @@ from datavector.personalisation.overview import RELEASE, Predictions
 from datavector.release import (
     DESCRIPTION_FILE,
     IMAGE_WEIGHTS,
-    LOCAL_PROBABILITIES,
     OOD_SCORE,
 )
 from datavector.release.lineage import read_description, results_by_class
@@ -85,11 +82,7 @@ def evaluate(
     data = settings.require_data()
     device = choose_device(settings.training.device)
     state = StateFolder(settings.state)
-    description = read_description(release) if (release / DESCRIPTION_FILE).is_file() else None
-    local_head = local_head_path(state, description["version"]) if description else None
-    if local_head and not local_head.is_file():
-        local_head = None  # the exported one, as in predictions
-    model = Model.open(release, ca, use_gpu=settings.training.device != "cpu", local_head=local_head)
+    model = Model.open(release, ca, use_gpu=settings.training.device != "cpu")
     classes = model.classes
     dataset = ImageDataset.read(data.path, replace(data.manifest_options(classes), subgroup_columns=by))
     base = _find_base_model(state, model)
@@ -115,7 +108,7 @@ def evaluate(
         model.version,
         classes,
         images,
-        logits,
+        {RELEASE: logits},
         Prevalence.count(dataset.records, classes, "this hospital"),
         " ".join(caveats),
         points=_operating_points(release, model),
@@ -136,7 +129,7 @@ def evaluate(
     for warning in filter(None, (comparison.model_warning, comparison.contradiction_warning)):
         print_line(f"warning: {warning}")
     _print_decisions(comparison)
-    _print_comparison(comparison.without_local_head)
+    _print_comparison(comparison)
     comparison.write(page)
     write_tables(comparison, page)
     print("{} and {}: the figures".format(*table_paths(page)))
@@ -159,7 +152,7 @@ def _run_counterpart(model: Model, images: DecodedImages, settings: AgentSetting
         return None
     counterpart = Model.open(path, None, use_gpu=settings.training.device != "cpu")
     logits, is_ood, _ = run_release(counterpart, images)
-    return Counterpart(path, Predictions(logits[RELEASE], is_ood), counterpart.thresholds)
+    return Counterpart(path, Predictions(logits, is_ood), counterpart.thresholds)
 
 
 def _write_predictions(comparison: Comparison, hospital: str, path: Path) -> None:
@@ -217,16 +210,14 @@ def _select_images(
 
 def run_release(
     model: Model, images: DecodedImages
-) -> tuple[dict[str, FloatArray], NDArray[np.bool_] | None, NDArray[np.int64] | None]:
+) -> tuple[FloatArray, NDArray[np.bool_] | None, NDArray[np.int64] | None]:
     """Run the release's ONNX model as `datavector predict` does.
 
     Returns:
-        The logits by model name; the out-of-distribution flags, if the release has a detector; and for
+        The logits; the out-of-distribution flags, if the release has a detector; and for
         case-level models the index of the most influential image, shape (cases, classes).
     """
-    keys = {RELEASE: "probabilities", LOCAL_HEAD: LOCAL_PROBABILITIES}
-    shape = (len(images), len(model.labels))
-    probabilities = {name: np.empty(shape, np.float32) for name, key in keys.items() if key in model.outputs}
+    probabilities = np.empty((len(images), len(model.labels)), np.float32)
     is_ood = np.empty(len(images), np.bool_) if OOD_SCORE in model.outputs else None
     case_key_images: list[NDArray[np.int64]] = []
     first_image = 0
@@ -243,12 +234,11 @@ def run_release(
             if model.classes.is_case_level:
                 case_key_images.append(first_image + output[IMAGE_WEIGHTS].argmax(axis=0))
             first_image += len(pixels)
-            for name, rows in probabilities.items():
-                rows[index] = output[keys[name]][0]
+            probabilities[index] = output["probabilities"][0]
             if is_ood is not None:
                 is_ood[index] = model.is_ood(output)
             on_progress(index + 1, len(images))
-    logits = {name: _to_logits(rows, is_multilabel=model.is_multilabel) for name, rows in probabilities.items()}
+    logits = _to_logits(probabilities, is_multilabel=model.is_multilabel)
     # For a multi-label model, the absent and the present class of a finding have the same key image.
     key_images = np.repeat(case_key_images, 2 if model.is_multilabel else 1, axis=1) if case_key_images else None
     return logits, is_ood, key_images

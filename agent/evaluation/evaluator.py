@@ -17,7 +17,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import partial
 from itertools import compress
 from pathlib import Path
 from typing import ClassVar
@@ -31,9 +31,7 @@ from agent.data.splits import is_test_split_independent
 from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import write_tables
 from agent.evaluation.model_comparison import Comparison
-from agent.evaluation.prevalence_adjusted import LOCAL_HEAD
 from agent.identity import Identity
-from agent.local_head.fitting import LocalHeads
 from agent.settings import PrivacySettings
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
@@ -103,7 +101,6 @@ class ReleaseEvaluator:
             training patients.
         about: the hospital's description of its dataset, by model card field.
         feature_dtype: of the forward passes for the feature statistics. Evaluation results always use float32.
-        local_heads: None if the model has no linear head, or the hospital does not train.
     """
 
     IDLE_MESSAGE: ClassVar = "there is no new release to evaluate"
@@ -122,7 +119,6 @@ class ReleaseEvaluator:
     has_complete_history: bool = True
     about: Mapping[str, str] = field(default_factory=dict)
     feature_dtype: torch.dtype = torch.float32
-    local_heads: LocalHeads | None = None
 
     def skip_reason(self, poll: PollReply) -> str:
         """Explain why the evaluation must wait for the daily limit, or return "". Declined ones do not count."""
@@ -184,17 +180,6 @@ class ReleaseEvaluator:
         finally:
             if not poll.retrains_from_release:
                 weights_file.unlink()
-        load_training = cache(lambda: self.load_images("train"))
-
-        @cache
-        def training_outputs() -> ModelOutputs:
-            return run_inference(
-                network, self.base, load_training().images, device=self.device, dtype=self.feature_dtype
-            )
-
-        local_head = None
-        if self.local_heads:
-            local_head = self.local_heads.fit(poll.version, network, load_training(), training_outputs)
         report = EvaluationReport(version=poll.version)
         if sends_statistics and answers.are_statistics_closed(poll.version):
             logger.warning("declined to send feature statistics for %s: %s", poll.version, ANSWERED_BEFORE)
@@ -217,14 +202,13 @@ class ReleaseEvaluator:
             baselines = run_baselines(
                 self.base, self.vector, inputs, held_out_images.case_sizes, self.state.baselines, self.device
             )
-            if local_head:
-                logits = local_head.sample_logits(outputs.features.numpy(), held_out_images.case_sizes)
-                baselines = {LOCAL_HEAD: logits, **baselines}
             # Heat maps take 300 predictions, which is too much for a version that these statistics will replace.
             explain = None if sends_statistics else partial(self._compute_heatmap, network)
             self._write_local_report(poll, held_out_images, outputs, baselines, is_ood, explain)
         if sends_statistics:
-            statistics = self._feature_statistics(training_outputs(), load_training(), projection)
+            training = self.load_images("train")
+            outputs = run_inference(network, self.base, training.images, device=self.device, dtype=self.feature_dtype)
+            statistics = self._feature_statistics(outputs, training, projection)
             if statistics is not None:
                 report.sums.CopyFrom(to_statistics_message(statistics))  # `sums`: the feature statistics
         return report

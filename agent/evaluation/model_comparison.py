@@ -21,7 +21,6 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from agent.evaluation.prevalence_adjusted import (
-    LOCAL_HEAD,
     AdjustedAccuracy,
     Gain,
     most_probable,
@@ -200,8 +199,8 @@ class Comparison:
 
     @property
     def compared_models(self) -> list[str]:
-        """The names of the release and, if they exist, of its local head and the own model."""
-        return [name for name in (RELEASE, LOCAL_HEAD, OWN_MODEL) if name in self.logits]
+        """The names of the release and, if it exists, of the own model."""
+        return [name for name in (RELEASE, OWN_MODEL) if name in self.logits]
 
     @property
     def class_nouns(self) -> tuple[str, str]:
@@ -500,11 +499,6 @@ class Comparison:
     @property
     def model_warning(self) -> str:
         return model_warning(self.suppressed, is_provisional=self.is_provisional)
-
-    @cached_property
-    def without_local_head(self) -> Comparison:
-        """What people are shown. A local head changes no decision."""
-        return replace(self, logits={name: logits for name, logits in self.logits.items() if name != LOCAL_HEAD})
 
     @property
     def _thresholds(self) -> dict[str, dict[str, float]]:

@@ -19,9 +19,7 @@ from datavector.labels import Classes, Labels, competing_classes
 from datavector.personalisation.overview import OWN_MODEL, RELEASE
 from datavector.release.personalised import log_factors
 
-# The names in reports of the models that cannot be served.
-LOCAL_HEAD = "the release with your local head"
-BASE = "the base model"
+BASE = "the base model"  # its name in reports
 
 Gain = tuple[float, float]
 """The release's advantage over the own model, and the half-width of its 95% confidence interval."""
@@ -90,23 +88,19 @@ class AdjustedAccuracy:
         """Return each model's name and its numbers of correct predictions, unadjusted and adjusted."""
         return [(name, *mask[:, self.is_compared].sum(axis=1).tolist()) for name, mask in self.is_correct.items()]
 
-    def gain(self, model: str = RELEASE, baseline: str = OWN_MODEL) -> Gain | None:
-        """Compute a model's gain in prevalence-adjusted accuracy over another; None if one is missing."""
-        if not {model, baseline} <= self.is_correct.keys():
+    def gain(self) -> Gain | None:
+        """Compute the release's gain in prevalence-adjusted accuracy over the own model; None without that."""
+        if OWN_MODEL not in self.is_correct:
             return None
         if not self.is_compared.any():
             return 0.0, 1.0  # no difference, with the widest possible margin
-        differences = self.is_correct[model][1].astype(float) - self.is_correct[baseline][1]
+        differences = self.is_correct[RELEASE][1].astype(float) - self.is_correct[OWN_MODEL][1]
         findings = self.labels[self.is_compared] // self.classes.softmax_size  # all 0 for a single-label model
         return paired_difference(differences[self.is_compared], findings, 1)
 
-    def gains(self) -> dict[tuple[str, str], Gain]:
-        """Return the gains of the release and its local head, by (model, baseline)."""
-        pairs = ((RELEASE, OWN_MODEL), (LOCAL_HEAD, OWN_MODEL), (LOCAL_HEAD, RELEASE))
-        return {pair: gain for pair in pairs if (gain := self.gain(*pair))}
-
     def sentences(self) -> list[str]:
-        return [f"{describe_gain(gain, 'adjusted accuracy', *pair)}." for pair, gain in self.gains().items()]
+        gain = self.gain()
+        return [f"{describe_gain(gain, 'adjusted accuracy')}."] if gain else []
 
 
 def most_probable(
@@ -146,18 +140,12 @@ def interval(gain: Gain) -> tuple[float, float, float]:
     return difference, max(difference - margin, -1), min(difference + margin, 1)
 
 
-def describe_winner(gain: Gain, model: str = RELEASE, baseline: str = OWN_MODEL) -> str:
-    """Say which of two models is better, in a sentence without a full stop."""
+def describe_gain(gain: Gain, metric: str) -> str:
+    """Say whether the release or the own model is better, in a sentence without a full stop."""
     difference, margin = gain
     if abs(difference) <= margin:
-        return f"These results do not show whether {model} or {baseline} is better"
-    return f"{model.capitalize()} is {'better' if difference > 0 else 'WORSE'} than {baseline}"
-
-
-def format_points(gain: Gain, metric: str) -> str:
-    difference, low, high = (100 * value for value in interval(gain))
-    return f"{difference:+.1f} points of {metric}, from {low:+.1f} to {high:+.1f}"
-
-
-def describe_gain(gain: Gain, metric: str, model: str = RELEASE, baseline: str = OWN_MODEL) -> str:
-    return f"{describe_winner(gain, model, baseline)} ({format_points(gain, metric)})"
+        winner = f"These results do not show whether {RELEASE} or {OWN_MODEL} is better"
+    else:
+        winner = f"{RELEASE.capitalize()} is {'better' if difference > 0 else 'WORSE'} than {OWN_MODEL}"
+    points, low, high = (100 * value for value in interval(gain))
+    return f"{winner} ({points:+.1f} points of {metric}, from {low:+.1f} to {high:+.1f})"

@@ -1,4 +1,4 @@
-"""Two tasks that run a released model on the hospital's images: evaluating it, and refitting its last layer.
+"""The task that evaluates a released model on the hospital's images.
 
 Modules that need torchvision are imported inside the functions. That import takes seconds, and at the top of the module
 it would delay the agent's error messages at start-up.
@@ -8,23 +8,19 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from typing import TYPE_CHECKING
 
 from agent.compat.peers import announced_counts
 from agent.consent.answers import Answers
 from agent.consent.guard import ConsentGuard
-from agent.consent.roster import ALL_SPLITS, TRAINING_SPLITS
+from agent.consent.roster import ALL_SPLITS
 from agent.data.training_history import has_complete_history
 from agent.identity import Identity
-from agent.local_head.export import export_local_head
 from agent.participant.phases import Participating
-from agent.releases.fetched import fetched_releases
 from agent.runtime import Agent
 from agent.training.finetune import TrainingInputs, load_images, report_progress
 from agent.transport.privacy_budget import PrivacyBudget
-from datavector.data import DecodedImages
-from datavector.errors import ReleaseError
 from datavector.release.card_fields import read_about
 from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import VectorInfo
@@ -70,36 +66,12 @@ def _must_skip(agent: Agent, evaluator: ReleaseEvaluator | GuestEvaluator, poll:
     return bool(reason)
 
 
-def fit_missing_local_heads(agent: Agent, inputs: TrainingInputs, guard: ConsentGuard) -> None:
-    """Fit and export a local head for each downloaded release that lacks one, if `export_local_head` is set.
-
-    A local head is the release's last layer, refitted on this hospital's training images.
-    """
-    from agent.local_head.fitting import LocalHeads
-
-    if not agent.settings.export_local_head:
-        return
-
-    @cache
-    def load_training() -> DecodedImages:
-        return load_images(agent, replace(inputs, images=guard.permit(TRAINING_SPLITS).images), ("train",))[0]
-
-    heads = LocalHeads(agent.state, inputs.base)
-    for release, version in fetched_releases(agent.state).items():
-        try:
-            if version not in agent.revoked and heads.fit_if_missing(release, load_training):
-                export_local_head(agent, release, version)
-        except (ReleaseError, OSError) as error:  # another process may just have replaced the release's folder
-            agent.status.update(version, f"{version} gets no local head: {error}", logging.WARNING)
-
-
 def create_evaluator(
     agent: Agent, inputs: TrainingInputs, vector_info: VectorInfo
 ) -> ReleaseEvaluator | GuestEvaluator:
     """Create the object that evaluates releases on the images of `inputs`."""
     from agent.evaluation.evaluator import ReleaseEvaluator
     from agent.evaluation.guest_evaluator import GuestEvaluator
-    from agent.local_head.fitting import LocalHeads
     from datavector.training.device import choose_device
     from datavector.training.precision import feature_dtype
 
@@ -131,5 +103,4 @@ def create_evaluator(
         device=device,
         about=read_about(settings.datasheet).stated() if settings.datasheet else {},
         feature_dtype=feature_dtype(device, inputs.base, settings.training.precision),
-        local_heads=LocalHeads(agent.state, inputs.base) if inputs.base.head and vector_info.sha256 else None,
     )

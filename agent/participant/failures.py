@@ -63,7 +63,6 @@ class Activity(Enum):
     SCAN = "the search for new images", "going on without new images"
     EVALUATION = "the evaluation", "the newest release could not be evaluated"
     RETRAINING = "retraining", "retraining will be retried"
-    LOCAL_HEADS = "the local head", "the local head will be retried"
     PERSONALISATION = "the personalised model", "the personalised model will be retried"
 
 

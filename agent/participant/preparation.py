@@ -27,7 +27,6 @@ from agent.training.image_choice import can_keep_roster, choose_images, keep_ros
 from agent.training.time_window import unknown_zone
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import DataError, TryAgain, Unreachable
-from datavector.inference.prevalence import Prevalence
 from datavector.utils.fs import write_json
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 
@@ -103,9 +102,6 @@ def prepare(
     checks.raise_first_error()
     assert inputs is not None  # noqa: S101  a failed check has raised above
     log_warnings(inputs.images)
-    base = inputs.base
-    counts = Prevalence.count(inputs.images.records, base.classes, agent.client.hospital, base.digest)
-    counts.write(agent.state.frequencies)
     return inputs
 
 

@@ -25,7 +25,7 @@ from agent.consent.roster_state import Abandoned, Outdated
 from agent.data.splits import is_evaluation_only
 from agent.data.training_history import delivered_vectors
 from agent.identity import record_hospital
-from agent.participant.evaluations import evaluate_release, fit_missing_local_heads
+from agent.participant.evaluations import evaluate_release
 from agent.participant.failures import Activity, NotTrained, Task
 from agent.participant.phases import (
     Participating,
@@ -120,7 +120,7 @@ class Participant:
             yield from self._requested_tasks(poll)
 
     def _requested_tasks(self, poll: PollReply) -> Iterator[Task]:
-        """Yield the evaluation and retraining that `poll` asks for, then the tasks that adapt models to this hospital.
+        """Yield the evaluation and retraining that `poll` asks for, then the task that personalises the model.
 
         The caller must not poll between the evaluation and the retraining. If an agent polls again without delivering
         the requested vector, the aggregator concludes that the agent has postponed the retraining.
@@ -130,9 +130,6 @@ class Participant:
         if isinstance(self.phase, Participating) and self.trains and self.can_train:
             subject = poll.retraining.name if poll.retraining else ""
             yield Task(Activity.RETRAINING, partial(self._retrain, self.phase, poll), subject)
-        if isinstance(self.phase, Participating) and self.phase.vector.sha256 and self.phase.inputs.base.head:
-            fit = partial(fit_missing_local_heads, self.agent, self.phase.inputs, self._guard(self.phase))
-            yield Task(Activity.LOCAL_HEADS, fit)
         if isinstance(self.phase, Participating):
             yield from self.personalisation()
 

@@ -12,7 +12,7 @@ from agent.releases.revoked_versions import forget_revoked
 from agent.runtime import Agent, policy_name
 from agent.transport.client import Client, is_up_to_date, safe_join
 from datavector.errors import ArtifactError, NotFound, ProtocolError, ReleaseError, TryAgain
-from datavector.release import CHECKSUMS_FILE, DESCRIPTION_FILE, SIGNATURE_FILE, local_model_path
+from datavector.release import CHECKSUMS_FILE, DESCRIPTION_FILE, SIGNATURE_FILE
 from datavector.utils.console import progress
 from datavector.utils.fs import fsync, link_or_copy
 from datavector.wire.v1.exchange_pb2 import DescribeReleaseReply, FileInfo
@@ -142,7 +142,6 @@ class ReleaseDownload:
         """Install the fetched release instead of whichever the folder has."""
         old = self.folder.with_name(f".{self.folder.name}.old")
         shutil.rmtree(old, ignore_errors=True)
-        local_model_path(self.folder).unlink(missing_ok=True)
         if self.folder.exists():
             self.folder.rename(old)
         self._staging.rename(self.folder)

@@ -8,9 +8,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from agent.local_head.export import export_local_head
 from agent.releases.download import Verify, describe_release, download_release
-from agent.releases.exports import export_class_counts
 from agent.releases.fetched import register_release, versions_in
 from agent.releases.revocation import ask_what_has_ended
 from agent.runtime import open_agent
@@ -30,8 +28,7 @@ def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newe
 
     The folder must contain nothing else. The download fails if the aggregator is unreachable for FETCH_RETRY_SECONDS.
 
-    Also register `output` in the agent's state folder, so that the agent reports a later revocation, and write this
-    hospital's class counts beside the release (setting `export_class_counts`).
+    Also register `output` in the agent's state folder, so that the agent reports a later revocation.
 
     Args:
         newest: take the newest Ready release, even if the policy's gate holds it back.
@@ -51,8 +48,6 @@ def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newe
         logger.warning(
             "no agent works in %s, so a revocation will not be reported: fetch again regularly", settings.state
         )
-    export_class_counts(settings, output)
-    export_local_head(agent, output, version)
 
 
 def _require_replaceable(output: Path) -> None:

@@ -13,7 +13,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from agent.consent.erasure import erase_reports
-from agent.local_head.files import erase_local_heads, erase_revoked_local_head, local_head_versions
 from agent.releases.fetched import fetched_releases, linked_version, versions_in
 from agent.releases.page_header import update_page_header, version_on_page
 from agent.releases.personalised_folder import PersonalisedFolder
@@ -24,7 +23,7 @@ from agent.transport.client import Client
 from agent.transport.erasure_request import read_erasures
 from agent.transport.offline_client import OfflineClient
 from datavector.errors import DataVectorError, UnreadableData
-from datavector.release import CURRENT_LINK, local_model_path
+from datavector.release import CURRENT_LINK
 from datavector.release.personalised import SIGNER_FILE
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
 
@@ -59,9 +58,7 @@ def end_models(
 
     fetched = fetched_releases(state) | versions_in([output] if output else [])
     for version in sorted({*revoked} - {*reported}):
-        folders = [folder for folder in fetched if fetched[folder] == version]
-        erase_revoked_local_head(state, version, folders)
-        for folder in folders:
+        for folder in (folder for folder in fetched if fetched[folder] == version):
             logger.critical("STOP USING %s: %s %s; fetch a newer release", folder, version, REVOKED)
 
     with suppress(UnreadableData, OSError):  # the agent's checks report an unreadable ledger
@@ -80,8 +77,6 @@ def _erase_from_served_folder(folder: Path, revoked: Collection[str]) -> None:
     if (folder / SIGNER_FILE).is_file():
         PersonalisedFolder(folder).erase_revoked(revoked)
     elif version in revoked:
-        with suppress(OSError):
-            local_model_path(current).unlink()
         current.unlink()
         shutil.rmtree(current.with_name(version), ignore_errors=True)  # the watcher's next poll deletes any remains
         logger.warning("%s is removed: %s %s", current, version, REVOKED)
@@ -96,8 +91,6 @@ def _act_on_withdrawals(state: StateFolder, personalised: PersonalisedFolder) ->
         with suppress(OSError):
             state.last_fit.unlink()
         shutil.rmtree(state.personalised_outputs, ignore_errors=True)
-    if ledger.active_withdrawal(state.read_announcement().base_digest):
-        erase_local_heads(state)
     # The policy names the base model in use, in every role. A withdrawal from another one must not disturb a training.
     if ledger.active_withdrawal((read_stored(state.policy, PolicyInfo()) or PolicyInfo()).base_digest):
         shutil.rmtree(state.images, ignore_errors=True)
@@ -140,14 +133,14 @@ def check_held_models(agent: Agent) -> None:
 
 def held_versions(state: StateFolder) -> set[str]:
     """Return the versions of which this hospital has any model, or the agent's page."""
-    return _held_releases(state) | local_head_versions(state) | version_on_page(state)
+    return _held_releases(state) | version_on_page(state)
 
 
 def versions_for_poll(state: StateFolder, *, trains: bool) -> set[str]:
     """Return the versions to name in a poll that also asks for work.
 
     In a bundle, and at older aggregators, a poll that names versions without `trains` passes for `release fetch`, which
-    confirms no restore. Local heads alone are not worth that, as nothing serves them.
+    confirms no restore. The agent's page alone is not worth that.
     """
     return held_versions(state) if trains or _held_releases(state) else set()
 

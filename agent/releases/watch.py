@@ -15,11 +15,9 @@ from functools import partial
 from pathlib import Path
 from threading import Event
 
-from agent.local_head.export import export_local_head
 from agent.releases.confirmation import was_ever_confirmed, write_confirmation
 from agent.releases.download import ReleaseDownload, Verify, describe_release, download_release, staging_folder
-from agent.releases.exports import export_class_counts
-from agent.releases.fetched import linked_version, register_release
+from agent.releases.fetched import linked_version
 from agent.releases.personalised_folder import PersonalisedFolder
 from agent.releases.revocation import ask_what_has_ended
 from agent.releases.triton import Triton
@@ -28,7 +26,7 @@ from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from agent.transport.client import Client, safe_join
 from datavector.errors import CertificateError, DataVectorError, Denied, Interrupted, NotReady, TryAgain, UsageError
-from datavector.release import CURRENT_LINK, local_model_path
+from datavector.release import CURRENT_LINK
 from datavector.release.personalised import SIGNER_FILE
 from datavector.utils.fs import claim_folder, replace_symlink
 from datavector.utils.log import configure_logging
@@ -130,13 +128,7 @@ def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, 
     """
     current = output / CURRENT_LINK
     _remove_revoked(agent, agent.client, current, triton)
-    export_class_counts(agent.settings, current)
     installed = linked_version(current)
-    if agent.settings.export_local_head:  # only the agent can fit it again, as after an objection
-        with suppress(OSError, DataVectorError):
-            register_release(agent.state, current)
-    if installed:
-        export_local_head(agent, output / installed, installed)
     describe = partial(describe_release, agent, [installed] if installed else [], newest=newest)
     release = None
     try:
@@ -232,5 +224,4 @@ def _delete_releases_except(output: Path, *versions: str) -> None:
     protected = {MODELS, "lost+found", *versions, *partial_names}
     for path in output.iterdir():
         if path.is_dir() and not path.is_symlink() and path.name not in protected:
-            local_model_path(path).unlink(missing_ok=True)
             shutil.rmtree(path)

@@ -103,7 +103,7 @@ class Client(Connection):
 
         Args:
             policy: empty for the only policy.
-            held: versions of which this hospital has a release or a local head. The reply names the revoked ones.
+            held: versions of which this hospital has a model. The reply names the revoked ones.
             as_guest: this hospital only answers differentially private queries, so ask for one of those.
             trains: whether this hospital accepts requests to retrain.
             repeats_withdrawals: the caller repeats withdrawals that the reply lacks, and so confirms a restored store.

@@ -479,7 +479,7 @@ class Receiver:
     async def _poll(self, request: PollRequest, call: Call) -> PollResponse:
         """Answer an agent's poll: revocations, withdrawals, a retraining request, and a version to evaluate."""
         hospital = call.hospital
-        # `held` names the caller's releases and local heads, and `only_looks` means that it will not retrain.
+        # `held` names the caller's releases, and `only_looks` means that it will not retrain.
         # After a restore, an agent's poll confirms that it has resent its withdrawals. The command `release fetch`
         # polls too but resends none, so its poll must not count. It always sets both fields, as some older agents do.
         may_be_release_fetch = not request.guest and request.only_looks and bool(request.held)

@@ -11,7 +11,7 @@ from PIL.Image import Image
 from datavector.errors import DataError, UsageError
 from datavector.inference.heatmap import draw_heatmap, require_label
 from datavector.inference.legacy_format import Prediction, to_legacy
-from datavector.inference.predict import Model, predict_with_model
+from datavector.inference.predict import Model, open_with_prevalence, predict_with_model
 from datavector.inference.prediction_types import FailedPrediction, RawPrediction
 from datavector.inference.prevalence import Prevalence
 from datavector.inference.result_text import summarize
@@ -94,7 +94,6 @@ def load_release(
         ca: the CA certificate against which the release's signature is verified. Without it, none is verified.
         signer: for a personalised model, the certificate of the agent that has signed it.
         prevalence: a JSON file with the local number of patients per class, for prevalence-adjusted probabilities.
-            By default the file that `datavector release fetch` puts next to the release, if there is one.
 
     Raises:
         DataVectorError: the release is missing or damaged, or its signature is not valid.
@@ -107,5 +106,4 @@ def load_release(
     folder = user_path(path)
     if not folder.is_dir():
         raise UsageError(f"{folder} is not a folder", remedy="give the folder of a release, which holds release.json")
-    model = Model.open(folder, trust_in(ca, signer))
-    return Release(model, Prevalence.find(folder, None if prevalence is None else user_path(prevalence), model.classes))
+    return Release(*open_with_prevalence(folder, trust_in(ca, signer), user_path(prevalence) if prevalence else None))

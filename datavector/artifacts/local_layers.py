@@ -7,7 +7,6 @@ singular vectors of their change give back.
 Where `BaseModelFolder.has_local_layers`, a vector therefore has placeholders for these tensors, which no image
 influences. The trained ones are saved in a file beside the vector, and only complete the hospital's own model.
 
-They are no "local head", which is fitted on a release: see `datavector.inference.local_head`.
 """
 
 from __future__ import annotations

@@ -75,7 +75,7 @@ class Mode(StrEnum):
     LOW_RANK_HEAD = "low-rank-head"
     """Full fine-tuning, from a head that each hospital fits on its own images, in a few dimensions."""
     FULL_RANK_HEAD = "local-head"
-    """The same in all dimensions. The stored name has nothing to do with the agent's feature "local head"."""
+    """The same in all dimensions."""
     TUNED_HEAD = "tuned-head"
     """Full fine-tuning, of the base model's head too. Only multi-label and case-level models of format 8 have it."""
     LAST_BLOCKS = "last-blocks"

@@ -89,8 +89,8 @@ SignerOption = Annotated[
 PrevalenceOption = Annotated[
     Path | None,
     typer.Option(
-        help="JSON file with your number of patients per class, for prevalence-adjusted probabilities. By default the "
-        "hospital's own, which `release fetch` puts next to the release."
+        help="JSON file with your number of patients per class, for prevalence-adjusted probabilities. Each "
+        "prediction then reveals these numbers."
     ),
 ]
 OutputOption = Annotated[Path, typer.Option("--output", help="Folder to write.")]

@@ -11,7 +11,6 @@ from __future__ import annotations
 import hashlib
 import io
 import json
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -52,13 +51,11 @@ from datavector.release import (
     IMAGE_PROBABILITIES,
     IMAGE_WEIGHTS,
     IMAGES,
-    LOCAL_PROBABILITIES,
     MODEL_FILE,
     OOD_OUTPUT_DECLARATION,
     OOD_SCORE,
     PIXELS,
     PROBES_FILE,
-    local_model_path,
 )
 from datavector.release.formatting import model_warning
 from datavector.release.graph.onnx_session import Runtime, log_fallback
@@ -133,7 +130,6 @@ class Model:
         ca: Trust | None,
         *,
         use_gpu: bool = True,
-        local_head: Path | None = None,
         on_fallback: Callable[[str], None] = log_fallback,
     ) -> Model:
         """Load a release, on a GPU if one works. Raise ReleaseError if it fails verification or cannot be loaded.
@@ -142,7 +138,6 @@ class Model:
             release: the folder that holds `1/model.onnx`.
             ca: a PEM file of the CA whose signature is required; None skips the signature check.
             use_gpu: if False, run on the CPU.
-            local_head: the file of a `LocalHead`, which is used if it exists; by default the one beside the release.
             on_fallback: see `Runtime`.
         """
         signed_digests = None if ca is None else read_signature(release, ca)
@@ -151,7 +146,7 @@ class Model:
         if release_metadata and release_metadata.has_ood_score:
             # Protobuf merges concatenated messages, so this adds the OOD score to the graph's outputs.
             model += OOD_OUTPUT_DECLARATION
-        resizing, model = split_at_pixels(_with_local_head(model, local_head or local_model_path(release)))
+        resizing, model = split_at_pixels(model)
         runtime = Runtime(
             model,
             resizing=resizing,
@@ -271,9 +266,6 @@ class Model:
             "is_ood": is_ood,
             "version": self.version,
         }
-        if LOCAL_PROBABILITIES in outputs:
-            local_probabilities = outputs[LOCAL_PROBABILITIES][0].tolist()
-            prediction["local_probabilities"] = dict(zip(self.labels, local_probabilities, strict=True))
         if self.untrained:
             prediction["untrained"] = [*self.untrained]
         if self.max_images > 1:
@@ -327,11 +319,11 @@ class Model:
 
 
 def predict(
-    release: Path, images: Sequence[Path], ca: Path | None = None, *, series: str = "", frequencies: Path | None = None
+    release: Path, images: Sequence[Path], ca: Path | None = None, *, series: str = "", prevalence: Path | None = None
 ) -> Iterator[Prediction | FailedPrediction]:
     """Load a release at once, and classify files lazily, in the legacy format. `frequencies` is the prevalence file."""
-    model, prevalence = open_with_prevalence(release, ca, frequencies)
-    return map(to_legacy, predict_with_model(model, images, prevalence, series))
+    model, counts = open_with_prevalence(release, ca, prevalence)
+    return map(to_legacy, predict_with_model(model, images, counts, series))
 
 
 def open_with_prevalence(
@@ -341,7 +333,6 @@ def open_with_prevalence(
 
     Args:
         ca: a PEM file of the CA whose signature is required; None skips the signature check.
-        prevalence_file: by default the file beside the release; if that is unusable, a warning goes to standard error.
         on_provider: called with a line that names the execution provider, and again whenever the CPU takes over.
             By default, only the latter is logged.
     """
@@ -351,14 +342,7 @@ def open_with_prevalence(
         model = Model.open(release, ca, on_fallback=lambda _: None)  # the next line reports it, with the version
         on_provider(f"{model.version} {model.runtime.description}")
         model.runtime.on_fallback = lambda description: on_provider(f"{model.version} {description}")
-    try:
-        prevalence = Prevalence.find(release, prevalence_file, model.classes)
-    except UsageError as error:
-        if prevalence_file:
-            raise
-        prevalence = None
-        print(f"warning: predictions are not prevalence-adjusted: {error}", file=sys.stderr)
-    return model, prevalence
+    return model, Prevalence.read(prevalence_file).matched_to(model.classes) if prevalence_file else None
 
 
 def predict_with_model(
@@ -415,19 +399,6 @@ def _read_metadata(release: Path, signed_digests: Mapping[str, str] | None) -> _
             f"{release / DESCRIPTION_FILE} is damaged ({type(error).__name__}: {error})",
             remedy="fetch the release again",
         ) from error
-
-
-def _with_local_head(model: bytes, path: Path) -> bytes:
-    """Add a local head to a model. If it is unusable, warn, so that the release is still served."""
-    if not path.is_file():
-        return model
-    from datavector.inference.local_head import LocalHead  # imports onnx
-
-    try:
-        return LocalHead.read(path).add_to(model)
-    except (ReleaseError, OSError) as error:
-        print(f"warning: {path.name} is not used: {error}", file=sys.stderr)
-        return model
 
 
 def _read_file(release: Path, name: str, signed_digests: Mapping[str, str] | None) -> bytes:

@@ -68,7 +68,6 @@ class CommonFields(TypedDict):
             low probabilities rule nothing out.
         left_out: notes on the files and images that the model did not see.
         input_warnings: why the input may be unfit, such as a scout or a partial study; absent if there are none.
-        local_probabilities: the output of the hospital's local head, if it was exported.
         thresholds: the values of the thresholds, by class and name, with None as in `above`; only from the server.
         confirmed: when the aggregator last confirmed that the model is not revoked; None if unknown. Only from the
             server.
@@ -85,7 +84,6 @@ class CommonFields(TypedDict):
     untrained: NotRequired[list[str]]
     input_warnings: NotRequired[list[InputWarning]]
     left_out: NotRequired[Sequence[Note]]
-    local_probabilities: NotRequired[dict[str, float]]
     thresholds: NotRequired[dict[str, Mapping[str, float] | None] | None]
     confirmed: NotRequired[str | None]
 
@@ -100,7 +98,6 @@ class RawPrediction(CommonFields):
         decided_by: by class, the image that contributes most; only of case-level models.
         images: all images that the model saw, in order; only of case-level models.
         adjusted: the prevalence-adjusted prediction, if the local prevalence is known; None for OOD input.
-            It adjusts `local_probabilities`, if there are any.
     """
 
     is_ood: bool | None

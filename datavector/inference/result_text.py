@@ -21,7 +21,6 @@ NO_DECISION_REASONS = {
 }
 OTHER_PROBABILITY_TITLES = {
     "calibrated_probability": "calibrated",
-    "local_head_probability": "local head",
     "prevalence_adjusted_probability": "prevalence-adjusted",
 }
 MAX_OPEN_LABELS = 20

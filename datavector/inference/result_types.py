@@ -59,10 +59,8 @@ class ClassResult(TypedDict):
     reached sensitivity95. Of those without it, at most 10% reached specificity90, and at most 2% specificity98."""
     calibrated_probability: NotRequired[float]
     """The fraction of the evaluated patients with such a `probability` who had the class, if that is known."""
-    local_head_probability: NotRequired[float]
-    """The output of a last layer that was refitted on this hospital's images, if it has exported one."""
     prevalence_adjusted_probability: NotRequired[float]
-    """Adjusted to how common the class is in `prevalence_population`, from the local head's output if there is one."""
+    """Adjusted to how common the class is in `prevalence_population`."""
     key_image: NotRequired[KeyImage]
     """Only from case-level models, which classify a whole study."""
 

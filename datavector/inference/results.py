@@ -83,8 +83,6 @@ def _class_result(prediction: RawPrediction, model: Model, label: str) -> ClassR
         result["decision"] = decide(probability, model.thresholds[label])
     if (calibrated := (prediction["calibrated"] or {}).get(label)) is not None:
         result["calibrated_probability"] = calibrated
-    if "local_probabilities" in prediction:
-        result["local_head_probability"] = prediction["local_probabilities"][label]
     adjusted = prediction.get("adjusted")
     if adjusted and (adjusted_probability := adjusted["probabilities"][label]) is not None:
         result["prevalence_adjusted_probability"] = adjusted_probability

@@ -44,7 +44,7 @@ def export_release(
 ) -> list[str]:
     """Verify a release, write it as one ONNX file, and return the names of that file's outputs.
 
-    The file is unsigned, learns of no revocation, and never holds a local head.
+    The file is unsigned, and learns of no revocation.
 
     Args:
         release: the release folder.

@@ -6,8 +6,6 @@ torch: `datavector.base_creation` converts a base model to ONNX, once.
 A release is one folder, with the layout of an entry of a Triton model repository. The constants below name its files.
 """
 
-from pathlib import Path
-
 TRITON_CONFIG_FILE = "config.pbtxt"  # for Triton: onnxruntime backend
 LABELS_FILE = "labels.txt"  # one label a line, in the order of the outputs
 MODEL_FILE = "1/model.onnx"  # images in, logits and probabilities out
@@ -30,8 +28,6 @@ PIXELS = "pixels"  # a tensor inside the graph, behind its resizing: float32 fro
 IMAGE_PROBABILITIES = "picture_probabilities"
 IMAGE_WEIGHTS = "shares"
 
-LOCAL_PROBABILITIES = "local_probabilities"  # the output of a hospital's own head: see `inference.local_head`
-LOCAL_MODEL_SUFFIX = ".local.onnx"
 
 FINDING_THRESHOLD = 0.5  # a multi-label model reports a label (a finding) at or above this probability
 
@@ -40,9 +36,3 @@ FINDING_THRESHOLD = 0.5  # a multi-label model reports a label (a finding) at or
 # holds only this declaration. Protobuf merges concatenated messages, so appending them to the file adds the output.
 OOD_SCORE = "unfamiliar"
 OOD_OUTPUT_DECLARATION = b":#b!\n\nunfamiliar\x12\x13\n\x11\x08\x01\x12\r\n\x07\x12\x05batch\n\x02\x08\x01"
-
-
-def local_model_path(release: Path) -> Path:
-    """Return the path of a release's model with a local head. It is outside the folder, because it is not signed."""
-    folder = release.resolve()
-    return folder.parent / f"{folder.name}{LOCAL_MODEL_SUFFIX}"

@@ -10,7 +10,7 @@ from bench.models import full_head, personalised, recorded_personalised
 from datavector import simulate
 from datavector.apps.simulation.experiment import merged_name
 from datavector.apps.simulation.options import RowKind
-from datavector.apps.simulation.report.cross_site import LOCAL_HEADS, PERSONALISED, ModelLogits, Question
+from datavector.apps.simulation.report.cross_site import PERSONALISED, ModelLogits, Question
 from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.data.predictions_csv import PREDICTIONS_FILE
@@ -46,7 +46,7 @@ def test_table_of_results_has_the_simulations_gains(data, tmp_path, monkeypatch)
         gain = columns[title][merged_name(1)] - columns[title][accuracy.ALONE]
         assert gain.estimate(AUROC_WITHIN) == pytest.approx(result.cross_site.gains[question].overall, abs=1e-3)
     assert columns["lesions"][recorded.FULL_HEAD].estimate(AUROC_WITHIN).low > 0.5
-    assert LOCAL_HEADS in columns["lesions"]
+    assert PERSONALISED in columns["lesions"]
 
 
 def test_recorded_personalised_models_have_the_scores_of_the_agents(data, tmp_path, monkeypatch, capsys):

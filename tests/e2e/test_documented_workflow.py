@@ -110,7 +110,6 @@ def test_merge_job_builds_release_that_hospital_fetches(hospital: Terminal, aggr
     assert "FAIL" not in fetched
     hospital.type(copy_out)
     assert (hospital.folder / "model/release.json").is_file()
-    assert json.loads((hospital.folder / "model.frequencies.json").read_bytes())["of"] == "north"
 
 
 @pytest.mark.smoke

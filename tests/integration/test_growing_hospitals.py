@@ -4,10 +4,8 @@ import json
 import shutil
 from contextlib import ExitStack
 
-import numpy as np
 import pytest
 
-from agent.local_head.files import local_head_path
 from agent.state_folder import BACKUP_FILES, StateFolder
 from aggregator.store.inbox import View
 from devcluster.ports import free_port
@@ -57,7 +55,7 @@ def test_running_agent_finds_new_images_when_an_update_begins(story):
     assert "the images have changed" in story.agents["south"].output
 
 
-def test_backup_restores_the_local_head_and_an_empty_folder_does_no_harm(story):
+def test_backup_restores_the_vector_and_an_empty_folder_does_no_harm(story):
     consortium = story.consortium
     story._stop("north")
     consortium.run("north", "release", "fetch", "--output", "model").succeed()
@@ -67,13 +65,9 @@ def test_backup_restores_the_local_head_and_an_empty_folder_does_no_harm(story):
     for name in BACKUP_FILES:
         if (backup.root / name).exists():
             shutil.copy(backup.root / name, state.root)
-    output = consortium.agent("north", story.address, "--once", export_local_head=True).succeed()
+    output = consortium.agent("north", story.address, "--once").succeed()
     assert "no record of" not in output
     assert state.vector.read_bytes() == backup.vector.read_bytes()
-    version = story._release()["version"]
-    with np.load(local_head_path(state, version)) as fitted, np.load(local_head_path(backup, version)) as original:
-        for name, values in original.items():
-            assert np.linalg.norm(fitted[name] - values) < 0.1 * np.linalg.norm(values) + 0.01
 
     shutil.rmtree(state.root)
     for path in sorted(story._images("north").glob("train/*/*"))[::2]:

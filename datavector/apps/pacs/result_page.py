@@ -139,9 +139,6 @@ def _block_lines(block: Block) -> Iterator[Sequence[Text]]:
     if (omitted := len(highest) - MAX_CLASSES) > 0:
         yield (Text(class_x, f"and {omitted} others with lower scores", GREY, 15),)
     yield (Text(class_x, "A score is not the patient's risk.", GREY, 15),)
-    if "local_probabilities" in prediction and (adjusted := prediction.get("adjusted")):
-        labels = adjusted.get("label") or ", ".join(adjusted["findings"]) or "no finding"
-        yield (Text(class_x, f"Adapted to this hospital's patients, the model predicts: {labels}.", size=15),)
     if prediction["is_ood"] is None:
         yield (Text(class_x, "This model cannot tell whether it knows such images.", YELLOW, 15),)
     yield (Text(class_x, f"The score for {highest[0][0]} rests most on {block.position}.", GREY, 15),)

@@ -32,7 +32,6 @@ from datavector.release import (
     DESCRIPTION_FILE,
     MODEL_FILE,
     SIGNATURE_FILE,
-    local_model_path,
 )
 from datavector.release.graph.gpu_check import GpuFailed
 from datavector.release.signature import Trust
@@ -59,16 +58,13 @@ class ReleaseSnapshot(NamedTuple):
     folder: Path
     release_mtime_ns: int
     prevalence_mtime_ns: int
-    local_head_mtime_ns: int
 
     @classmethod
-    def read(cls, folder: Path, frequencies: Path, *, signed: bool) -> ReleaseSnapshot:
+    def read(cls, folder: Path, prevalence: Path | None, *, signed: bool) -> ReleaseSnapshot:
         names = (SIGNATURE_FILE, DESCRIPTION_FILE) if signed else (DESCRIPTION_FILE,)
         last_written = next((path for name in names if (path := folder / name).is_file()), folder / MODEL_FILE)
-        optional = (
-            path.stat().st_mtime_ns if path.is_file() else 0 for path in (frequencies, local_model_path(folder))
-        )
-        return cls(folder, last_written.stat().st_mtime_ns, *optional)
+        prevalence_mtime_ns = prevalence.stat().st_mtime_ns if prevalence and prevalence.is_file() else 0
+        return cls(folder, last_written.stat().st_mtime_ns, prevalence_mtime_ns)
 
 
 class ReleaseWatcher:
@@ -79,16 +75,16 @@ class ReleaseWatcher:
     Args:
         path: a release, a folder that `datavector release fetch --watch` maintains, or an aggregator's store.
         ca: who must have signed the releases; None skips verification.
-        frequencies: a file with the local class prevalence; by default the one beside each release.
+        prevalence: a file with the local number of patients in each class.
     """
 
-    def __init__(self, path: Path, ca: Trust | None, frequencies: Path | None = None) -> None:
+    def __init__(self, path: Path, ca: Trust | None, prevalence: Path | None = None) -> None:
         if not path.is_dir():
             raise UsageError(f"{path} is no folder", remedy="give a release, or the store of an aggregator")
         self._is_store = False
         self._path = path
         self._ca = ca
-        self._frequencies = frequencies
+        self._prevalence = prevalence
         self._loaded: dict[str, tuple[ReleaseSnapshot, ServedModel]] = {}  # by link
         self._rejected: dict[str, tuple[ReleaseSnapshot, float]] = {}  # by link, with the time of the rejection
         self._last_messages: dict[str, str] = {}  # by link; empty until something is logged, which marks startup
@@ -170,9 +166,9 @@ class ReleaseWatcher:
         prevalence = None
         note = ""
         try:
-            prevalence = Prevalence.find(self._path / link, self._frequencies, model.classes)
+            prevalence = Prevalence.read(self._prevalence).matched_to(model.classes) if self._prevalence else None
         except UsageError as error:
-            if self._frequencies and link in ("", CURRENT_LINK) and not self._last_messages:  # at startup
+            if link in ("", CURRENT_LINK) and not self._last_messages:  # at startup
                 raise
             note = f", but without prevalence adjustment: {error}"
         self._loaded[link] = release, ServedModel(name, release.folder, model, prevalence)
@@ -214,9 +210,7 @@ class ReleaseWatcher:
     def _snapshot(self, link: str) -> ReleaseSnapshot:
         path = self._path / link
         folder = self._path / path.readlink() if link else path.resolve()  # the path may be a link too
-        return ReleaseSnapshot.read(
-            folder, self._frequencies or Prevalence.find_beside(path), signed=self._ca is not None
-        )
+        return ReleaseSnapshot.read(folder, self._prevalence, signed=self._ca is not None)
 
     def _confirmed(self) -> datetime | None:
         """Return when the aggregator last confirmed that these releases are valid; None if that is unknown.

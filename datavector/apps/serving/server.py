@@ -66,7 +66,7 @@ class ServerOptions:
         certificate, key: PEM files for TLS.
         metrics_port: for Prometheus; 0 for none.
         max_stale_days: reject requests if the aggregator's last confirmation is older; 0 for no limit.
-        frequencies: a file with the local class prevalence; by default the one beside each release.
+        prevalence: a file with the local class prevalence; by default the one beside each release.
         client_certificate: the one with which releases are fetched. Its expiry is a metric.
         is_open: other machines may use the server without a token. `tokens` overrules it.
     """
@@ -80,7 +80,7 @@ class ServerOptions:
     key: Path | None = None
     metrics_port: int = 0
     max_stale_days: float = 0
-    frequencies: Path | None = None
+    prevalence: Path | None = None
     log_level: LogLevelName = "info"
     log_format: LogFormatName = "text"
     client_certificate: Path | None = None
@@ -129,9 +129,9 @@ async def _serve(
     _allow_many_connections()
     tokens = Tokens(options.tokens) if options.tokens else None
     certificate = _load_certificate(options)
-    if options.frequencies:
-        Prevalence.read(options.frequencies)  # only to reject an invalid file at startup
-    watcher = ReleaseWatcher(source, options.ca, options.frequencies)
+    if options.prevalence:
+        Prevalence.read(options.prevalence)  # only to reject an invalid file at startup
+    watcher = ReleaseWatcher(source, options.ca, options.prevalence)
     models = ModelPool(timedelta(days=options.max_stale_days) if options.max_stale_days else None)
     app = make_app(models, max_request_mib=options.max_request_mib, tokens=tokens, pages=pages(models))
     server = uvicorn.Server(_uvicorn_config(app, certificate))

@@ -23,7 +23,7 @@ from datavector.artifacts.base_model import Input
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.errors import UsageError
 from datavector.inference.predict import Model
-from datavector.release import LOCAL_PROBABILITIES, OOD_SCORE
+from datavector.release import OOD_SCORE
 
 INPUT_NAME = "images"
 HEADER_LENGTH = "inference-header-content-length"  # the name of the HTTP header with the length of the JSON part
@@ -120,7 +120,7 @@ def statistics(models: ModelPool, name: str = "", version: str = "") -> list[dic
 
 def _rows(output: str, model: Model) -> int:
     """Return an output's first dimension: 1 for a case-level output, else -1 (one row per image)."""
-    return 1 if model.classes.is_case_level and output in ("logits", "probabilities", LOCAL_PROBABILITIES) else -1
+    return 1 if model.classes.is_case_level and output in ("logits", "probabilities") else -1
 
 
 def _columns(output: str, model: Model) -> Sequence[str]:

@@ -20,9 +20,9 @@ from datavector.apps.simulation.inputs.hospital import Hospital
 from datavector.apps.simulation.options import FedAvgOptions, RowKind
 from datavector.apps.simulation.pooled import PooledTraining
 from datavector.apps.simulation.progress import TotalProgress
-from datavector.apps.simulation.report.cross_site import LOCAL_HEADS, PERSONALISED, CrossSite, ModelLogits
+from datavector.apps.simulation.report.cross_site import PERSONALISED, CrossSite, ModelLogits
 from datavector.apps.simulation.report.curves import load_curve
-from datavector.apps.simulation.report.own_patients import compare_adjusted, local_head_logits
+from datavector.apps.simulation.report.own_patients import compare_adjusted
 from datavector.apps.simulation.report.personalised import personalised_logits
 from datavector.apps.simulation.report.results import (
     AdjustedComparison,
@@ -142,11 +142,9 @@ class Experiment:
         return with_verdict(result)
 
     def logits(self, kinds: Collection[RowKind]) -> list[ModelLogits]:
-        """Load the test logits of the finished rows, personalised models and local heads, in the table's order."""
+        """Load the test logits of the finished rows and personalised models, in the table's order."""
         models = []
         for step in self._steps(kinds):
-            if step.label == PERSONALISED and self._local_heads_file.is_file():
-                models.append(ModelLogits(LOCAL_HEADS, None, np.load(self._local_heads_file)))
             if (step.kind or step.label == PERSONALISED) and step.result.is_file():
                 models.append(ModelLogits(step.label, step.kind, np.load(step.result), step.hospital))
         return sorted(models, key=lambda model: [*RowKind].index(model.kind or RowKind.MERGED))
@@ -203,15 +201,11 @@ class Experiment:
 
     def _adjusted(self, finished: Sequence[Step]) -> list[AdjustedComparison]:
         merged = [step.result for step in finished if step.label == merged_name(self.federation.last_generation)]
-        if not (merged and self._local_heads_file.is_file()):
+        if not merged:
             return []
         alone = {step.hospital: np.load(step.result) for step in finished if step.hospital}
-        comparisons = compare_adjusted(self.federation, alone, np.load(merged[0]), np.load(self._local_heads_file))
+        comparisons = compare_adjusted(self.federation, alone, np.load(merged[0]))
         return [comparison._replace(hospital=self._title(comparison.hospital)) for comparison in comparisons]
-
-    @property
-    def _local_heads_file(self) -> Path:
-        return self.federation.folder / "logits" / f"Local heads, generation {self.federation.last_generation}.npy"
 
     def _personalisation(self) -> Step:
         federation = self.federation
@@ -221,8 +215,6 @@ class Experiment:
 
         def run(_show: ProgressCallback) -> None:
             generation = self.generation(federation.last_generation)
-            with atomic_write(self._local_heads_file) as file:  # only the simulation's files show these
-                np.save(file, local_head_logits(federation, generation.weights))
             logits = personalised_logits(federation, generation)
             with atomic_write(path) as file:
                 np.save(file, logits)

@@ -117,16 +117,6 @@ def extract_features(
     return _run_subgraph(model, _trainable_input_name(model, base), features, inputs)
 
 
-def read_head_and_features(
-    path: Path, base: BaseModelFolder, images: NDArray[np.uint8]
-) -> tuple[list[NDArray[np.float32]], NDArray[np.float32]]:
-    """Return the weight and bias of a released model's head, and its inputs for images with channels first."""
-    model = onnx.load(path, load_external_data=False)
-    tensors = {tensor.name: tensor for tensor in model.graph.initializer}
-    head = [numpy_helper.to_array(tensors[WEIGHT_PREFIX + name]) for name in base.head_tensors]
-    return head, _run_subgraph(model, PIXELS, expose_features(model, base, 0), images)
-
-
 def expose_features(model: onnx.ModelProto, base: BaseModelFolder, block: int, prefix: str = OOD_SCORE) -> str:
     """Return the name of the head's input tensor. For a block, add its mean patch token, and return that name."""
     if not block:

@@ -18,7 +18,7 @@ import torch
 from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import table_paths, write_tables
 from agent.evaluation.model_comparison import Comparison
-from agent.evaluation.prevalence_adjusted import BASE, LOCAL_HEAD, describe_gain
+from agent.evaluation.prevalence_adjusted import BASE, describe_gain
 from datavector.artifacts.vector import write_vector
 from datavector.artifacts.weights_files import write_local_weights
 from datavector.backbones.factory import build_model, export_tensors, load_weights
@@ -315,11 +315,11 @@ def test_page_opens_with_the_three_models_and_its_preview_claims_no_decisions(tm
     assert len(replace(comparison, is_independent=False).overview.rows) == 2
 
 
-def test_local_head_and_prevalence_adjustment_are_not_in_the_open_part_of_the_page(tmp_path: Path):
-    logits = dict.fromkeys((RELEASE, LOCAL_HEAD, OWN_MODEL), confident_logits(80))
+def test_prevalence_adjustment_is_not_in_the_open_part_of_the_page(tmp_path: Path):
+    logits = dict.fromkeys((RELEASE, OWN_MODEL), confident_logits(80))
     Comparison("colours-1", CLASSES, IMAGES, logits, PREVALENCE).write(tmp_path / "page.html")
     parts = (tmp_path / "page.html").read_text(encoding="utf-8").split("<details>")
-    assert [[word in part for word in ("local head", "prevalence")] for part in parts] == [[False] * 2, [True] * 2]
+    assert ["prevalence" in part for part in parts] == [False, True]
 
 
 def test_headline_gain_is_the_difference_in_the_table_despite_abstentions():

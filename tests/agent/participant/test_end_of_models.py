@@ -6,16 +6,14 @@ from contextlib import suppress
 
 import pytest
 
-from agent.local_head.files import local_head_path
 from agent.settings import Training
 from agent.transport.disclosure_ledger import EntryKind
 from datavector.apps.demo.deployment import write_toml
 from datavector.errors import AlreadyWithdrawn, DataVectorError
-from datavector.release import local_model_path
 from datavector.release.personalised import is_personalised, release_of
 from tests.integration.processes import Process
 
-FETCHED, LOCAL_HEAD, EXPORT, PERSONALISED = KINDS = ["fetched", "local head", "its export", "personalised"]
+FETCHED, PERSONALISED = KINDS = ["fetched", "personalised"]
 
 
 class Holder:
@@ -28,9 +26,9 @@ class Holder:
         self._folder = folder
         self._caplog = caplog
         self._downloads = folder / "downloads"
-        hospital.configure(personalised_model=True, export_local_head=True)
+        hospital.configure(personalised_model=True)
         self._agent = hospital.agent
-        names = {"aggregator", "state", "tls", "personalised_model", "export_local_head"}
+        names = {"aggregator", "state", "tls", "personalised_model"}
         settings = hospital.agent.settings.model_dump(include=names)
         write_toml(folder / "agent.toml", settings | {"data": {"path": hospital.folder}})
         hospital.run_once()
@@ -90,8 +88,6 @@ class Holder:
         log = self._caplog.text + (self._folder / "command.log").read_text()
         is_left = {
             FETCHED: f"STOP USING {self._downloads / 'fetched'}" not in log,
-            LOCAL_HEAD: local_head_path(self.state, release_of(self.version)).exists(),
-            EXPORT: local_model_path(self._downloads / "fetched").exists(),
             PERSONALISED: (self.state.personalised / self.version).exists(),
         }
         return [kind for kind in KINDS if is_left[kind]]

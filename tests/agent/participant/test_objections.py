@@ -14,7 +14,6 @@ from agent.training import retraining
 from aggregator.resources.version import newest_served
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import ImageDataset, ImageRecord, parallel_decode
-from datavector.utils.fs import write_json
 from datavector.wire.causes import Cause
 
 
@@ -76,21 +75,18 @@ def test_renamed_files_are_no_objection(north, trainings, caplog):
     assert EARLIER_UPLOADS not in caplog.text
 
 
-def test_objection_erases_derived_files_and_refits_the_local_head(north, receiver, trainings, tmp_path):
-    version = receiver.release().name
-    north.agent.settings = north.agent.settings.model_copy(update={"export_local_head": True})
+def test_objection_erases_derived_files(north, receiver, trainings):
+    receiver.release()
     north.run(1)
-    write_json(north.agent.state.releases, [str(shutil.copytree(receiver.store.release(version), tmp_path / "model"))])
     before = state_files(north)
-    derived = {name for name in before if name.startswith(("baselines/", "local-heads/", "evaluation."))}
-    assert {name.partition("/")[0] for name in derived} >= {"baselines", "local-heads", "evaluation.html"}
+    derived = {name for name in before if name.startswith(("baselines/", "evaluation."))}
+    assert {name.partition("/")[0] for name in derived} >= {"baselines", "evaluation.html"}
     north.write_manifest(trainings[0][0])
     north.run_once()
     after = state_files(north)
     unchanged = {name for name in before if before[name] == after.get(name)}
     assert unchanged.isdisjoint(derived)
     assert unchanged >= {"vector.safetensors", "ledger.jsonl", "taught.json"}
-    assert f"local-heads/{version}.npz" in after
 
 
 @pytest.mark.parametrize("trouble", ["no manifest", "no column", "a third objects"])

@@ -14,7 +14,6 @@ from pydantic import ValidationError
 from agent.consent.guard import MODEL_IN_USE
 from agent.data.training_history import TrainingHistory
 from agent.evaluation.evaluate import evaluate
-from agent.local_head.files import local_head_versions
 from agent.participant import personalisation
 from agent.releases.download import verify_download
 from agent.releases.fetch import fetch_release
@@ -115,15 +114,12 @@ def test_air_gapped_agent_gets_a_model_and_erases_it_even_without_its_images(mem
     make_a_trip()
     make_a_trip()
     assert is_personalised(folder_of(north).served)
-    release = release_of(folder_of(north).served)
-    assert release in local_head_versions(north.agent.state)
 
     south.agent.client.withdraw("")
     shutil.rmtree(north.folder)
     with pytest.raises(DataVectorError):
         make_a_trip()
     assert not folder_of(north).releases()
-    assert release not in local_head_versions(north.agent.state)
 
 
 @pytest.mark.parametrize("has_images", [True, False])

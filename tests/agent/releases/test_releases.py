@@ -10,7 +10,6 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -23,10 +22,9 @@ import pytest
 from agent.releases import watch
 from agent.releases.confirmation import write_confirmation
 from agent.releases.download import verify_download
-from agent.releases.exports import export_class_counts
 from agent.releases.fetch import fetch_release
 from agent.runtime import Agent, open_agent
-from agent.settings import AgentSettings, PrivacySettings, Tls
+from agent.settings import AgentSettings, Tls
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
 from agent.transport.upload import upload
@@ -45,7 +43,6 @@ from datavector.errors import (
     UsageError,
 )
 from datavector.inference.predict import Model
-from datavector.inference.prevalence import Prevalence
 from datavector.pki.authority import init_authority, issue_aggregator, issue_releases
 from datavector.release import DESCRIPTION_FILE, LABELS_FILE, MODEL_FILE
 from datavector.release.checksums import write_checksums
@@ -97,7 +94,7 @@ def wait_for(condition: Callable[[], object], description: str) -> None:
 
 
 def test_watch_removes_revoked_release_and_downloads_next_one(
-    aggregator, upload_vectors, connect, settings_for, small_base, authority, tmp_path, monkeypatch, capfd
+    aggregator, upload_vectors, connect, settings_for, authority, tmp_path, monkeypatch, capfd
 ):
     monkeypatch.setattr(watch, "POLL_SECONDS", 0.1)
     ca = authority / "ca.crt"
@@ -105,9 +102,6 @@ def test_watch_removes_revoked_release_and_downloads_next_one(
     current = output / "current"
     store_link = aggregator.store.release("small")
     settings = settings_for(aggregator.address)
-    prevalence = Prevalence("west", {"a": 9}, small_base.digest)
-    settings.state.mkdir(exist_ok=True)
-    prevalence.write(StateFolder(settings.state).frequencies)
 
     def scenario() -> None:
         try:
@@ -118,12 +112,6 @@ def test_watch_removes_revoked_release_and_downloads_next_one(
             wait_for(current.exists, "the first release is downloaded")
             assert (current.readlink().name, store_link.readlink().name) == (first, first)
             assert verify_release(current, ca).ok
-            assert Prevalence.read(Prevalence.path_beside(current)) == prevalence.suppressed(5)
-            replace(prevalence, base="sha256:other").write(StateFolder(settings.state).frequencies)
-            export_class_counts(settings, current)
-            assert Prevalence.read(Prevalence.path_beside(current)).base == prevalence.base, "kept during a move"
-            replace(prevalence, base="sha256:other").write(Prevalence.path_beside(current))
-            wait_for(lambda: not Prevalence.path_beside(current).exists(), "another base model's prevalence is removed")
             connect(aggregator.address, "south").withdraw()
             aggregator.reconcile()
             wait_for(lambda: not current.is_symlink(), "the revoked release is gone")
@@ -146,41 +134,6 @@ def test_watch_removes_revoked_release_and_downloads_next_one(
         watch.watch_releases(settings, output, partial(verify, ca=ca))
         future.result()
     assert f"{current} is removed: small-" in capfd.readouterr().out
-
-
-@pytest.mark.parametrize("description", ["{", "{}", '{"format": "datavector-release/99"}'])
-def test_prevalence_export_skips_unreadable_release(tmp_path, settings_for, description):
-    state = StateFolder(tmp_path / "state")
-    release = tmp_path / "current"
-    for folder in (state.root, release):
-        folder.mkdir()
-    Prevalence("west", {"a": 9}).write(state.frequencies)
-    (release / "release.json").write_text(description, encoding="utf-8")
-    export_class_counts(settings_for("localhost:1"), release)
-    assert not Prevalence.path_beside(release).exists()
-
-
-def test_fetch_exports_prevalence_with_small_counts_suppressed_unless_disabled(
-    aggregator, upload_vectors, settings_for, small_base, tmp_path
-):
-    upload_vectors("north", "south")
-    aggregator.release()
-    settings = settings_for(aggregator.address)
-    prevalence_path = Prevalence.path_beside(tmp_path / "model")
-    exact = Prevalence("west", {"a": 1, "b": 5, "c": 55}, small_base.digest)
-    exact.write(StateFolder(settings.state).frequencies)
-    exact.write(prevalence_path)  # as older versions did
-
-    def fetch(**changes: object) -> Prevalence | None:
-        fetch_release(settings.model_copy(update=changes), tmp_path / "model", lambda _: None)
-        return Prevalence.read(prevalence_path) if prevalence_path.exists() else None
-
-    assert fetch().patients == {"a": 0, "b": 5, "c": 55}
-    assert fetch(privacy=PrivacySettings(min_class_size=10)).patients == {"a": 0, "b": 0, "c": 55}
-    assert fetch(export_class_counts=False) is None
-    user_provided = Prevalence("outpatients", {"a": 2, "b": 3, "c": 4})
-    user_provided.write(prevalence_path)
-    assert fetch() == fetch(export_class_counts=False) == user_provided
 
 
 def test_watch_unloads_release_from_triton_if_revoked_during_next_download(

@@ -2,35 +2,23 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from dataclasses import replace
 from unittest.mock import MagicMock, Mock
 
-import numpy as np
-import onnxruntime
 import pytest
 from PIL import Image
 
 from agent.data.training_history import TrainingHistory
-from agent.local_head.files import local_head_path
 from agent.metrics import Metrics
-from agent.participant.polling import poll_aggregator
-from agent.releases.fetch import fetch_release
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from agent.training.finetune import TrainingInputs, build_first_vector, deliver
 from agent.training.preflight import check_consent
 from agent.training.retraining import retrain
-from datavector import load_release
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.backbones.factory import build_model, load_weights
+from datavector.backbones.factory import build_model
 from datavector.data import ImageDataset, ImageRecord
 from datavector.errors import AlreadyWithdrawn, Interrupted
-from datavector.evaluation.patient_counts import softmax
-from datavector.inference.local_head import LocalHead
-from datavector.inference.prevalence import Prevalence
-from datavector.release import local_model_path
-from datavector.training.inference import run_inference
 from datavector.wire.poll_reply import RetrainingRequest
 from datavector.wire.v1.exchange_pb2 import Network, PolicyInfo, VectorInfo
 from tests.agent.conftest import make_agent_settings
@@ -40,7 +28,6 @@ from tests.conftest import build_once
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.datavector.training.samples import CLASSES, COLOURS
 from tests.files.graph_cache import write_graph_cached
-from tests.integration.processes import until
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -312,58 +299,3 @@ def test_repeating_lost_retraining_is_exempt_from_daily_limit(tmp_path, monkeypa
         request = RetrainingRequest.from_message(Network(version=start, generation=1))
         retrain(agent, TrainingInputs(None, None, None), request, VectorInfo(), MagicMock())
     assert trained == ["small-1"]
-
-
-def test_local_head_is_exported_only_on_request_predicts_and_is_revoked(
-    receiver, contribute, base, tmp_path, monkeypatch
-):
-    north, inputs, info = contribute("north", retrain=False)
-    south, _, _ = contribute("south")
-    version = receiver.release().name
-    poll_releases(north, inputs, info, once=True)
-    assert "your local head" in north.state.page.read_text()
-    prevalence = Prevalence("north", dict.fromkeys(CLASSES, 10), base.digest)
-    prevalence.write(north.state.frequencies)
-    monkeypatch.setattr(
-        "agent.releases.fetch.open_agent", lambda settings, **_: nullcontext(replace(north, settings=settings))
-    )
-    release = tmp_path / "model"
-    images = inputs.images.decode(base.input)
-
-    def fetch_and_predict(**settings):
-        fetch_release(north.settings.model_copy(update=settings), release, lambda _: None)
-        return load_release(release).predict(images.records[0].path)[0]
-
-    plain = fetch_and_predict()
-    assert "local_probabilities" not in plain
-    local = fetch_and_predict(export_local_head=True)
-    assert local["probabilities"] == pytest.approx(plain["probabilities"])
-    network = build_model(base)
-    load_weights(network, base, receiver.store.weights(version))
-    weight, bias = map(LocalHead.read(local_head_path(north.state, version)).tensors.get, base.head_tensors)
-    expected = softmax(run_inference(network, base, images.images[:1]).features.numpy() @ weight.T + bias, 3)[0]
-    assert [*local["here"]["probabilities"].values()] == pytest.approx(expected, abs=1e-3)
-    assert [*plain["here"]["probabilities"].values()] != pytest.approx(expected, abs=1e-3)
-    session = onnxruntime.InferenceSession(local_model_path(release), providers=["CPUExecutionProvider"])
-    (output,) = session.run(["local_probabilities"], {"images": np.asarray(Image.open(images.records[0].path))[None]})
-    assert output[0] == pytest.approx(expected, abs=1e-3)
-    files = [local_model_path(release), local_head_path(north.state, version)]
-    assert {file.stat().st_mode & 0o777 for file in files} == {0o600}
-
-    south.client.withdraw("")
-    until(lambda: poll_aggregator(north, base.name).revoked, "the revocation")
-    assert not any(file.exists() for file in files)
-
-
-def test_local_head_of_a_release_that_was_never_fetched_is_revoked_without_alarm(receiver, contribute, base):
-    north, inputs, info = contribute("north")
-    south, _, _ = contribute("south")
-    head = local_head_path(north.state, receiver.release().name)
-    poll_releases(north, inputs, info, once=True)
-    poll_aggregator(north, base.name)
-    assert head.exists()
-
-    south.client.withdraw("")
-    until(lambda: poll_aggregator(north, base.name).revoked, "the revocation")
-    assert not head.exists()
-    assert not north.revoked

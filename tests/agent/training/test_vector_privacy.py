@@ -1,4 +1,4 @@
-"""What a vector leaves out: the hospital's local head, and suppressed classes."""
+"""What a vector leaves out: the hospital's own head, and suppressed classes."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ from tests.peers.serving import make_base
 
 @pytest.fixture
 def base(tmp_path: Path) -> BaseModelFolder:
-    """A base model with a reference set, for which each hospital fits a local head."""
+    """A base model with a reference set, for which each hospital fits its own head."""
     return replace(
         make_base(tmp_path / "base", reference=reference()),
         recipe=full_fine_tuning_recipe(any_orientation=False),

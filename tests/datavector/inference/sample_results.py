@@ -1,5 +1,6 @@
 """Results for given probabilities, without running a model."""
 
+import json
 from dataclasses import replace
 
 import numpy as np
@@ -17,3 +18,8 @@ def result_for(*probabilities, ood_score=0.5, **changes):
     model = replace(MODEL, **changes)
     outputs = {"probabilities": np.array([probabilities])} | ({OOD_SCORE: np.array([[ood_score]])} if ood_score else {})
     return to_result(model.to_prediction(outputs), model)
+
+
+def write_prevalence(path, patients, population="outpatients"):
+    path.write_text(json.dumps({"population": population, "patients": patients}), encoding="utf-8")
+    return path

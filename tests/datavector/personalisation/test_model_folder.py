@@ -134,7 +134,7 @@ def test_served_model_gives_the_scores_thresholds_and_refusals_that_were_fitted(
     size = served.classes.softmax_size
     for test in (model.test, by_torch):
         expected = softmax(model.choice.logits(test), size)
-        np.testing.assert_allclose(softmax(logits["the release"], size), expected, atol=1e-4)
+        np.testing.assert_allclose(softmax(logits, size), expected, atol=1e-4)
     assert is_ood.tolist() == model.test.local_abstains.tolist()
     first = served.labels[0]
     assert served.thresholds[first].items() >= model.choice.threshold_values[first].items()

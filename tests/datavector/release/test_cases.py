@@ -67,7 +67,7 @@ def test_predict_reports_decisive_image_of_case(release: Path, tmp_path: Path) -
     assert decisive["image"] in {image["image"] for image in prediction["pictures"]}
     assert "5" in prediction["left_out"][0]
     Prevalence("north", {**dict.fromkeys(CLASSES, 0), CLASSES[2]: 10**9}).write(tmp_path.with_suffix(".json"))
-    (adjusted,) = predict(release, [tmp_path], frequencies=tmp_path.with_suffix(".json"))
+    (adjusted,) = predict(release, [tmp_path], prevalence=tmp_path.with_suffix(".json"))
     assert adjusted.pop("here")["label"] == CLASSES[2]
     assert adjusted == prediction
 

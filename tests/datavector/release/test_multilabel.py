@@ -88,12 +88,12 @@ def test_predict_lists_findings_with_probability_of_at_least_half(
         label for label, probability in prediction["probabilities"].items() if probability >= 0.5
     ]
     Prevalence("films", {"no effusion": 99, "effusion": 1, "no nodule": 1, "nodule": 1}).write(tmp_path / "here.json")
-    adjusted = next(predict(evaluated_release, [tmp_path / "film.png"], frequencies=tmp_path / "here.json"))["here"]
+    adjusted = next(predict(evaluated_release, [tmp_path / "film.png"], prevalence=tmp_path / "here.json"))["here"]
     assert adjusted["probabilities"]["effusion"] < prediction["probabilities"]["effusion"]
     assert adjusted["probabilities"]["nodule"] == pytest.approx(prediction["probabilities"]["nodule"])
     Prevalence("films", {"effusion": 1, "nodule": 1}).write(tmp_path / "here.json")
     with pytest.raises(UsageError, match="lack 'no effusion'; say how many patients"):
-        predict(evaluated_release, [tmp_path / "film.png"], frequencies=tmp_path / "here.json")
+        predict(evaluated_release, [tmp_path / "film.png"], prevalence=tmp_path / "here.json")
     model = Model.open(evaluated_release, None)
 
     def to_prediction(*probabilities: float) -> dict:

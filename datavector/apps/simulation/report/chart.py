@@ -27,20 +27,18 @@ def draw_chart(result: SimulationResult, path: Path) -> None:
     """Draw the main table: the cross-site matrix with the verdict's intervals, or else the models' metrics."""
     matrix = result.cross_site
     labels = {row.model: _hospital_name(row.model, row.ascii_name) for row in result.rows}
-    figure = (
-        _cross_site_figure(result, matrix, labels) if matrix and matrix.shown_rows else _metrics_figure(result, labels)
-    )
+    figure = _cross_site_figure(result, matrix, labels) if matrix and matrix.rows else _metrics_figure(result, labels)
     figure.savefig(path, dpi=130)
 
 
 def _cross_site_figure(result: SimulationResult, matrix: CrossSite, labels: Mapping[str, str]) -> Figure:
-    heights = [0.3 * len(matrix.shown_rows), *([0.45 * len(matrix.shown_gains)] if matrix.shown_gains else [])]
+    heights = [0.3 * len(matrix.rows), *([0.45 * len(matrix.gains)] if matrix.gains else [])]
     size = (max(7, 3.5 + 0.8 * len(matrix.sites)), sum(heights) + 1.2 * len(heights) + 0.4)
     figure = Figure(figsize=size, layout="constrained")
     panels = figure.subplots(len(heights), height_ratios=heights, squeeze=False)[:, 0]
     _draw_matrix(panels[0], result, matrix, labels)
-    if matrix.shown_gains:
-        _draw_gains(panels[1], matrix.shown_gains)
+    if matrix.gains:
+        _draw_gains(panels[1], matrix.gains)
     if result.unranked_pairs and result.merged:
         pairs = legible(describe_unranked_pairs(result.unranked_pairs))
         note = f"This AUROC {pairs}. The merged model's pooled AUROC is {100 * result.merged.auroc.value:.1f}."
@@ -49,16 +47,14 @@ def _cross_site_figure(result: SimulationResult, matrix: CrossSite, labels: Mapp
 
 
 def _draw_matrix(axes: Axes, result: SimulationResult, matrix: CrossSite, labels: Mapping[str, str]) -> None:
-    areas = [[*row.aurocs, row.within.value] for row in matrix.shown_rows]
+    areas = [[*row.aurocs, row.within.value] for row in matrix.rows]
     axes.imshow(areas, cmap="Greens", vmin=0.5, vmax=1.25, aspect="auto")  # light enough for black text
-    for position, row in enumerate(matrix.shown_rows):
+    for position, row in enumerate(matrix.rows):
         for column, text in enumerate([*result.matrix_cells(matrix, row), f"{100 * row.within.value:.1f}"]):
             axes.text(column, position, text, ha="center", va="center")
     columns = [*(_hospital_name(site.title, site.hospital) for site in matrix.sites), "Within hospitals"]
     axes.set_xticks(range(len(columns)), columns, rotation=25, ha="right", parse_math=False)
-    axes.set_yticks(
-        range(len(areas)), [labels.get(row.model, row.model) for row in matrix.shown_rows], parse_math=False
-    )
+    axes.set_yticks(range(len(areas)), [labels.get(row.model, row.model) for row in matrix.rows], parse_math=False)
     axes.axvline(len(matrix.sites) - 0.5, color="white", linewidth=4)
     axes.spines[:].set_visible(False)
     axes.set_title("AUROC in % on each hospital's test set; * at home", fontsize=10)

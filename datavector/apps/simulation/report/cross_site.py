@@ -16,7 +16,6 @@ from datavector.artifacts.safetensors_io import FloatArray
 from datavector.evaluation.bootstrap import AUROC_WITHIN, Bootstrap, bootstrap
 from datavector.evaluation.roc import Estimate
 
-LOCAL_HEADS = "Merged, with local heads"
 PERSONALISED = "Personalised, at home"
 
 
@@ -24,7 +23,7 @@ class ModelLogits(NamedTuple):
     """A model's logits on the test set.
 
     Attributes:
-        kind: None for the personalised models and the local heads, which are no single model.
+        kind: None for the personalised models, which are no single model.
         hospital: that has trained it alone.
     """
 
@@ -57,7 +56,6 @@ class Question(StrEnum):
 
     HOME = "at_home"
     PERSONALISED = "at_home_with_personalised_model"
-    LOCAL_HEAD = "at_home_with_local_head"
     ELSEWHERE = "at_other_hospitals"
     POOLED = "against_pooled_training"
 
@@ -113,15 +111,6 @@ class CrossSite:
         }
         return cls(sites, rows, len(test.ranked_classes), gains, _accuracy_gain_at_home(test, models))
 
-    @property
-    def shown_rows(self) -> list[MatrixRow]:
-        """The rows of the first table and of the chart. Local heads change no decision, so only files have theirs."""
-        return [row for row in self.rows if row.model != LOCAL_HEADS]
-
-    @property
-    def shown_gains(self) -> dict[Question, Gain]:
-        return {question: gain for question, gain in self.gains.items() if question is not Question.LOCAL_HEAD}
-
     def format_cells(self, row: MatrixRow) -> list[str]:
         """Format a model's AUROCs in %, with a star at home."""
         return [
@@ -138,10 +127,9 @@ def _compute_gains(test: StratifiedSamples, models: Sequence[ModelLogits]) -> di
     gains = {}
     if alone := {model.hospital: model.logits for model in models if model.hospital}:
         gains[Question.HOME] = _gain_at_home(test, merged, alone)
-        adaptations = {PERSONALISED: Question.PERSONALISED, LOCAL_HEADS: Question.LOCAL_HEAD}
         for model in models:
             if model.kind is None:
-                gains[adaptations[model.model]] = _gain_at_home(test, model.logits, alone)
+                gains[Question.PERSONALISED] = _gain_at_home(test, model.logits, alone)
         gains[Question.ELSEWHERE] = _gain_elsewhere(test, merged, alone)
     if RowKind.POOLED in last_of_kind:
         gains[Question.POOLED] = _to_gain(_difference(test, merged, last_of_kind[RowKind.POOLED]), {})

@@ -91,20 +91,17 @@ class HospitalGain:
 
 
 class AdjustedComparison(NamedTuple):
-    """Three models on a hospital's own test patients, all adjusted to the prevalence among its training patients."""
+    """Two models on a hospital's own test patients, both adjusted to the prevalence among its training patients."""
 
     hospital: str
     alone: Bootstrap
     merged: Bootstrap
-    local_head: Bootstrap
 
     def estimates(self) -> dict[str, dict[str, Estimate]]:
         """The metrics of training alone, and the paired differences."""
         rows = {
             "alone": self.alone,
             "merged_minus_alone": self.merged - self.alone,
-            "local_head_minus_alone": self.local_head - self.alone,
-            "local_head_minus_merged": self.local_head - self.merged,
         }
         return {name: row.estimates() for name, row in rows.items()}
 
@@ -198,7 +195,7 @@ class SimulationResult:
         unit: what `test_images` counts: "image" or "case".
         patient_ids: which of them have one. Each of the others counts as one of `test_patients`.
         timeline: None without a schedule.
-        adjusted: like `hospitals`, but with prevalence adjustment and local heads.
+        adjusted: like `hospitals`, but with prevalence adjustment.
         cross_site: None if no class has an AUROC within hospitals.
         verdict: lines that say whether joining helps.
         refusals: the abstentions, by hospital; empty without a release, or if that has no out-of-distribution detector.
@@ -303,7 +300,7 @@ class SimulationResult:
     def _matrix_table(self, matrix: CrossSite) -> Table:
         sites = matrix.sites
         samples = f"{self.patient_ids.noun(self.unit)}s"
-        lines = [[row.model, *self.matrix_cells(matrix, row), format_estimate(row.within)] for row in matrix.shown_rows]
+        lines = [[row.model, *self.matrix_cells(matrix, row), format_estimate(row.within)] for row in matrix.rows]
         lines.append([f"Test {samples}", *(f"{site.patients:,}" for site in sites), ""])
         lines.append(["Scored classes", *(str(site.classes) for site in sites), str(matrix.classes)])
         if abstentions := {entry.hospital: str(entry) for entry in self.refusals}:
@@ -370,7 +367,7 @@ class SimulationResult:
             lines.append([comparison.hospital, "alone", *map(format_estimate, estimates.pop("alone").values())])
             for name, differences in estimates.items():
                 lines.append(["", name.replace("_", " "), *map(format_difference, differences.values())])
-        caption = "The same, adjusted to each hospital's prevalence, and with its local head. In % and points:"
+        caption = "The same, adjusted to each hospital's prevalence. In % and points:"
         return Table(caption, ["Hospital", "Model", *self._titles], lines)
 
     def _merged_minus(self, row: Row) -> dict[str, Estimate]:

@@ -20,7 +20,6 @@ from datavector.evaluation.patient_counts import softmax
 from datavector.inference.heatmap import Heatmap, compute_heatmap, occlude
 from datavector.inference.predict import Model
 from datavector.labels import Classes
-from datavector.personalisation.overview import RELEASE
 from datavector.release.case import read_case
 from datavector.release.write import write_release
 from datavector.training.inference import run_inference
@@ -124,7 +123,7 @@ def by_http(cell, files):
 
 def by_evaluate(cell, files):
     logits, _, _ = run_release(Model.open(cell.release, None), decode(cell, [files]))
-    return softmax(logits[RELEASE], len(CLASSES))[0]
+    return softmax(logits, len(CLASSES))[0]
 
 
 @pytest.mark.parametrize("route", [by_predict, by_http, by_evaluate])

@@ -19,7 +19,6 @@ from datavector.apps.pacs.result_page import Block, _block_lines
 from datavector.data import ImageDataset
 from datavector.errors import DataError
 from datavector.inference.predict import Model, predict_with_model
-from datavector.inference.prevalence import Prevalence
 from datavector.labels import Classes
 from datavector.release import OOD_SCORE
 from tests.datavector.apps.pacs.conftest import WriteStudy
@@ -135,19 +134,6 @@ def test_result_objects_are_excluded_from_model_input(sample: SamplePrediction, 
     dataset = ImageDataset.from_case_files([folder], Classes(CLASSES, max_images=5))
     assert sorted(dataset.image_refs) == sorted(sample.images)
     assert dataset.case_notes == ["Left out: 2 model predictions."]
-
-
-@pytest.mark.parametrize("label", CLASSES[:2])
-def test_page_names_prediction_of_local_head(sample: SamplePrediction, label: str):
-    prevalence = Prevalence("north", dict.fromkeys(CLASSES, 10), "")
-
-    def page_text(**changes: Any) -> str:
-        prediction = prevalence.adjust({**sample.prediction, "is_ood": False, **changes})
-        return " ".join(part.text for line in _block_lines(Block(prediction, None, "")) for part in line)
-
-    local = {name: float(name == label) for name in CLASSES}
-    assert f"Adapted to this hospital's patients, the model predicts: {label}." in page_text(local_probabilities=local)
-    assert "Adapted" not in page_text()
 
 
 @pytest.mark.parametrize("field", ["intended_use", "headline", "warning"])

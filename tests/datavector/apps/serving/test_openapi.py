@@ -9,8 +9,8 @@ from typer.testing import CliRunner
 
 import datavector
 from datavector.commands.main import command_line
-from datavector.inference.prevalence import Prevalence
 from tests.datavector.inference.edited_releases import notice_bright
+from tests.datavector.inference.sample_results import write_prevalence
 from tests.datavector.release.samples import CLASSES, release_multilabel
 
 PATH = "/api/v1/predict"
@@ -45,8 +45,7 @@ def test_decisions_and_foreign_images_are_described(serve, make_release, tmp_pat
     calibration = {"intercept": 0, "slope": 1, "gap": 0}
     description["evaluation"]["byClass"] = [{"points": {"confirming": {"threshold": 0}}, "calibration": calibration}]
     (release / "release.json").write_text(json.dumps(description))
-    Prevalence("north", dict.fromkeys(CLASSES, 9)).write(Prevalence.path_beside(release))
-    server = serve(release)
+    server = serve(release, "--prevalence", write_prevalence(tmp_path / "here.json", dict.fromkeys(CLASSES, 9)))
     results = {}
     for colour in ("black", "white"):
         Image.new("RGB", (8, 8), colour).save(tmp_path / "image.png")

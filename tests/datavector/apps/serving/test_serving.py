@@ -40,13 +40,13 @@ from datavector.apps.serving.server import ServerOptions, check_addresses
 from datavector.config import read_tls_path
 from datavector.errors import NotReady, UnreadableData, UsageError
 from datavector.inference.predict import Model, predict
-from datavector.inference.prevalence import Prevalence
 from datavector.release import CONFIRMATION_FILE, MODEL_FILE, SIGNATURE_FILE
 from datavector.release.graph.onnx_session import open_model
 from datavector.status.overview import Overview, record_default_model
 from datavector.utils.fs import replace_symlink
 from tests.datavector.apps.serving.conftest import Response, Server
 from tests.datavector.inference.edited_releases import learn, notice_bright
+from tests.datavector.inference.sample_results import write_prevalence
 from tests.datavector.release.samples import CLASSES, release_tiny
 from tests.files.dicom import write_dicom
 
@@ -496,25 +496,16 @@ async def test_prevalence_file_is_reloaded_and_invalid_one_only_disables_adjustm
 ) -> None:
     release = Path(shutil.copytree(make_release("brain-1"), tmp_path / "release"))
     body = await asyncio.to_thread(image.read_bytes)
-    watcher = ReleaseWatcher(release, None)
+    file = write_prevalence(tmp_path / "given.json", dict.fromkeys(CLASSES, 1))
+    watcher = ReleaseWatcher(release, None, file)
     models = ModelPool()
-    await watcher.poll(models)
-    assert "adjusted" not in await models.classify(body)
     for number, label in enumerate(CLASSES[:2]):
-        Prevalence(f"place {number}", {**dict.fromkeys(CLASSES, 0), label: 10**9}).write(
-            Prevalence.path_beside(release)
-        )
+        write_prevalence(file, {**dict.fromkeys(CLASSES, 0), label: 10**9}, f"place {number}")
         await watcher.poll(models)
         adjusted = (await models.classify(body))["adjusted"]
-        assert (adjusted["label"], adjusted["of"]) == (label, f"place {number} (1,000,000,000 patients)")
-    Prevalence.path_beside(release).write_text("{}", encoding="utf-8")
-    await watcher.poll(models)
-    assert "adjusted" not in await models.classify(body)
-    Prevalence("given", dict.fromkeys(CLASSES, 1)).write(tmp_path / "given.json")
-    watcher = ReleaseWatcher(release, None, tmp_path / "given.json")
-    await watcher.poll(models)
-    assert "adjusted" in await models.classify(body)
-    (tmp_path / "given.json").unlink()  # as while an editor replaces the file
+        assert adjusted["probabilities"][label] > 0.99
+        assert adjusted["of"] == f"place {number} (1,000,000,000 patients)"
+    file.unlink()  # as while an editor replaces the file
     await watcher.poll(models)
     assert "adjusted" not in await models.classify(body)
     assert any(record.levelname == "WARNING" and "prevalence" in record.message for record in caplog.records)

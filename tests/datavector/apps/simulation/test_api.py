@@ -330,7 +330,6 @@ def test_per_hospital_results_use_local_test_patients_and_escape_names_in_html(s
     assert (tmp_path / "out/predictions.csv").stat().st_mode & 0o777 == 0o600
     assert [*result.cross_site.gains] == [
         "at_home",
-        "at_home_with_local_head",
         "at_home_with_personalised_model",
         "at_other_hospitals",
     ]
