@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import socket
+from contextlib import suppress
 from importlib.metadata import version
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -53,53 +57,86 @@ GRPC_CODES: dict[type[DataVectorError], grpc.StatusCode] = {
 CONTENT_FIELDS = {"UINT8": "uint_contents", "FP32": "fp32_contents"}
 
 
-async def start_grpc(
-    models: ModelPool,
-    address: str,
-    *,
-    max_request_mib: int,
-    max_connection_age_seconds: int,
-    tokens: Tokens | None,
-    certificate: Certificate | None,
-) -> grpc.aio.Server:
-    """Start the gRPC server at `address` (HOST:PORT), with TLS if there is a certificate."""
-    limit = max_request_mib * MEBIBYTE
-    options = [
-        ("grpc.max_receive_message_length", limit),
-        ("grpc.max_send_message_length", limit),
-        ("grpc.max_connection_age_ms", max_connection_age_seconds * 1000),  # running calls finish, however long
-        ("grpc.so_reuseport", 0),  # else two servers share a port, and each gets some of the calls
-    ]
-    server = grpc.aio.server(options=options)
-    calls = {name: _handler(name, models, tokens) for name in RPC_NAMES}
-    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(SERVICE_NAME, calls)])
-    try:
-        if certificate:
-            port = server.add_secure_port(address, certificate.grpc_credentials())
-        else:
-            port = server.add_insecure_port(address)
-    except RuntimeError as error:
-        raise UsageError(f"{address} cannot be listened on", remedy="give a free HOST:PORT with --grpc") from error
-    await server.start()
-    logger.info("gRPC on %s:%d", address.rpartition(":")[0], port)
-    return server
+class GrpcServer:
+    """The gRPC server.
 
+    Args:
+        address: HOST:PORT.
+        certificate: for TLS.
+    """
 
-def _handler(name: str, models: ModelPool, tokens: Tokens | None) -> grpc.RpcMethodHandler:
-    """Create the handler of one RPC. It checks the token, and maps errors to status codes."""
-    response_type = getattr(messages, f"{name}Response")
-
-    async def call(request: Any, context: Any) -> Any:
-        metadata = dict(context.invocation_metadata())
-        if tokens and name not in HEALTH_CALLS and not tokens.is_authorized(str(metadata.get("authorization", ""))):
-            await context.abort(grpc.StatusCode.UNAUTHENTICATED, f"{TOKEN_REQUIRED_MESSAGE} as metadata")
+    def __init__(
+        self,
+        models: ModelPool,
+        address: str,
+        *,
+        max_request_mib: int,
+        max_connection_age_seconds: int,
+        tokens: Tokens | None,
+        certificate: Certificate | None,
+    ) -> None:
+        limit = max_request_mib * MEBIBYTE
+        options = [
+            ("grpc.max_receive_message_length", limit),
+            ("grpc.max_send_message_length", limit),
+            ("grpc.max_connection_age_ms", max_connection_age_seconds * 1000),  # running calls finish, however long
+            ("grpc.so_reuseport", 0),  # else two servers share a port, and each gets some of the calls
+        ]
+        self._server = grpc.aio.server(options=options)
+        self._host = address.rpartition(":")[0]
+        self._running_calls = set[asyncio.Task[Any]]()
+        handlers = {name: self._handler(name, models, tokens) for name in RPC_NAMES}
+        self._server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(SERVICE_NAME, handlers)])
         try:
-            return response_type(**await _dispatch(models, name, request))
-        except DataVectorError as error:
-            await context.abort(GRPC_CODES.get(type(error), grpc.StatusCode.INVALID_ARGUMENT), str(error))
+            if certificate:
+                self._port = self._server.add_secure_port(address, certificate.grpc_credentials())
+            else:
+                self._port = self._server.add_insecure_port(address)
+        except RuntimeError as error:
+            raise UsageError(f"{address} cannot be listened on", remedy="give a free HOST:PORT with --grpc") from error
 
-    request_type = getattr(messages, f"{name}Request")
-    return grpc.unary_unary_rpc_method_handler(call, request_type.FromString, response_type.SerializeToString)
+    async def start(self) -> None:
+        await self._server.start()
+        logger.info("gRPC on %s:%d", self._host, self._port)
+
+    async def stop(self, grace_seconds: float) -> None:
+        """Let the running calls finish, and end all others with UNAVAILABLE, which clients retry.
+
+        gRPC's own shutdown gives CANCELLED to calls that have yet to reach their handler, and it cannot stop accepting
+        calls first. So the connections are closed before it begins.
+        """
+        if self._running_calls:
+            await asyncio.wait(self._running_calls, timeout=grace_seconds)
+        _close_sockets(self._port)
+        _close_sockets(self._port)  # connections that were accepted meanwhile
+        await self._server.stop(None)
+
+    def _handler(self, name: str, models: ModelPool, tokens: Tokens | None) -> grpc.RpcMethodHandler:
+        """Create the handler of one RPC. It checks the token, and maps errors to status codes."""
+        response_type = getattr(messages, f"{name}Response")
+
+        async def call(request: Any, context: Any) -> Any:
+            if task := asyncio.current_task():  # it ends once the response is sent
+                self._running_calls.add(task)
+                task.add_done_callback(self._running_calls.discard)
+            authorization = str(dict(context.invocation_metadata()).get("authorization", ""))
+            if tokens and name not in HEALTH_CALLS and not tokens.is_authorized(authorization):
+                await context.abort(grpc.StatusCode.UNAUTHENTICATED, f"{TOKEN_REQUIRED_MESSAGE} as metadata")
+            try:
+                return response_type(**await _dispatch(models, name, request))
+            except DataVectorError as error:
+                await context.abort(GRPC_CODES.get(type(error), grpc.StatusCode.INVALID_ARGUMENT), str(error))
+
+        request_type = getattr(messages, f"{name}Request")
+        return grpc.unary_unary_rpc_method_handler(call, request_type.FromString, response_type.SerializeToString)
+
+
+def _close_sockets(port: int) -> None:
+    """Shut down this process's listening socket on a port, and its connections. gRPC gives no access to them."""
+    for path in Path("/dev/fd").iterdir():
+        with suppress(OSError), socket.fromfd(int(path.name), socket.AF_INET6, socket.SOCK_STREAM) as endpoint:
+            if endpoint.getsockname()[1:2] == (port,):
+                endpoint.shutdown(socket.SHUT_RDWR)
 
 
 async def _dispatch(models: ModelPool, name: str, request: Any) -> dict[str, Any]:

@@ -155,9 +155,9 @@ async def _serve(
         _check_confirmation(source, models.confirmed, options.max_stale_days)
     grpc_server = None
     if options.grpc:
-        from datavector.apps.serving.grpc_service import start_grpc  # its protobuf messages take a second to import
+        from datavector.apps.serving.grpc_service import GrpcServer  # its protobuf messages take a second to import
 
-        grpc_server = await start_grpc(
+        grpc_server = GrpcServer(
             models,
             options.grpc,
             max_request_mib=options.max_request_mib,
@@ -165,6 +165,7 @@ async def _serve(
             tokens=tokens,
             certificate=certificate,
         )
+        await grpc_server.start()
 
     async def poll_forever() -> None:
         last_error = ""

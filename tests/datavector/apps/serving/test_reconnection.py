@@ -1,6 +1,8 @@
-"""Clients with a lasting connection move to another replica, as behind a Kubernetes Service, and lose no request."""
+"""Clients move to another replica, as behind a Kubernetes Service, when their connection ages or the server stops."""
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from threading import Semaphore
 
 import numpy as np
 import pytest
@@ -14,6 +16,27 @@ WITH_SHORT_CONNECTIONS = """
 from datavector.apps.serving import server
 from datavector.commands.main import main
 server.MAX_CONNECTION_AGE_SECONDS = 1
+main()
+"""
+WITH_SIGTERM_DURING_INFERENCE = """
+import asyncio, signal
+from datavector.apps.serving import grpc_service, server
+from datavector.commands.main import main
+infer, stop = grpc_service._infer, grpc_service.GrpcServer.stop
+stopping = asyncio.Event()
+
+async def infer_once_stopping(*arguments):
+    signal.raise_signal(signal.SIGTERM)
+    await stopping.wait()
+    return await infer(*arguments)
+
+async def announce_stop(*arguments):
+    if server.GRACE_SECONDS:
+        stopping.set()
+    await stop(*arguments)
+
+server.GRACE_SECONDS = {grace_seconds}
+grpc_service._infer, grpc_service.GrpcServer.stop = infer_once_stopping, announce_stop
 main()
 """
 
@@ -51,3 +74,42 @@ def test_busy_client_moves_to_the_other_replica(make_release, server, client):
         while (version := answering_version()) == "brain-2":
             pass
         assert version == "brain-1"
+
+
+def test_sigterm_ends_no_grpc_call_with_cancelled(make_release, serve):
+    server = serve(make_release("brain-1"), "--grpc=127.0.0.1:0")
+    answers = Semaphore(0)
+    statuses = set()
+
+    def call_until_server_exits():
+        with grpc_client(server.grpc) as answering_version:
+            while server.process.poll() is None:
+                try:
+                    answering_version()
+                    answers.release()
+                except triton.InferenceServerException as error:
+                    statuses.add(error.status())
+
+    with ThreadPoolExecutor(16) as pool:
+        clients = [pool.submit(call_until_server_exits) for _ in range(16)]
+        for _ in range(200):
+            answers.acquire()
+        server.process.terminate()
+    assert [client.exception() for client in clients] == [None] * 16
+    assert statuses == {"StatusCode.UNAVAILABLE"}
+    assert server.process.returncode == 0
+
+
+@pytest.mark.parametrize("grace_seconds", [20, 0])
+def test_running_grpc_call_finishes_within_the_grace_period_or_gets_unavailable(make_release, grace_seconds):
+    program = WITH_SIGTERM_DURING_INFERENCE.format(grace_seconds=grace_seconds)
+    with (
+        serving(make_release("brain-1"), "--grpc=127.0.0.1:0", program=("-c", program)) as server,
+        grpc_client(server.grpc) as answering_version,
+    ):
+        if grace_seconds:
+            assert answering_version() == "brain-1"
+        else:
+            with pytest.raises(triton.InferenceServerException, match="UNAVAILABLE"):
+                answering_version()
+        assert server.process.wait() == 0
