@@ -55,12 +55,8 @@ def read_labelled_images(source: Path, options: ManifestOptions) -> ImageDataset
     Raises:
         DataError: There are too few images, they fail the data check, or an unread column may record refusals.
     """
-    remedy = (
-        "give --consent COLUMN=YES with the values that mean yes, since no withdrawal reaches a base model; if the "
-        "column records no refusals, rename it"
-    )
     try:
-        dataset = ImageDataset.read(source, replace(options, unread_consent_remedy=remedy))
+        dataset = ImageDataset.read(source, options)
     except DataError as error:
         error.remedy = with_consent_option(error.remedy)
         raise
@@ -76,7 +72,13 @@ def read_labelled_images(source: Path, options: ManifestOptions) -> ImageDataset
 
 def with_consent_option(message: str) -> str:
     """Reword a message about a manifest for `base create`, which has an option in place of the agent's setting."""
-    return message.replace("data.consent", "--consent")
+    for setting, option in {
+        "data.consent": "--consent",
+        "data.columns.": "--column ",
+        "data.columns": "--column",
+    }.items():
+        message = message.replace(setting, option)
+    return message
 
 
 def read_labelled_split(

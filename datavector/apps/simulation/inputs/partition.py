@@ -179,7 +179,7 @@ def _read_shared(source: Path, hospital_column: str | None, options: ManifestOpt
     if is_image_folder(source) and (dropped := column_rules(options)):
         print_line(f"{source}: {format_list([*map(str, dropped)])} is not applied without a manifest.")
         series = requested_series(options)
-        options = replace(options, consent={}, filters={}, select={SERIES_FILTER_KEY: series} if series else {})
+        options = replace(options, consent={}, select={SERIES_FILTER_KEY: series} if series else {})
     try:
         return [*_read(source, replace(options, subgroup_columns=(hospital_column or HOSPITAL_COLUMN,)))]
     except UsageError:  # it need not name hospitals; any other error comes again
