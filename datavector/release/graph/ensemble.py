@@ -28,12 +28,10 @@ from datavector.release.graph.onnx_graph import (
     add_branch,
     add_ood_score,
     expose_features,
-    extract_subgraph,
-    prune,
-    remove_unused_initializers,
 )
 from datavector.release.graph.onnx_session import Runtime
 from datavector.release.graph.ood import OodDetector
+from datavector.release.graph.subgraph import extract_subgraph, prune, remove_unused_initializers
 from datavector.release.lineage import read_description
 from datavector.utils.console import ProgressCallback
 
@@ -107,9 +105,9 @@ class Ensemble:
             offsets: added to the logits of the other outputs.
             detector: replaces the release's, unless it is None.
         """
-        model = self._load()
+        model = onnx.load(self.release / MODEL_FILE, load_external_data=False)
         graph = model.graph
-        wanted = {output.name for output in graph.output}
+        wanted = {output.name for output in graph.output} - {OOD_SCORE}
         if detector:
             _keep_only(graph, wanted)
             add_ood_score(model, self.base, detector)
@@ -120,11 +118,8 @@ class Ensemble:
         _keep_only(graph, {*wanted, OOD_SCORE})
         return model
 
-    def _load(self) -> onnx.ModelProto:
-        return onnx.load(self.release / MODEL_FILE, load_external_data=False)
-
     def _subgraph(self, outputs: Sequence[Output]) -> bytes:
-        model = self._load()
+        model = onnx.load(self.release / MODEL_FILE, load_external_data=False)
         logits = "logits"
         if self.base.classes.is_case_level:  # those of the images, before they are pooled
             logits = next(node.input[0] for node in model.graph.node if IMAGE_PROBABILITIES in node.output)

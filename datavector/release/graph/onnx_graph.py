@@ -9,7 +9,7 @@ Tests: tests/datavector/release/test_write.py, tests/datavector/release/test_pre
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Mapping, Set
+from collections.abc import Mapping
 from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
@@ -27,7 +27,7 @@ from datavector.errors import ReleaseError, TryAgain
 from datavector.release import OOD_SCORE, PIXELS
 from datavector.release.graph.onnx_session import open_model
 from datavector.release.graph.ood import LAYER_AFTER_BLOCK, OodDetector
-from datavector.release.graph.split import needed_nodes
+from datavector.release.graph.subgraph import extract_subgraph, remove_unused_initializers
 from datavector.utils.child_python import python_module
 from datavector.utils.console import print_line
 from datavector.utils.extras import install_remedy
@@ -191,36 +191,6 @@ def _run_subgraph(
     session = open_model(model.SerializeToString())
     batches = np.array_split(inputs, max(1, len(inputs) // BATCH_SIZE))
     return np.concatenate([session.run([output_name], {input_name: batch.astype(np.float32)})[0] for batch in batches])
-
-
-def extract_subgraph(model: onnx.ModelProto, input_name: str, *output_names: str) -> None:
-    """Reduce a graph, in place, to the subgraph between named tensors.
-
-    Nodes that read the batch size from the original input read it from the new input, which has one row per image.
-    """
-    graph = model.graph
-    original_input_name = graph.input[0].name
-    prune(graph, {*output_names}, given={input_name})
-    for node in graph.node:
-        node.input[:] = [input_name if name == original_input_name else name for name in node.input]
-    for interface, names in ((graph.input, (input_name,)), (graph.output, output_names)):
-        del interface[:]
-        interface.extend(helper.make_tensor_value_info(name, onnx.TensorProto.FLOAT, None) for name in names)
-
-
-def prune(graph: onnx.GraphProto, wanted: Set[str], *, given: Set[str] = frozenset()) -> None:
-    """Remove the nodes that are not needed to compute the `wanted` tensors when the `given` tensors are supplied."""
-    nodes = needed_nodes(graph.node, wanted, given)
-    del graph.node[:]
-    graph.node.extend(nodes)
-
-
-def remove_unused_initializers(graph: onnx.GraphProto) -> None:
-    """Remove the constants that no node reads. ONNX Runtime would warn about each."""
-    used = {name for node in graph.node for name in node.input}
-    for index in reversed(range(len(graph.initializer))):
-        if graph.initializer[index].name not in used:
-            del graph.initializer[index]
 
 
 def save_graph(model: onnx.ModelProto, path: Path, metadata: Mapping[str, str], text: str = "") -> None:

@@ -12,7 +12,7 @@ import onnx
 from onnx import helper, inliner, numpy_helper
 
 from datavector.artifacts.base_model import Input
-from datavector.release.graph.onnx_graph import prune
+from datavector.release.graph.subgraph import prune
 
 DOMAIN = "datavector"  # of the two ONNX functions below, which are inlined before the graph is saved
 # `Weights` builds the resize matrix of one axis, from the image's `length`, the padding `before` and `after` it, and
