@@ -6,15 +6,14 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Literal, NamedTuple
 
-from datavector.evaluation.roc import OLD_THRESHOLD_NAMES
 from datavector.utils.console import format_count
 
 MIN_GOOD_SENSITIVITY = 0.8  # for the headline's class; a lower one gives a warning
 
 
 def decide(score: float, thresholds: Mapping[str, float]) -> Literal["positive", "indeterminate", "negative"]:
-    """Decide on a class from its probability, and its thresholds by their current or old names."""
-    reached = {OLD_THRESHOLD_NAMES.get(name, name) for name, value in thresholds.items() if score >= value}
+    """Decide on a class from its probability, and its thresholds by name."""
+    reached = {name for name, value in thresholds.items() if score >= value}
     if "specificity90" in reached:
         return "positive"
     return "indeterminate" if reached else "negative"

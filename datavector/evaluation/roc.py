@@ -32,6 +32,7 @@ TARGET_SENSITIVITY = 0.95
 TARGET_SPECIFICITY = 0.90
 RULE_IN_SPECIFICITY = 0.98  # so high that a positive result confirms ("rules in") the diagnosis
 MIN_PATIENTS = 10  # a metric needs at least this many positives, and as many negatives
+MIN_AUROC_PATIENTS = 5  # an AUROC needs this many positives, and as many negatives
 MIN_CALIBRATION_HOSPITALS = 3  # hospitals needed to cross-validate a calibration
 MAX_CALIBRATION_ERROR = 0.05  # a class counts as calibrated if its cross-validated calibration error is below this
 MIN_RULE_IN_NEGATIVES = 100  # negatives that the rule-in threshold needs
@@ -215,12 +216,11 @@ def operating_points(negatives: ScoreHistograms, positives: ScoreHistograms) -> 
     - `sensitivity95`: the highest threshold with a sensitivity of at least 95%.
     - `specificity90`: the lowest threshold with a specificity of at least 90%.
     - `specificity98`: the same for 98%; only with MIN_RULE_IN_NEGATIVES negatives, and if any positive reaches it.
-    - `screening`, `confirming`: older names of the first two, which clients still use.
 
     Each threshold is chosen on the positives or on the negatives alone, so the other metric is not biased upwards.
 
     A very good model reaches 95% sensitivity at a higher threshold than 90% specificity. The thresholds are therefore
-    sorted, and assigned to the first three names in ascending order, which overrides "highest" and "lowest" above.
+    sorted, and assigned to the three names in ascending order, which overrides "highest" and "lowest" above.
     Each still meets its target, and `sensitivity95` is always the most sensitive one.
     """
     if min(negatives.sum(), positives.sum()) < MIN_PATIENTS:
@@ -237,7 +237,6 @@ def operating_points(negatives: ScoreHistograms, positives: ScoreHistograms) -> 
         if len(reaching) and (name == "specificity90" or miss_rate[reaching[0]] < 1):
             indices[name] = reaching[0]
     indices = dict(zip(indices, sorted(indices.values()), strict=True))
-    indices |= {name: indices[current] for name, current in OLD_THRESHOLD_NAMES.items() if current in indices}
     return {name: at_threshold(negatives, positives, thresholds[index]) for name, index in indices.items()}
 
 

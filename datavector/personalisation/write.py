@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import cast
 
 from datavector.evaluation.patient_ids import PatientIds
-from datavector.evaluation.roc import OLD_THRESHOLD_NAMES
 from datavector.personalisation.advice import ReleaseStatus, advise
 from datavector.personalisation.choice import METHOD_VERSION, ScoreSource, find_unchecked_classes
 from datavector.personalisation.cross_validation import FOLDS, CrossValidation
@@ -17,8 +16,9 @@ from datavector.personalisation.fitting import PersonalisedModel
 from datavector.personalisation.overview import Overview, predictions_of
 from datavector.release import CARD_FILE, DESCRIPTION_FILE, LABELS_FILE, REPORT_FILE, TRITON_CONFIG_FILE
 from datavector.release.checksums import write_checksums
+from datavector.release.formats import FIRST_READER, RELEASE_FORMAT, with_released_keys
 from datavector.release.formatting import model_warning
-from datavector.release.lineage import read_description, with_released_keys
+from datavector.release.lineage import read_description
 from datavector.release.personalised import log_factors, personalised_version
 from datavector.release.pooled_results import evaluate_reference_set
 from datavector.release.schema import ClassResults, ReleaseInfo
@@ -37,10 +37,11 @@ def describe_model(model: PersonalisedModel) -> ReleaseInfo:
     by_class = []
     for label in release["classes"]:
         points = {name: {"threshold": value} for name, value in model.choice.threshold_values.get(label, {}).items()}
-        points |= {old: points[name] for old, name in OLD_THRESHOLD_NAMES.items() if name in points}
         by_class.append(cast(ClassResults, {"points": points, "calibration": None}))
     description: ReleaseInfo = {
         **release,
+        "format": RELEASE_FORMAT,
+        "needs": FIRST_READER,
         "evaluation": {**evaluate_reference_set(None), "byClass": by_class},
         "hasOodDetector": bool(model.detector or release.get("hasOodDetector")),
         "personalised": {
@@ -68,8 +69,9 @@ def write_personalised_model(folder: Path, model: PersonalisedModel) -> None:
         save_model(folder, ensemble.build(is_averaged, offsets, model.detector), description)
         description["parity"] = asdict(write_probes(folder, ensemble.base.input))
         write_json(folder / DESCRIPTION_FILE, with_released_keys(description))
-        for name in (LABELS_FILE, TRITON_CONFIG_FILE):
-            shutil.copyfile(ensemble.release / name, folder / name)
+        config = (ensemble.release / TRITON_CONFIG_FILE).read_text(encoding="utf-8")
+        (folder / TRITON_CONFIG_FILE).write_text(config, encoding="utf-8")
+        shutil.copyfile(ensemble.release / LABELS_FILE, folder / LABELS_FILE)
         shutil.copyfile(ensemble.release / CARD_FILE, folder / RELEASE_CARD_FILE)
         _write_pages(folder, model, description)
         write_checksums(folder)

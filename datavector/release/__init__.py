@@ -31,8 +31,6 @@ IMAGE_WEIGHTS = "shares"
 
 FINDING_THRESHOLD = 0.5  # a multi-label model reports a label (a finding) at or above this probability
 
-# The name of the graph tensor with the out-of-distribution (OOD) score: 1 or more is OOD. The ONNX file does not
-# declare it as an output, because older clients reject a third output. The bytes below are a serialised ModelProto that
-# holds only this declaration. Protobuf merges concatenated messages, so appending them to the file adds the output.
+# The output with the out-of-distribution (OOD) score: 1 or more is OOD. Clients rely on this name.
 OOD_SCORE = "unfamiliar"
 OOD_OUTPUT_DECLARATION = b":#b!\n\nunfamiliar\x12\x13\n\x11\x08\x01\x12\r\n\x07\x12\x05batch\n\x02\x08\x01"

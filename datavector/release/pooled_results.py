@@ -30,7 +30,6 @@ from datavector.evaluation.patient_counts import (
     capped_total,
     sum_results,
 )
-from datavector.evaluation.patient_ids import PatientIds
 from datavector.evaluation.roc import (
     BIN_CENTRES,
     Estimate,
@@ -162,7 +161,6 @@ def _hospital_metrics(
         **_dataset_metrics(results),
         "external": external,
         "patientIds": evaluation.patient_ids.value,
-        "byPatient": evaluation.patient_ids is PatientIds.ALL,
         "untouched": evaluation.untouched,
         "patients": flow,
         "countsPeople": evaluation.people is not None,

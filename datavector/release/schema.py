@@ -121,7 +121,6 @@ class HospitalMetrics(Metrics):
 
     external: bool  # external validation: the hospital contributed nothing to the model
     patientIds: NotRequired[str]  # which images have a patient ID: "all", "some", "none" or "unknown"
-    byPatient: bool  # for older readers: `patientIds` is "all". Without that key, True says nothing about IDs
     untouched: bool  # False if the evaluated images may have been used in training; see `patientIds` for patients
     patients: PatientFlowCounts | None  # None from older agents
     countsPeople: NotRequired[bool]  # otherwise `patients` of a single-label model counts patient-label pairs

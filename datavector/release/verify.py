@@ -23,13 +23,16 @@ from datavector.release import (
     IMAGE_WEIGHTS,
     LABELS_FILE,
     MODEL_FILE,
+    OOD_SCORE,
     PROBES_FILE,
     REPORT_FILE,
 )
 from datavector.release.checksums import Differences, hash_files, read_checksums
+from datavector.release.formats import parse_description
+from datavector.release.graph.load import load_graph
 from datavector.release.graph.onnx_session import onnx_logits, open_model
 from datavector.release.graph.parity_probes import Parity, compare_logits, load_probes
-from datavector.release.lineage import RELEASE_2, model_metadata, parse_description, read_description
+from datavector.release.lineage import model_metadata, read_description
 from datavector.release.schema import ReleaseInfo
 from datavector.release.signature import Signers, Trust, is_signed_by_agent, read_signature
 
@@ -108,7 +111,7 @@ class _Release:
 
     @cached_property
     def session(self) -> onnxruntime.InferenceSession:
-        return open_model(self.path / MODEL_FILE)
+        return open_model(load_graph(self.path).SerializeToString())
 
     @cached_property
     def parity(self) -> Parity:
@@ -142,9 +145,6 @@ def _check_opset(release: _Release) -> str:
 def _check_metadata(release: _Release) -> str:
     actual = release.session.get_modelmeta().custom_metadata_map
     expected = model_metadata(release.description)
-    if release.description["format"] == RELEASE_2:  # its metadata lack `input`, and have keys that are now unused
-        expected.pop("input")
-        actual = {key: value for key, value in actual.items() if key in expected}
     mismatched = sorted(key for key in actual.keys() | expected.keys() if actual.get(key) != expected.get(key))
     if mismatched:
         raise _CheckFailed(f"the model and {DESCRIPTION_FILE} differ in {', '.join(mismatched)}")
@@ -163,7 +163,7 @@ def _check_labels(release: _Release) -> str:
     labels = (release.path / LABELS_FILE).read_text(encoding="utf-8").splitlines()
     if labels != classes:
         raise _CheckFailed(f"{LABELS_FILE} says {labels}, {DESCRIPTION_FILE} says {classes}")
-    widths = {output.name: output.shape[-1] for output in release.session.get_outputs()}
+    widths = {output.name: output.shape[-1] for output in release.session.get_outputs() if output.name != OOD_SCORE}
     if set(widths.values()) != {len(labels)}:
         raise _CheckFailed(f"{len(labels)} labels, but the outputs have {widths} columns")
     return f"{len(labels)} labels, everywhere the same"
@@ -184,6 +184,8 @@ def _check_interface(release: _Release) -> str:
     outputs = {"logits": not is_case_level, "probabilities": not is_case_level}
     if is_case_level:
         outputs |= {IMAGE_PROBABILITIES: True, IMAGE_WEIGHTS: True}
+    if release.description.get("hasOodDetector"):
+        outputs[OOD_SCORE] = True
     if set(signatures) != {"images", *outputs}:
         raise _CheckFailed(f"inputs and outputs are {', '.join(signatures)}")
     tensor_type, shape = signatures["images"]

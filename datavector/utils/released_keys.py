@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 ReleasedKeys = Mapping[str, Mapping[str, str]]
@@ -17,15 +17,17 @@ def swap_keys(content: Any, keys: ReleasedKeys) -> Any:
     """
     for path, released_by_name in keys.items():
         swaps = {**released_by_name, **{key: name for name, key in released_by_name.items()}}
-        content = _swap_at(content, path.split(".") if path else [], swaps)
+        content = rename_keys(content, path, swaps)
     return content
 
 
-def _swap_at(node: Any, path: Sequence[str], swaps: Mapping[str, str]) -> Any:
-    if isinstance(node, list) and path and path[0] == "*":
-        return [_swap_at(item, path[1:], swaps) for item in node]
+def rename_keys(node: Any, path: str, names: Mapping[str, str]) -> Any:
+    """Return `node` with the keys of the objects at a dotted path replaced by `names`."""
+    step, _, rest = path.partition(".")
+    if isinstance(node, list) and step == "*":
+        return [rename_keys(item, rest, names) for item in node]
     if not isinstance(node, Mapping):
         return node
     if not path:
-        return {swaps.get(key, key): value for key, value in node.items()}
-    return {key: _swap_at(value, path[1:], swaps) if path[0] in ("*", key) else value for key, value in node.items()}
+        return {names.get(key, key): value for key, value in node.items()}
+    return {key: rename_keys(value, rest, names) if step in ("*", key) else value for key, value in node.items()}

@@ -16,7 +16,8 @@ from datavector.commands.main import command_line
 from datavector.evaluation.patient_counts import PatientEvaluation, evaluate_logits
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.labels import multilabel_classes
-from datavector.release.lineage import read_description, with_released_keys
+from datavector.release.formats import with_released_keys
+from datavector.release.lineage import read_description
 from datavector.release.write import update_evaluation, update_reports
 from tests.agent.evaluation.sample_settings import make_settings
 from tests.datavector.inference.edited_releases import notice_bright

@@ -203,7 +203,7 @@ def test_weak_finding_costs_only_its_own_thresholds(release: Path, tmp_path: Pat
 
     results = {"north": result_with_signal(2, -2).counts, "south": south.counts}
     at_gate = [_ClassScores(results, index, None).threshold() for index in (1, 3)]
-    assert at_gate == pytest.approx([expected[finding]["screening"] for finding in FINDINGS], rel=1e-5)
+    assert at_gate == pytest.approx([expected[finding]["sensitivity95"] for finding in FINDINGS], rel=1e-5)
 
 
 def test_release_that_left_out_all_findings_counts_as_outdated(release: Path, tmp_path: Path) -> None:

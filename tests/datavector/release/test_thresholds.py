@@ -11,7 +11,7 @@ from datavector.release import DESCRIPTION_FILE
 from datavector.release.lineage import has_thresholds
 from datavector.utils.fs import write_json
 
-WITH_THRESHOLD = {"points": {"screening": {"threshold": 0.1}}}
+WITH_THRESHOLD = {"points": {"sensitivity95": {"threshold": 0.1}}}
 EVALUATIONS = {
     "oldest format": (None, False),
     "not evaluated": ({"byClass": []}, False),

@@ -144,7 +144,9 @@ def as_of_0_6(release: dict[str, Any]) -> dict[str, Any]:
     for class_metrics in evaluation["byClass"]:
         del class_metrics["recognised"], class_metrics["calibration"]
         class_metrics["points"] = {
-            name: class_metrics["points"][name] for name in ("screening", "confirming") if class_metrics["points"]
+            name: class_metrics["points"][name]
+            for name in ("sensitivity95", "specificity90")
+            if class_metrics["points"]
         }
     return release | {"evaluation": evaluation}
 
@@ -222,7 +224,6 @@ PATIENT_CLAIMS = r"\d patients|(?<!own )held-out patients|other patients|by pati
 )
 def test_report_makes_no_patient_level_claims_without_patient_ids(clinics, patient_ids, max_images, noun, warning):
     release = evaluated_with(clinics | {"maxImages": max_images}, *map(PatientIds, patient_ids))
-    assert not any(metrics["byPatient"] for metrics in release["evaluation"]["hospitals"].values())
     for text in (text_of(report_page(release)), model_card(release)):
         assert f"388 held-out {noun}" in text
         assert warning in text
@@ -248,7 +249,7 @@ def test_model_card_claims_patient_level_split_only_if_known(clinics):
     older = copy.deepcopy(clinics)
     for metrics in older["evaluation"]["hospitals"].values():
         del metrics["patientIds"]
-        assert metrics["byPatient"], "as up to 0.14.0, with or without IDs"
+        metrics["byPatient"] = True  # as up to 0.14.0, with or without IDs
     assert re.findall(PATIENT_CLAIMS, model_card(older)) == []
     assert "It is unknown whether there are patient IDs" in model_card(older)
 
@@ -490,14 +491,13 @@ def test_headline_warns_unless_accuracy_clearly_beats_majority_baseline(evaluate
         assert (warning in summary[2]) == (kind == "warn")
 
 
-def test_report_of_version_0_6_release_uses_legacy_threshold_names(clinics):
+def test_report_of_version_0_6_release_has_its_thresholds(clinics):
     old = as_of_0_6(clinics)
     text = text_of(report_page(old))
-    assert re.search(r"melanoma threshold score sensitivity specificity screening 0\S+ \d+ % .* confirming 0", text)
-    assert "sensitivity95" not in text
+    assert re.search(r"melanoma threshold score sensitivity specificity sensitivity95 0\S+ .* specificity90 0", text)
     assert headline(old).title == headline(clinics).title.replace("patients", "samples")
-    assert "screening" in headline(old)[2]
-    assert "screening" in model_card(old)
+    assert "sensitivity95" in headline(old)[2]
+    assert "sensitivity95" in model_card(old)
     assert "Random effects" in model_card(old), "the method that version 0.6 used"
 
 
