@@ -31,8 +31,8 @@ OLD_THRESHOLD_NAMES = {"screening": "sensitivity95", "confirming": "specificity9
 TARGET_SENSITIVITY = 0.95
 TARGET_SPECIFICITY = 0.90
 RULE_IN_SPECIFICITY = 0.98  # so high that a positive result confirms ("rules in") the diagnosis
-MIN_PATIENTS = 10  # a metric needs at least this many positives, and as many negatives
 MIN_AUROC_PATIENTS = 5  # an AUROC needs this many positives, and as many negatives
+MIN_PATIENTS = 10  # any other metric needs at least this many positives, and as many negatives
 MIN_CALIBRATION_HOSPITALS = 3  # hospitals needed to cross-validate a calibration
 MAX_CALIBRATION_ERROR = 0.05  # a class counts as calibrated if its cross-validated calibration error is below this
 MIN_RULE_IN_NEGATIVES = 100  # negatives that the rule-in threshold needs
@@ -107,7 +107,7 @@ class StratifiedScores(NamedTuple):
 
     @property
     def has_enough_patients(self) -> bool:
-        return bool(self.histograms.sum(axis=(0, 2)).min() >= MIN_PATIENTS)
+        return bool(self.histograms.sum(axis=(0, 2)).min() >= MIN_AUROC_PATIENTS)
 
     @property
     def area(self) -> float:
@@ -166,13 +166,13 @@ def is_pooled_clearly_higher(pooled: float, within: Sequence[float]) -> bool:
 
 
 def auroc(negatives: ScoreHistograms, positives: ScoreHistograms) -> Estimate | None:
-    """Return the area under the ROC curve; None with fewer than MIN_PATIENTS positives or negatives."""
+    """Return the area under the ROC curve; None with fewer than MIN_AUROC_PATIENTS positives or negatives."""
     return stratified_auroc(StratifiedScores.from_histograms(np.array([[negatives, positives]])))
 
 
 def count_auroc_classes(scores: ScoreHistograms) -> int:
     """Count the classes with enough positives and negatives for an AUROC."""
-    return int((scores.sum(axis=2).min(axis=1) >= MIN_PATIENTS).sum())
+    return int((scores.sum(axis=2).min(axis=1) >= MIN_AUROC_PATIENTS).sum())
 
 
 def mean_auroc(scores: ScoreHistograms) -> Estimate | None:
