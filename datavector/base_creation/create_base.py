@@ -16,7 +16,14 @@ import torch
 from torch import nn
 from torchvision import models
 
-from datavector.artifacts.base_model import BaseModelFolder, Input, InputOptions, Origin, save_base
+from datavector.artifacts.base_model import (
+    DEFAULT_INPUT_PIXELS,
+    BaseModelFolder,
+    Input,
+    InputOptions,
+    Origin,
+    save_base,
+)
 from datavector.artifacts.timm_spec import TIMM_HEAD, ModelArguments, TimmSpec, is_timm
 from datavector.artifacts.training_recipe import MIN_STEPS_LIMIT, Recipe, builtin_recipe, timm_recipe
 from datavector.backbones import dinov2
@@ -213,7 +220,7 @@ def _trainable_modules(architecture: str, blocks: int | None) -> tuple[str, ...]
 def _default_input(architecture: str, size: int | None) -> Input:
     """Return the preprocessing of the architecture's published weights, at `size` pixels if that is given."""
     if architecture in DINOV2_CONFIGS:
-        return Input(size or dinov2.DEFAULT_INPUT_PIXELS, IMAGENET_MEAN, IMAGENET_STD)
+        return Input(size or DEFAULT_INPUT_PIXELS, IMAGENET_MEAN, IMAGENET_STD)
     if architecture == EFFICIENTNET_LITE0:
         return Input(size or LITE0_INPUT_PIXELS, IMAGENET_MEAN, IMAGENET_STD)
     preset = models.get_model_weights(architecture).DEFAULT.transforms()
@@ -225,7 +232,7 @@ def _require_valid_size(architecture: str, size: int) -> None:
     if architecture in DINOV2_CONFIGS and not (is_in_range and size % dinov2.PATCH_PIXELS == 0):
         raise UsageError(
             f"cannot use an input of {size} pixels for {architecture}",
-            remedy=f"give a multiple of {dinov2.PATCH_PIXELS} from 42 to 1022, such as {dinov2.DEFAULT_INPUT_PIXELS}",
+            remedy=f"give a multiple of {dinov2.PATCH_PIXELS} from 42 to 1022, such as {DEFAULT_INPUT_PIXELS}",
         )
     if not is_in_range:
         raise UsageError(

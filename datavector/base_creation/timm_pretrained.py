@@ -11,9 +11,8 @@ from typing import Any
 
 import torch
 
-from datavector.artifacts.base_model import Input
+from datavector.artifacts.base_model import DEFAULT_INPUT_PIXELS, Input
 from datavector.artifacts.timm_spec import TIMM_PREFIX, ModelArguments, TimmSpec
-from datavector.backbones.dinov2 import DEFAULT_INPUT_PIXELS
 from datavector.backbones.timm_arguments import parse_architecture, require_allowed
 from datavector.backbones.timm_network import (
     TimmClassifier,
