@@ -21,9 +21,7 @@ __all__ = [
     "ClassificationResult",
     "DataVectorError",
     "Estimate",
-    "FailedPrediction",
     "MergeResult",
-    "Prediction",
     "Release",
     "Row",
     "SimulationResult",
@@ -52,9 +50,7 @@ os.environ.setdefault("GOMP_SPINCOUNT", "1000")
 _LAZY_EXPORTS = {
     "ClassificationResult": ("datavector.inference.result_types", ""),
     "Estimate": ("datavector.evaluation.roc", ""),
-    "FailedPrediction": ("datavector.inference.prediction_types", ""),
     "MergeResult": ("datavector.merge.checkpoints", "merge"),
-    "Prediction": ("datavector.inference.legacy_format", ""),
     "Release": ("datavector.api.release", ""),
     "Row": ("datavector.apps.simulation.report.results", "simulate"),
     "SimulationResult": ("datavector.apps.simulation.report.results", "simulate"),
@@ -73,8 +69,6 @@ if TYPE_CHECKING:
     from datavector.apps.simulation.api import simulate
     from datavector.apps.simulation.report.results import Row, SimulationResult
     from datavector.evaluation.roc import Estimate
-    from datavector.inference.legacy_format import Prediction
-    from datavector.inference.prediction_types import FailedPrediction
     from datavector.inference.result_types import ClassificationResult
     from datavector.inference.standalone_onnx import export_release
     from datavector.merge.checkpoints import MergeResult, merge_checkpoints

@@ -132,7 +132,8 @@ def evaluate_release(folder: Path, release: Path) -> None:
     correct = detected = localised = 0
     for study, prediction in zip(studies, predict_or_exit(release, studies), strict=True):
         slices = lesions[_read_header(next(study.rglob("IM*"))).PatientID]
-        is_correct = prediction["label"] == _diagnosis(slices)
+        probabilities = prediction["probabilities"]
+        is_correct = max(probabilities, key=probabilities.__getitem__) == _diagnosis(slices)
         correct += int(is_correct)
         if slices:
             decisive = _read_header(prediction["decided_by"]["lesion"]["image"])

@@ -86,7 +86,7 @@ def compare_apis(release: Path, image: Path) -> None:
             "ONNX Runtime in the same process": lambda: lambda: session.run(None, {"images": pixels}),
             "v2 over HTTP, binary": lambda: http_tensor_request(address, name, pixels),
             "v2 over gRPC": lambda: grpc_tensor_request(grpc, name, pixels),
-            "/predict with the image's file": lambda: file_request(address, image.read_bytes()),
+            "/api/v1/predict with the image's file": lambda: file_request(address, image.read_bytes()),
         }
         for clients in CLIENT_COUNTS:
             print_latencies(apis, clients)
@@ -133,7 +133,7 @@ def measure_beside_slow_clients(release: Path, image: bytes) -> None:
             connection = HTTPConnection(address, timeout=TIMEOUT_SECONDS)
             started = time.perf_counter()
             try:
-                connection.request("POST", "/predict", image)
+                connection.request("POST", "/api/v1/predict", image)
                 connection.getresponse().read()
             except TimeoutError:
                 return f"no response in {TIMEOUT_SECONDS} s"
@@ -256,7 +256,7 @@ def grpc_tensor_request(address: str, name: str, pixels: NDArray[Any]) -> Reques
 
 
 def file_request(address: str, image: bytes) -> Request:
-    return post_request(address, "/predict", image, {})
+    return post_request(address, "/api/v1/predict", image, {})
 
 
 def post_request(address: str, path: str, body: bytes, headers: dict[str, str]) -> Request:

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 
 from PIL.Image import Image
 
 from datavector.errors import DataError, UsageError
 from datavector.inference.heatmap import draw_heatmap, require_label
-from datavector.inference.legacy_format import Prediction, to_legacy
 from datavector.inference.predict import Model, open_with_prevalence, predict_with_model
-from datavector.inference.prediction_types import FailedPrediction, RawPrediction
 from datavector.inference.prevalence import Prevalence
 from datavector.inference.result_text import summarize
 from datavector.inference.result_types import ClassificationResult
@@ -48,7 +46,9 @@ class Release:
             images: one path or several.
             series: the SeriesDescription to select in each case; by default the series with the most images.
         """
-        return [file_result(prediction, self._model) for prediction in self._predict(images, series)]
+        paths = [user_path(images)] if isinstance(images, str | os.PathLike) else [*map(user_path, images)]
+        predictions = predict_with_model(self._model, paths, self._prevalence, series)
+        return [file_result(prediction, self._model) for prediction in predictions]
 
     def heatmap(self, image: str | Path, *, label: str = "", series: str = "") -> Image:
         """Return an image, or a case's key image, with the regions that support a class in colour.
@@ -66,18 +66,6 @@ class Release:
         overlay, title, _ = draw_heatmap(self._model, result, label)
         overlay.info["Title"] = title
         return overlay
-
-    def predict(
-        self, images: str | Path | Iterable[str | Path], *, series: str = ""
-    ) -> list[Prediction | FailedPrediction]:
-        """Like `classify`, but return the legacy format, with probabilities even for out-of-distribution images."""
-        return [*map(to_legacy, self._predict(images, series))]
-
-    def _predict(
-        self, images: str | Path | Iterable[str | Path], series: str
-    ) -> Iterator[RawPrediction | FailedPrediction]:
-        paths = [user_path(images)] if isinstance(images, str | os.PathLike) else [*map(user_path, images)]
-        return predict_with_model(self._model, paths, self._prevalence, series)
 
 
 def load_release(

@@ -56,10 +56,10 @@ def predict(
         Path | None, typer.Option(help="Also write each prediction to this folder, as a DICOM SR and a result page.")
     ] = None,
     format: Annotated[
-        Literal["table", "api", "legacy"] | None,
+        Literal["table", "api"] | None,
         typer.Option(
-            help="table is for people. api prints a line of JSON for each input, as /api/v1/predict does, "
-            "and legacy as the older route does. Default: table on a terminal, and otherwise legacy."
+            help="table is for people. api prints a line of JSON for each input, as /api/v1/predict does. "
+            "Default: table on a terminal, and otherwise api."
         ),
     ] = None,
     heatmaps: Annotated[
@@ -73,7 +73,6 @@ def predict(
     """Classify images or studies with a release."""
     from datavector.inference.heatmap import draw_heatmap, require_label
     from datavector.inference.heatmap_file import free_heatmap_path, save_heatmap
-    from datavector.inference.legacy_format import to_legacy
     from datavector.inference.predict import open_with_prevalence, predict_with_model
     from datavector.inference.result_text import DISCLAIMER, format_result
     from datavector.inference.results import file_result
@@ -85,7 +84,7 @@ def predict(
     if dicom:
         from datavector.apps.pacs.file_export import export_predictions  # fail before inference if the extra is missing
     show_file_paths()  # errors may name files, since the output does too
-    format = format or ("table" if sys.stdout.isatty() else "legacy")
+    format = format or ("table" if sys.stdout.isatty() else "api")
     failures = 0
     predictions = []
     release = find_release(release)
@@ -99,9 +98,7 @@ def predict(
         if format == "table":
             typer.echo(f"{format_result(result, model)}\n")
         else:
-            typer.echo(json.dumps(result if format == "api" else to_legacy(prediction), ensure_ascii=False))
-        if result["status"] == "out_of_distribution":
-            log(printable(f"warning: {result['file']} is refused as out of distribution: use no prediction for it"))
+            typer.echo(json.dumps(result, ensure_ascii=False))
         if heatmaps and result["status"] == "classified":
             explanation = draw_heatmap(model, result, heatmap_class)
             path = free_heatmap_path(heatmaps, result["file"], heatmap_class)

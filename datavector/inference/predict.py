@@ -14,7 +14,7 @@ import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import onnxruntime
@@ -34,7 +34,6 @@ from datavector.data.decode import decode
 from datavector.errors import DataVectorError, ReleaseError, UsageError
 from datavector.evaluation.roc import apply_calibration
 from datavector.head.case_pooling import is_case_ood
-from datavector.inference.legacy_format import Prediction, to_legacy
 from datavector.inference.prediction_types import (
     DecisiveImage,
     FailedPrediction,
@@ -253,8 +252,7 @@ class Model:
         by_label = dict(zip(self.labels, probabilities.tolist(), strict=True))
         is_ood = self.is_ood(outputs) if OOD_SCORE in outputs else None
         scalings = {} if is_ood else self.calibrations  # calibration does not hold out of distribution
-        indices, reached = self._decide(probabilities)
-        predicted = [self.labels[index] for index in indices]
+        _, reached = self._decide(probabilities)
         above = self.by_class(reached)
         prediction: RawPrediction = {
             "probabilities": by_label,
@@ -270,9 +268,7 @@ class Model:
             prediction["untrained"] = [*self.untrained]
         if self.max_images > 1:
             prediction["decided_by"], prediction["images"] = self._describe_case_images(outputs, image_names)
-        if self.is_multilabel:
-            return {"findings": predicted, **prediction}
-        return {"label": predicted[0], "probability": by_label[predicted[0]], **prediction}
+        return prediction
 
     def _decide(self, probabilities: FloatArray) -> tuple[list[int], dict[str, list[str]]]:
         """Return the predicted class indices (the top class, or all findings), and the thresholds reached per class."""
@@ -318,14 +314,6 @@ class Model:
         return decisive, predictions
 
 
-def predict(
-    release: Path, images: Sequence[Path], ca: Path | None = None, *, series: str = "", prevalence: Path | None = None
-) -> Iterator[Prediction | FailedPrediction]:
-    """Load a release at once, and classify files lazily, in the legacy format. `frequencies` is the prevalence file."""
-    model, counts = open_with_prevalence(release, ca, prevalence)
-    return map(to_legacy, predict_with_model(model, images, counts, series))
-
-
 def open_with_prevalence(
     release: Path, ca: Trust | None, prevalence_file: Path | None, on_provider: Callable[[str], None] | None = None
 ) -> tuple[Model, Prevalence | None]:
@@ -363,7 +351,9 @@ def predict_with_model(
 
 def adjust_for_prevalence(prediction: RawPrediction, model: Model, prevalence: Prevalence | None) -> RawPrediction:
     """Add the prevalence-adjusted prediction under the key "adjusted", if the local prevalence is known."""
-    return cast(RawPrediction, prevalence.adjust(prediction, model.odds_factors)) if prevalence else prediction
+    if prevalence is None or prediction["is_ood"]:
+        return prediction
+    return {**prediction, "adjusted": prevalence.adjust(prediction["probabilities"], model.classes, model.odds_factors)}
 
 
 class _InferenceMetadata(NamedTuple):

@@ -1,8 +1,8 @@
-"""A model's prediction, from which `results` and `legacy_format` make the two formats for clients."""
+"""A model's prediction, from which `results` makes the result for clients."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import NotRequired, TypedDict, final
 
 from datavector.data import InputWarning, Note
@@ -38,26 +38,20 @@ class AdjustedPrediction(TypedDict):
     """A prediction that is adjusted to how common each class is at the local hospital (its prevalence).
 
     Attributes:
-        label, probability: the most probable class; only of multi-class models.
-        findings: the labels with a probability of at least 0.5; only of multi-label models.
         probabilities: by class; None for a finding of unknown prevalence.
         of: the population whose prevalence was used, such as "outpatients (100 patients)".
     """
 
-    label: NotRequired[str]
-    probability: NotRequired[float]
-    findings: NotRequired[list[str]]
     probabilities: dict[str, float | None]
     of: str
 
 
-class CommonFields(TypedDict):
-    """The fields of a prediction that are released keys of the legacy format too.
+@final
+class RawPrediction(TypedDict):
+    """The prediction for one image or one case.
 
     Attributes:
         image: the input file or folder; absent from the server's responses.
-        label, probability: the most probable class; only of multi-class models.
-        findings: the labels with a probability of at least 0.5; only of multi-label models.
         probabilities: the model's output, by class.
         calibrated: by class, the fraction of patients with such a probability who have the class. None for a class
             without a calibration, and None as a whole if no class has one.
@@ -68,15 +62,16 @@ class CommonFields(TypedDict):
             low probabilities rule nothing out.
         left_out: notes on the files and images that the model did not see.
         input_warnings: why the input may be unfit, such as a scout or a partial study; absent if there are none.
-        thresholds: the values of the thresholds, by class and name, with None as in `above`; only from the server.
         confirmed: when the aggregator last confirmed that the model is not revoked; None if unknown. Only from the
             server.
+        is_ood: whether the input is out-of-distribution. A case is OOD if at least half of its images are, or if an
+            OOD image decides the result. None if the model has no OOD detector.
+        decided_by: by class, the image that contributes most; only of case-level models.
+        images: all images that the model saw, in order; only of case-level models.
+        adjusted: the prevalence-adjusted prediction, if the local prevalence is known and the input is not OOD.
     """
 
     image: NotRequired[str]
-    label: NotRequired[str]
-    probability: NotRequired[float]
-    findings: NotRequired[list[str]]
     probabilities: dict[str, float]
     calibrated: dict[str, float | None] | None
     above: dict[str, list[str] | None] | None
@@ -84,26 +79,11 @@ class CommonFields(TypedDict):
     untrained: NotRequired[list[str]]
     input_warnings: NotRequired[list[InputWarning]]
     left_out: NotRequired[Sequence[Note]]
-    thresholds: NotRequired[dict[str, Mapping[str, float] | None] | None]
     confirmed: NotRequired[str | None]
-
-
-@final
-class RawPrediction(CommonFields):
-    """The prediction for one image or one case.
-
-    Attributes:
-        is_ood: whether the input is out-of-distribution. A case is OOD if at least half of its images are, or if an
-            OOD image decides the result. None if the model has no OOD detector.
-        decided_by: by class, the image that contributes most; only of case-level models.
-        images: all images that the model saw, in order; only of case-level models.
-        adjusted: the prevalence-adjusted prediction, if the local prevalence is known; None for OOD input.
-    """
-
     is_ood: bool | None
     decided_by: NotRequired[dict[str, DecisiveImage]]
     images: NotRequired[list[ImagePrediction]]
-    adjusted: NotRequired[AdjustedPrediction | None]
+    adjusted: NotRequired[AdjustedPrediction]
 
 
 @final

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from datavector.data import ImageRecord
 from datavector.errors import UsageError
 from datavector.evaluation.patient_counts import PatientIndex
+from datavector.inference.prediction_types import AdjustedPrediction
 from datavector.labels import (
     NEGATIVE_PREFIX,
     Classes,
@@ -26,11 +27,9 @@ from datavector.labels import (
     count_images,
     encode_labels,
     known_labels,
-    multilabel_classes,
 )
-from datavector.release import FINDING_THRESHOLD
 from datavector.utils.console import format_count
-from datavector.utils.fs import reject_newer_format
+from datavector.utils.fs import read_text, reject_newer_format
 from datavector.utils.names import normalize_label
 
 FORMAT = "datavector-frequencies/1"
@@ -64,7 +63,7 @@ class Prevalence:
     def read(cls, path: Path) -> Prevalence:
         """Read a prevalence file, which may be hand-written JSON. Raise UsageError if it is missing or invalid."""
         try:
-            content = json.loads(path.read_text(encoding="utf-8-sig"), object_pairs_hook=_dict_without_duplicates)
+            content = json.loads(read_text(path), object_pairs_hook=_dict_without_duplicates)
             reject_newer_format(path, content, FORMAT, UsageError)
             population = content.get("population", content.get("of"))  # stored files of FORMAT have "of"
             patients = content.get("patients")
@@ -118,41 +117,28 @@ class Prevalence:
             counts[images, truth] = np.maximum(counts[images, truth] - 1, 0)
         return np.sqrt(counts + PSEUDO_COUNT)
 
-    def adjust(self, prediction: Mapping[str, Any], odds_factors: Mapping[str, float] | None = None) -> dict[str, Any]:
-        """Return a prediction with its prevalence-adjusted counterpart added under the key `adjusted`.
-
-        `adjusted` is None for out-of-distribution input. A finding without any local patients has the probability None.
+    def adjust(
+        self, by_label: Mapping[str, float], classes: Classes, odds_factors: Mapping[str, float]
+    ) -> AdjustedPrediction:
+        """Adjust a model's probabilities. A finding without any local patients gets None.
 
         Args:
             odds_factors: those of a personalised model. They are divided out, or a class's rarity would count twice.
         """
-        if "probabilities" not in prediction:  # an error
-            return dict(prediction)
-        if prediction["is_ood"]:  # out-of-distribution
-            return {**prediction, "adjusted": None}
-        labels = list(prediction["probabilities"])
-        probabilities = np.array(list(prediction["probabilities"].values()))
-        classes = multilabel_classes(labels) if "findings" in prediction else Classes(labels)
+        probabilities = np.array([*by_label.values()])
+        adjusted: dict[str, float | None]
         if classes.is_multilabel:
             negative, positive = self.weights(classes).reshape(-1, 2).T
             values = (probabilities * positive / (probabilities * positive + (1 - probabilities) * negative)).tolist()
             adjusted = {
                 label: value if self.patients[label] or self.patients[f"{NEGATIVE_PREFIX}{label}"] else None
-                for label, value in zip(labels, values, strict=True)
-            }
-            decision: dict[str, Any] = {
-                "findings": [label for label, value in adjusted.items() if (value or 0) >= FINDING_THRESHOLD]
+                for label, value in zip(by_label, values, strict=True)
             }
         else:
-            odds = probabilities * self.weights(classes) / [(odds_factors or {}).get(label, 1) for label in labels]
-            adjusted = dict(zip(labels, (odds / odds.sum()).tolist(), strict=True))
-            decision = {"label": labels[odds.argmax()], "probability": adjusted[labels[odds.argmax()]]}
+            odds = probabilities * self.weights(classes) / [odds_factors.get(label, 1) for label in by_label]
+            adjusted = dict(zip(by_label, (odds / odds.sum()).tolist(), strict=True))
         patient_count = count_images(np.array([self.patients[label] for label in classes]), classes.softmax_size)
-        patients_text = format_count(patient_count, "patient")
-        return {
-            **prediction,
-            "adjusted": {**decision, "probabilities": adjusted, "of": f"{self.population} ({patients_text})"},
-        }
+        return {"probabilities": adjusted, "of": f"{self.population} ({format_count(patient_count, 'patient')})"}
 
 
 def _dict_without_duplicates(entries: list[tuple[str, Any]]) -> dict[str, Any]:

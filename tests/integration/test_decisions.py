@@ -106,11 +106,10 @@ def arguments(tiny_release, tmp_path):
     return [release, tmp_path / "black.png", tmp_path / "white.png"]
 
 
-def test_pipe_gets_legacy_json_and_a_warning_for_the_refused_image(arguments):
-    result = predict(*arguments)
-    assert [json.loads(line)["unfamiliar"] for line in result.stdout.splitlines()] == [False, True]
-    assert "white.png is refused" in result.stderr
-    assert "black.png" not in result.stderr
+def test_pipe_gets_no_class_for_the_refused_image(arguments):
+    accepted, refused = map(json.loads, predict(*arguments).stdout.splitlines())
+    assert (accepted["status"], refused["status"]) == ("classified", "out_of_distribution")
+    assert "classes" not in refused
 
 
 def test_terminal_gets_the_table_with_the_intended_use(arguments):

@@ -21,7 +21,8 @@ from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.training_recipe import full_fine_tuning_recipe
 from datavector.backbones.factory import DEFAULT
 from datavector.data.io.resize import to_network_input
-from datavector.inference.predict import Model, predict
+from datavector.inference.predict import Model
+from tests.datavector.inference.raw_predictions import predict
 from tests.datavector.training.dinov2 import ARCHITECTURE
 from tests.files.dicom import write_dicom
 from tests.integration.conftest import draw_images

@@ -6,10 +6,11 @@ import pytest
 from PIL import Image
 from typer.testing import CliRunner
 
-from datavector import load_release, simulate
+from datavector import simulate
 from datavector.base_creation.pretrained import find_weights
 from datavector.commands.main import command_line
 from datavector.errors import BaseModelError
+from tests.datavector.inference.raw_predictions import predict
 from tests.integration.conftest import draw_images
 
 
@@ -37,5 +38,5 @@ def test_two_hospitals_train_a_model_whose_export_predicts_as_its_release(tmp_pa
     Image.open(min(test.rglob("*.png"))).resize((56, 56)).save(image)
     session = onnxruntime.InferenceSession(tmp_path / "model.onnx", providers=["CPUExecutionProvider"])
     (probabilities,) = session.run(["probabilities"], {"images": np.asarray(Image.open(image).convert("RGB"))[None]})
-    (prediction,) = load_release(result.release).predict(image)
+    (prediction,) = predict(result.release, [image])
     assert probabilities[0].tolist() == pytest.approx([*prediction["probabilities"].values()], abs=1e-5)

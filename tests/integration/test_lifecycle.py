@@ -14,6 +14,7 @@ from PIL import ExifTags, Image
 
 from datavector import export_release
 from datavector.utils.fs import sha256_file
+from tests.datavector.inference.raw_predictions import probabilities_of
 from tests.integration.conftest import HOSPITALS, POLICY
 from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, Consortium
 
@@ -159,4 +160,6 @@ def assert_documented_client_matches_predict(consortium: Consortium, release: Pa
     )
     predicted = consortium.start("predict", "--ca", consortium.certificates / "ca.crt", release, image, log="predict")
     prediction = json.loads(predicted.succeed().splitlines()[-1])  # the log comes first
-    assert json.loads(process.stdout) == pytest.approx([*prediction["probabilities"].values()], abs=1e-6)
+    labels = (release / "labels.txt").read_text().splitlines()
+    expected = [probabilities_of(prediction)[label] for label in labels]
+    assert json.loads(process.stdout) == pytest.approx(expected, abs=1e-6)

@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
+from tests.datavector.inference.raw_predictions import probabilities_of
 from tests.integration.conftest import POLICY
 from tests.integration.processes import Consortium
 
@@ -60,5 +61,5 @@ def test_partially_annotated_hospitals_merge_into_one_multilabel_model(new_conso
     assert "ok    parity" in consortium.start("verify", "--unsigned", release, log="verify").succeed()
     output = consortium.start("predict", "--unsigned", release, consortium.data / "own/0.png", log="asked").succeed()
     prediction = json.loads(output.splitlines()[-1])
-    assert list(prediction["probabilities"]) == list(FINDINGS)
-    assert set(prediction["findings"]) <= set(FINDINGS)
+    assert set(probabilities_of(prediction)) == set(FINDINGS)
+    assert prediction["model"]["task"] == "multilabel"

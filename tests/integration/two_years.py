@@ -177,7 +177,7 @@ class TwoYears:
             lambda: f"have not finished training the new base model: {late} (" in self._page(), "the third to be missed"
         )
         assert f"Missing west : withdrawn. {late} : not moved" in self._page()
-        assert self._predict("nevus")["version"] == served
+        assert self._predict("nevus")["model"]["version"] == served
         self._restart(late)
         self.check()
 
@@ -202,7 +202,7 @@ class TwoYears:
         assert patients == dict.fromkeys(sizes, TEST_PATIENTS * len(self.classes))
 
         self.until(lambda: f"{release['version']} is served" in self._page(), "the server to load the model")
-        assert [self._predict(label)["label"] for label in self.classes] == self.classes
+        assert [self._predict(label)["classes"][0]["label"] for label in self.classes] == self.classes
         report = self._page(f"/releases/{release['version']}/report.html")
         assert f"trained on {sum(sizes.values())} images of {len(sizes)} hospitals" in report
         card = (self.store / "releases" / POLICY_NAME / "MODEL_CARD.md").read_text().replace("\\", "")
@@ -243,7 +243,7 @@ class TwoYears:
 
     def _predict(self, label: str) -> dict:
         image = min((self._images("north") / "test" / label).iterdir())
-        with DIRECT.open(f"{self.url}/predict", image.read_bytes()) as response:
+        with DIRECT.open(f"{self.url}/api/v1/predict", image.read_bytes()) as response:
             return json.load(response)
 
     # --- Helpers

@@ -53,7 +53,6 @@ from datavector.apps.serving.v2_protocol import (
 )
 from datavector.data import Note
 from datavector.errors import DataVectorError, NotFound, NotReady
-from datavector.inference.legacy_format import to_legacy
 from datavector.inference.predict import Model
 from datavector.inference.prediction_types import RawPrediction
 from datavector.inference.results import to_result
@@ -96,7 +95,6 @@ class ApiHandlers:
         versioned = "/v2/models/{name}/versions/{version}"
         return [
             *(Route(PREDICT_PATH + name, self.predict, methods=PREDICT_METHODS) for name in ("", "/{name}")),
-            *(Route(f"/predict{name}", self.predict_legacy, methods=PREDICT_METHODS) for name in ("", "/{name}")),
             *(Route(path, self.openapi) for path in (OPENAPI_PATH, "/openapi.json")),
             Route("/v2", self.server),
             Route("/v2/health/live", self.live),
@@ -115,12 +113,6 @@ class ApiHandlers:
         return JsonLineResponse(describe_api())
 
     async def predict(self, request: Request) -> Response:
-        return await self._classify(request, to_result)
-
-    async def predict_legacy(self, request: Request) -> Response:
-        return await self._classify(request, lambda prediction, _: to_legacy(prediction))
-
-    async def _classify(self, request: Request, to_json: Callable[[RawPrediction, Model], object]) -> Response:
         """Classify an image file, or a case. An image-level model takes the first file, and notes any others."""
         frame = read_number(request.query_params.get("frame"), "frame is the number of an image in the file, from 1")
         files = await read_files(request, self._max_request_mib)
@@ -134,7 +126,7 @@ class ApiHandlers:
             if len(files) > 1:
                 note = f"{format_count(len(files) - 1, 'file')} left out: this model takes one image."
                 prediction["left_out"] = [Note(note)]
-            return JsonLineResponse(to_json(prediction, served.model))
+            return JsonLineResponse(to_result(prediction, served.model))
         if frame:
             raise HTTPException(400, f"{served.name} classifies a whole case; omit the frame")
         series = request.query_params.get("series", "")
@@ -143,7 +135,7 @@ class ApiHandlers:
             return await in_thread(
                 write_dicom, await in_thread(unpack, files, self._max_request_mib), prediction, served.model
             )
-        return JsonLineResponse(to_json(prediction, served.model))
+        return JsonLineResponse(to_result(prediction, served.model))
 
     async def infer(self, request: Request) -> Response:
         served = self._models.find(**request.path_params)

@@ -434,10 +434,9 @@ class ModelPool:
         PREDICTIONS.count(prediction.version, "pacs", [prediction.outcome])
 
     def _add_server_fields(self, served: ServedModel, prediction: RawPrediction) -> RawPrediction:
-        """Add the prevalence adjustment, the thresholds and the time of confirmation to a prediction."""
+        """Add the prevalence adjustment and the time of confirmation to a prediction."""
         return {
             **adjust_for_prevalence(prediction, served.model, served.prevalence),
-            "thresholds": served.model.by_class(served.model.thresholds),
             "confirmed": f"{self.confirmed:%Y-%m-%dT%H:%M:%SZ}" if self.confirmed else None,
         }
 

@@ -18,9 +18,9 @@ from agent.evaluation.evaluate import evaluate
 from agent.settings import AgentSettings
 from datavector.commands.main import command_line
 from datavector.errors import DataError, UsageError
-from datavector.inference.predict import predict
 from datavector.release import DESCRIPTION_FILE, MODEL_FILE
 from tests.agent.evaluation.sample_settings import make_settings
+from tests.datavector.inference.raw_predictions import predict, top_label
 from tests.datavector.release.samples import CLASSES, FINDINGS, release_multilabel
 
 
@@ -45,7 +45,7 @@ def test_evaluate_matches_predict_and_reports_requested_subgroups(release, agent
     page = tmp_path / "page.html"
     result = evaluate(release, agent_settings, by=["sex"], use_all=True, page=page, ca=None)
     expected = [
-        prediction["label"] for prediction in predict(release, [record.path for record in result.images.records])
+        top_label(prediction) for prediction in predict(release, [record.path for record in result.images.records])
     ]
     assert [CLASSES[index] for index in result.logits["the release"].argmax(axis=1)] == expected
     assert [name for name, *_ in result.subgroups()] == ["sex: female", "sex: male"]
@@ -105,7 +105,7 @@ def test_multilabel_release_is_evaluated_per_finding(agent_settings, tmp_path):
     predictions = list(predict(xray_release, [record.path for record in result.images.records]))
     logits = result.logits["the release"]
     findings = [[name for index, name in enumerate(FINDINGS) if row[2 * index + 1] >= row[2 * index]] for row in logits]
-    assert findings == [prediction["findings"] for prediction in predictions]
+    assert findings == [[name for name in FINDINGS if entry["probabilities"][name] >= 0.5] for entry in predictions]
 
 
 def test_no_baselines_without_state_folder_and_missing_column_is_rejected(release, agent_settings, tmp_path, capsys):

@@ -8,7 +8,7 @@ from PIL import Image
 
 import datavector
 from aggregator.store.files import Store
-from datavector.inference.predict import predict
+from tests.datavector.inference.raw_predictions import predict
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
 from tests.files.graph_cache import write_graph_cached
 

@@ -8,7 +8,7 @@ import pytest
 from PIL import Image
 
 from datavector import DataVectorError, load_release
-from datavector.inference.predict import predict
+from tests.datavector.inference.raw_predictions import predict, probabilities_of
 
 
 def test_loaded_release_predicts_like_the_predict_command(tiny_release: Path, tmp_path: Path):
@@ -17,13 +17,13 @@ def test_loaded_release_predicts_like_the_predict_command(tiny_release: Path, tm
     paths = [image, tmp_path / "missing.png"]
     release = load_release(str(tiny_release))
 
-    classified, failed = release.predict(map(str, paths))
+    classified, failed = release.classify(map(str, paths))
 
-    assert [classified, failed] == list(predict(tiny_release, paths))
-    assert failed.keys() == {"image", "error"}
-    assert release.predict(image) == release.predict(str(image)) == [classified]
-    assert release.labels == tuple(classified["probabilities"])
-    assert release.version == classified["version"]
+    assert probabilities_of(classified) == next(predict(tiny_release, paths))["probabilities"]
+    assert failed.keys() == {"status", "file", "error"}
+    assert release.classify(image) == release.classify(str(image)) == [classified]
+    assert {*release.labels} == {*probabilities_of(classified)}
+    assert release.version == classified["model"]["version"]
 
 
 def test_load_release_rejects_unsigned_release_when_ca_is_given(tiny_release: Path, authority: Path):

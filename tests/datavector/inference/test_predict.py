@@ -14,12 +14,13 @@ import pytest
 from PIL import Image
 
 from datavector.errors import ReleaseError
-from datavector.inference.predict import Model, predict
+from datavector.inference.predict import Model
 from datavector.release import DESCRIPTION_FILE
 from datavector.release.checksums import hash_files
 from datavector.release.graph.parity_probes import generate_probes
 from datavector.release.signature import write_signature
 from tests.datavector.inference.edited_releases import learn, notice_bright
+from tests.datavector.inference.raw_predictions import predict, top_label
 from tests.datavector.release.samples import CLASSES, INPUT
 
 ROOT = Path(__file__).parents[3]
@@ -34,16 +35,14 @@ def images(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     return sorted(folder.iterdir())
 
 
-def test_predict_returns_label_and_probability_of_every_class(tiny_release: Path, images: list[Path]) -> None:
+def test_predict_returns_probability_of_every_class(tiny_release: Path, images: list[Path]) -> None:
     results = list(predict(tiny_release, images))
     assert [result["image"] for result in results] == [str(image) for image in images]
     for result in results:
         assert list(result["probabilities"]) == list(CLASSES)
         assert sum(result["probabilities"].values()) == pytest.approx(1)
-        assert result["probability"] == max(result["probabilities"].values())
-        assert result["probabilities"][result["label"]] == result["probability"]
         assert result["version"] == "brain-0123456789"
-    assert len({result["probability"] for result in results}) == len(images)
+    assert len({max(result["probabilities"].values()) for result in results}) == len(images)
 
 
 def test_above_field_is_null_for_classes_without_thresholds(release_copy: Path, images: list[Path]) -> None:
@@ -73,11 +72,9 @@ def test_predict_flags_ood_image_only_if_model_has_detector(tiny_release: Path, 
     for name in ("black", "white"):
         Image.new("RGB", (30, 20), name).save(tmp_path / f"{name}.png")
     files = [tmp_path / "black.png", tmp_path / "white.png"]
-    flags = [
-        prediction["unfamiliar"] for prediction in predict(notice_bright(tiny_release, tmp_path / "release"), files)
-    ]
+    flags = [prediction["is_ood"] for prediction in predict(notice_bright(tiny_release, tmp_path / "release"), files)]
     assert flags == [False, True]
-    assert next(predict(tiny_release, files))["unfamiliar"] is None
+    assert next(predict(tiny_release, files))["is_ood"] is None
 
 
 def test_plain_onnxruntime_client_matches_predict_but_for_rounded_pixels(
@@ -94,7 +91,7 @@ def test_plain_onnxruntime_client_matches_predict_but_for_rounded_pixels(
         # fmt: on
         by_label = dict(zip(labels, probabilities.tolist(), strict=True))
         assert by_label == pytest.approx(expected["probabilities"], abs=3e-4)
-        assert labels[probabilities.argmax()] == expected["label"]
+        assert labels[probabilities.argmax()] == top_label(expected)
 
 
 def test_predict_reports_unreadable_image_and_continues(tiny_release: Path, images: list[Path], tmp_path: Path) -> None:
@@ -117,8 +114,8 @@ def test_predict_handles_non_utf8_file_names(tiny_release: Path, images: list[Pa
     command += [image, tmp_path / os.fsdecode(b"\xfc.png")]
     process = subprocess.run(command, capture_output=True, text=True, cwd=ROOT)
     prediction, failure = (json.loads(line) for line in process.stdout.splitlines())
-    assert (prediction["image"], failure["image"]) == (str(image), str(tmp_path / os.fsdecode(b"\xfc.png")))
-    assert prediction["label"] in CLASSES
+    assert (prediction["file"], failure["file"]) == (str(image), str(tmp_path / os.fsdecode(b"\xfc.png")))
+    assert prediction["status"] == "classified"
     assert "1 of 2 images could not be read" in process.stderr
     assert "Traceback" not in process.stderr
 
@@ -137,9 +134,8 @@ def test_predict_applies_exif_orientation(tiny_release: Path, tmp_path: Path) ->
 def test_predict_does_not_import_heavy_dependencies(tiny_release: Path, images: list[Path]) -> None:
     program = """
 import json, sys
-from pathlib import Path
-from datavector.inference.predict import predict
-print(json.dumps(next(predict(Path(sys.argv[1]), [Path(sys.argv[2])]))["label"]))
+from datavector import load_release
+print(json.dumps(load_release(sys.argv[1]).classify(sys.argv[2])[0]["classes"][0]["label"]))
 heavy = {"pydicom", "torch", "onnx", "onnxscript", "grpc", "jinja2", "pydantic", "safetensors"}
 sys.exit(f"imported: {heavy & set(sys.modules)}" if heavy & set(sys.modules) else 0)
 """

@@ -12,51 +12,37 @@ from PIL import Image
 
 from datavector.data import ImageRecord
 from datavector.errors import UsageError
-from datavector.inference.predict import predict
+from datavector.inference.predict import adjust_for_prevalence
 from datavector.inference.prevalence import Prevalence
 from datavector.labels import Classes, encode_labels, multilabel_classes
-from tests.datavector.inference.sample_results import write_prevalence
+from tests.datavector.inference.raw_predictions import predict
+from tests.datavector.inference.sample_results import MODEL, write_prevalence
 from tests.datavector.release.samples import CLASSES
 
 SKIN = Classes(("melanoma", "nevus", "vascular"))
 
 
-def make_prediction(**probabilities: float) -> dict[str, object]:
-    label = max(probabilities, key=probabilities.__getitem__)
-    fields = {"label": label, "probability": probabilities[label], "probabilities": probabilities}
-    return {"image": "1.png", **fields, "is_ood": False, "above": None}
-
-
 def test_adjustment_favours_common_class_and_keeps_unseen_class_nonzero():
-    prediction = make_prediction(melanoma=0.5, nevus=0.4, vascular=0.1)
-    result = Prevalence("outpatients", {"melanoma": 5, "nevus": 95, "vascular": 0}).adjust(prediction)
-    adjusted = result.pop("adjusted")
-    assert result == prediction, "the unadjusted prediction is unchanged"
+    prevalence = Prevalence("outpatients", {"melanoma": 5, "nevus": 95, "vascular": 0})
+    adjusted = prevalence.adjust({"melanoma": 0.5, "nevus": 0.4, "vascular": 0.1}, SKIN, {})
     odds = [0.5 * 5.5**0.5, 0.4 * 95.5**0.5, 0.1 * 0.5**0.5]
     assert adjusted["probabilities"] == pytest.approx(
         dict(zip(SKIN, (value / sum(odds) for value in odds), strict=True))
     )
-    assert (adjusted["label"], adjusted["probability"]) == ("nevus", adjusted["probabilities"]["nevus"])
     assert adjusted["of"] == "outpatients (100 patients)"
     assert 0.01 < adjusted["probabilities"]["vascular"] < 0.02
 
 
 def test_multilabel_adjustment_is_per_finding_and_null_without_counts():
-    patients = {"no effusion": 90, "effusion": 10, "no nodule": 0, "nodule": 0}
-    prediction = {"findings": ["effusion"], "probabilities": {"effusion": 0.6, "nodule": 0.9}, "is_ood": None}
-    adjusted = Prevalence("films", patients).adjust(prediction)["adjusted"]
+    prevalence = Prevalence("films", {"no effusion": 90, "effusion": 10, "no nodule": 0, "nodule": 0})
+    adjusted = prevalence.adjust({"effusion": 0.6, "nodule": 0.9}, multilabel_classes(("effusion", "nodule")), {})
     odds = 0.6 / 0.4 * (10.5 / 90.5) ** 0.5
     assert adjusted["probabilities"] == {"effusion": pytest.approx(odds / (1 + odds)), "nodule": None}
-    assert adjusted["findings"] == []
 
 
-def test_ood_and_failed_predictions_are_not_adjusted():
-    prevalence = Prevalence("outpatients", dict.fromkeys(SKIN, 1))
-    assert (
-        prevalence.adjust({**make_prediction(melanoma=0.9, nevus=0.05, vascular=0.05), "is_ood": True})["adjusted"]
-        is None
-    )
-    assert prevalence.adjust({"image": "1.png", "error": "no image"}) == {"image": "1.png", "error": "no image"}
+def test_ood_prediction_is_not_adjusted():
+    prediction = {"probabilities": {"a": 0.9, "b": 0.05, "c": 0.05}, "is_ood": True}
+    assert adjust_for_prevalence(prediction, MODEL, Prevalence("outpatients", dict.fromkeys("abc", 1))) == prediction
 
 
 def test_prevalence_counts_patients_once_per_class_and_supports_leave_one_out():

@@ -16,8 +16,7 @@ from datavector.backbones.factory import preprocess
 from datavector.data import ImageDataset, ImageRecord
 from datavector.evaluation.patient_counts import softmax
 from datavector.head.case_pooling import pool_logits, pooling_weights
-from datavector.inference.predict import Model, predict
-from datavector.inference.prevalence import Prevalence
+from datavector.inference.predict import Model
 from datavector.labels import Classes
 from datavector.release import DESCRIPTION_FILE, MODEL_FILE
 from datavector.release.case import read_case
@@ -25,6 +24,8 @@ from datavector.release.graph.onnx_session import open_model
 from datavector.release.graph.parity_probes import generate_probes
 from datavector.release.verify import verify_release
 from tests.datavector.inference.edited_releases import notice_bright
+from tests.datavector.inference.raw_predictions import predict, top_label
+from tests.datavector.inference.sample_results import write_prevalence
 from tests.datavector.release.samples import CLASSES, INPUT, release_of, tiny, train
 from tests.files.dicom import write_dicom
 
@@ -58,17 +59,17 @@ def test_predict_reports_decisive_image_of_case(release: Path, tmp_path: Path) -
     for number, pixels in enumerate([*generate_probes(INPUT)[0], *generate_probes(INPUT)[1]]):
         Image.fromarray(pixels).save(tmp_path / f"{number}.png")
     (prediction,) = predict(release, [tmp_path])
-    assert [image["image"] for image in prediction["pictures"]] == [
+    assert [image["image"] for image in prediction["images"]] == [
         str(tmp_path / f"{number}.png") for number in (0, 1, 2, 4, 5)
     ]
-    label = prediction["label"]
+    label = top_label(prediction)
     decisive = prediction["decided_by"][label]
     assert decisive["share"] >= 1 / 5
-    assert decisive["image"] in {image["image"] for image in prediction["pictures"]}
+    assert decisive["image"] in {image["image"] for image in prediction["images"]}
     assert "5" in prediction["left_out"][0]
-    Prevalence("north", {**dict.fromkeys(CLASSES, 0), CLASSES[2]: 10**9}).write(tmp_path.with_suffix(".json"))
+    write_prevalence(tmp_path.with_suffix(".json"), {**dict.fromkeys(CLASSES, 0), CLASSES[2]: 10**9})
     (adjusted,) = predict(release, [tmp_path], prevalence=tmp_path.with_suffix(".json"))
-    assert adjusted.pop("here")["label"] == CLASSES[2]
+    assert top_label(adjusted.pop("adjusted")) == CLASSES[2]
     assert adjusted == prediction
 
 
@@ -91,7 +92,7 @@ def test_predict_groups_individually_listed_files_into_one_case(release: Path, t
         (tmp_path / name).parent.mkdir(exist_ok=True)
         Image.fromarray(generate_probes(INPUT)[0][len(name) % 3]).save(tmp_path / name)
     predictions = predict(release, [tmp_path / "1.png", tmp_path / "study", tmp_path / "2.png"])
-    assert [len(prediction["pictures"]) for prediction in predictions] == [2, 1]
+    assert [len(prediction["images"]) for prediction in predictions] == [2, 1]
 
 
 def test_case_prediction_matches_pytorch_network(tmp_path: Path) -> None:
@@ -162,10 +163,10 @@ def test_case_prediction_has_ood_flag_per_image(release: Path, tmp_path: Path) -
     for number, grey in enumerate((10, 20, 250, 30)):
         Image.new("RGB", (20, 20), (grey, grey, grey)).save(tmp_path / f"study/{number}.png")
     (prediction,) = predict(notice_bright(release, tmp_path / "release"), [tmp_path / "study"])
-    assert [image["unfamiliar"] for image in prediction["pictures"]] == [False, False, True, False]
+    assert [image["is_ood"] for image in prediction["images"]] == [False, False, True, False]
     (prediction,) = predict(release, [tmp_path / "study"])
-    assert {image["unfamiliar"] for image in (*prediction["pictures"], *prediction["decided_by"].values())} == {None}
-    assert prediction["unfamiliar"] is None
+    assert {image["is_ood"] for image in (*prediction["images"], *prediction["decided_by"].values())} == {None}
+    assert prediction["is_ood"] is None
 
 
 def test_secondary_capture_is_excluded_from_study_unless_given_alone(release: Path, tmp_path: Path) -> None:
@@ -181,7 +182,7 @@ def test_secondary_capture_is_excluded_from_study_unless_given_alone(release: Pa
     )
     for paths in ([tmp_path / "study"], sorted((tmp_path / "study").iterdir())):
         (prediction,) = predict(release, paths)
-        assert len(prediction["pictures"]) == 3
+        assert len(prediction["images"]) == 3
         assert prediction["left_out"] == ["Left out: 1 secondary capture."]
     (capture_prediction,) = predict(release, [tmp_path / "study/page"])
-    assert len(capture_prediction["pictures"]) == 1
+    assert len(capture_prediction["images"]) == 1

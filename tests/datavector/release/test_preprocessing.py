@@ -17,13 +17,13 @@ from PIL import Image
 from datavector.artifacts.base_model import BASE_GRAPH_FILE, BASE_WEIGHTS_FILE, Input, InputOptions
 from datavector.base_creation.trace_base_model import write_graph
 from datavector.data.io.resize import to_network_input
-from datavector.inference.predict import predict
 from datavector.inference.standalone_onnx import export_release
 from datavector.release import MODEL_FILE, PIXELS
 from datavector.release.graph.onnx_graph import extract_features
 from datavector.release.graph.onnx_session import open_model
 from datavector.release.verify import verify_release
 from datavector.training.inference import run_inference
+from tests.datavector.inference.raw_predictions import predict
 from tests.datavector.release.samples import release_tiny, tiny, tiny_base
 from tests.files.dicom import write_dicom
 

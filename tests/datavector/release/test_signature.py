@@ -22,7 +22,6 @@ from typer.testing import CliRunner
 from datavector.commands.main import app, command_line
 from datavector.errors import CertificateError, ReleaseError
 from datavector.inference import predict as inference
-from datavector.inference.predict import predict
 from datavector.pki.authority import init_authority, issue_releases
 from datavector.pki.certificate import Identity, load_key
 from datavector.release import CHECKSUMS_FILE, LABELS_FILE, MODEL_FILE, SIGNATURE_FILE, signature
@@ -30,6 +29,7 @@ from datavector.release.checksums import hash_files, write_checksums
 from datavector.release.lineage import model_metadata
 from datavector.release.signature import read_signature, write_signature
 from datavector.release.verify import verify_release
+from tests.datavector.inference.raw_predictions import predict
 
 Sign = Callable[..., Path]
 

@@ -16,11 +16,11 @@ from hypothesis import strategies as st
 from PIL import Image
 
 from datavector.errors import ReleaseError
-from datavector.inference.predict import predict
 from datavector.release.checksums import hash_files, write_checksums
 from datavector.release.graph.parity_probes import load_probes, save_probes
 from datavector.release.verify import verify_release
 from datavector.release.write import update_reports
+from tests.datavector.inference.raw_predictions import predict
 from tests.datavector.release.release_files import FILES
 
 

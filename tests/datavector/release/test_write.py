@@ -23,7 +23,6 @@ from datavector.base_creation.create_base import create_base
 from datavector.base_creation.trace_base_model import ServedNetwork, torch_logits, write_graph
 from datavector.errors import ReleaseError
 from datavector.evaluation.patient_counts import EvaluationResults, PatientEvaluation
-from datavector.inference.predict import predict
 from datavector.inference.standalone_onnx import export_release
 from datavector.release import MODEL_FILE
 from datavector.release.graph.onnx_graph import extract_features, fill_graph
@@ -34,6 +33,7 @@ from datavector.release.pages.model_card import model_card
 from datavector.release.verify import verify_release
 from datavector.release.write import update_evaluation, write_release
 from datavector.training.inference import run_inference
+from tests.datavector.inference.raw_predictions import predict
 from tests.datavector.release.release_files import FILES
 from tests.datavector.release.samples import (
     CLASSES,

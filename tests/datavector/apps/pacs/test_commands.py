@@ -40,14 +40,14 @@ def test_http_predict_returns_dicom_when_client_accepts_it(release: Path, write_
     path = write_study()[0]
     with serving(release) as server:
         headers = {"Accept": 'multipart/related; type="application/dicom"'}
-        with urlopen(Request(f"{server.url}/predict", path.read_bytes(), headers), timeout=60) as response:
+        with urlopen(Request(f"{server.url}/api/v1/predict", path.read_bytes(), headers), timeout=60) as response:
             message = f"Content-Type: {response.headers['Content-Type']}\r\n\r\n".encode() + response.read()
         parts = [
             dcmread(BytesIO(part.get_payload(decode=True))) for part in BytesParser().parsebytes(message).get_payload()
         ]
         assert [(part.StudyInstanceUID, part.Modality) for part in parts] == [("1.2.3", "SR"), ("1.2.3", "OT")]
         with pytest.raises(HTTPError) as error:
-            urlopen(Request(f"{server.url}/predict", png_bytes(tmp_path), headers), timeout=60)
+            urlopen(Request(f"{server.url}/api/v1/predict", png_bytes(tmp_path), headers), timeout=60)
         assert "does not say to which DICOM study it belongs" in json.load(error.value)["error"]
 
 

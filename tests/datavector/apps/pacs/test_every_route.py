@@ -27,6 +27,7 @@ from tests.datavector.apps.pacs.test_partial_studies import ORIENTATIONS
 from tests.datavector.apps.pacs.test_result_objects import report_content
 from tests.datavector.apps.serving.conftest import Server, serving
 from tests.datavector.apps.serving.page_requests import BOUNDARY, form, get
+from tests.datavector.inference import raw_predictions
 from tests.datavector.release.samples import CLASSES, INPUT
 from tests.files.dicom import write_dicom
 
@@ -117,15 +118,14 @@ def warning_codes(result: dict | Dataset) -> set[str]:
 async def test_every_route_marks_a_study_alike(study: Study, served: Served, pacs, listener_settings, tmp_path):
     files = write_images(tmp_path / "data" / CLASSES[0], study)
     loaded = datavector.load_release(served.release)
-    legacy = loaded.predict(files)[0]
-    page_lines = _block_lines(Block({**legacy, "is_ood": None}, None, ""))
+    raw = next(raw_predictions.predict(served.release, files))
+    page_lines = _block_lines(Block({**raw, "is_ood": None}, None, ""))
     texts = {
         "table": predict(served.release, *files, "--format=table", f"--dicom={tmp_path}"),
         "PACS page": " ".join(part.text for line in page_lines for part in line),
     }
     results = {
         "Python": loaded.classify(files)[0],
-        "Python, legacy": legacy,
         "predict": json.loads(predict(served.release, *files, "--format=api").splitlines()[0]),
         "predict --dicom": dcmread(tmp_path / "1.2-report.dcm"),
     }
@@ -134,7 +134,6 @@ async def test_every_route_marks_a_study_alike(study: Study, served: Served, pac
     if served.max_images > 1 or len(files) == 1:  # an image-level model gets one file in a request
         body = form(**{file.name: file.read_bytes() for file in files})
         results["HTTP"] = post(f"{served.server.url}/api/v1/predict", body)
-        results["HTTP, legacy"] = post(f"{served.server.url}/predict", body)
         results["HTTP, DICOM"] = post(f"{served.server.url}/api/v1/predict", body, "application/dicom")
         texts["web page"] = get(f"{served.server.url}/classify", body)[1]
     pacs.entity.add_requested_context(DigitalXRayImageStorageForProcessing)
@@ -147,7 +146,7 @@ async def test_every_route_marks_a_study_alike(study: Study, served: Served, pac
 
     codes = {route: warning_codes(result) for route, result in results.items()}
     assert codes == {route: {study.code} - {""} for route in results}
-    for warning in legacy.get("input_warnings", ()):
+    for warning in raw.get("input_warnings", ()):
         assert [route for route, text in texts.items() if warning["message"] not in text] == []
 
     options = ManifestOptions(classes=Classes(CLASSES, max_images=served.max_images))

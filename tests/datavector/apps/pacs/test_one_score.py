@@ -27,6 +27,7 @@ from tests.datavector.apps.pacs.pacs import deliver, running_listener
 from tests.datavector.apps.pacs.test_every_route import post, predict
 from tests.datavector.apps.serving.conftest import Server, serving
 from tests.datavector.apps.serving.page_requests import form
+from tests.datavector.inference.raw_predictions import probabilities_of
 from tests.datavector.release.samples import CLASSES, base_of, lineage, save_weights, tiny, train
 from tests.files.dicom import write_dicom
 from tests.files.graph_cache import write_graph_cached
@@ -110,15 +111,18 @@ def by_agent(cell, samples):
 
 
 def in_label_order(prediction):
-    return [prediction["probabilities"][label] for label in CLASSES]
+    probabilities = probabilities_of(prediction) if "classes" in prediction else prediction["probabilities"]
+    return [probabilities[label] for label in CLASSES]
 
 
 def by_predict(cell, files):
-    return in_label_order(json.loads(predict(cell.release, *files, "--format=legacy")))
+    return in_label_order(json.loads(predict(cell.release, *files)))
 
 
 def by_http(cell, files):
-    return in_label_order(post(f"{cell.server.url}/predict", form(**{file.name: file.read_bytes() for file in files})))
+    return in_label_order(
+        post(f"{cell.server.url}/api/v1/predict", form(**{file.name: file.read_bytes() for file in files}))
+    )
 
 
 def by_evaluate(cell, files):

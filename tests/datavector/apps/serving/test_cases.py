@@ -20,9 +20,10 @@ from datavector.apps.serving import request_files as files
 from datavector.apps.serving.model_pool import ModelPool, ServedModel
 from datavector.apps.serving.request_files import UploadedFile, as_files, unpack
 from datavector.errors import DataVectorError, UsageError
-from datavector.inference.predict import Model, predict
+from datavector.inference.predict import Model
 from tests.datavector.apps.serving.conftest import Server, serving
 from tests.datavector.apps.serving.page_requests import form, get
+from tests.datavector.inference.raw_predictions import predict, probabilities_of
 from tests.datavector.release.pages.page_checks import text_of
 from tests.datavector.release.samples import CLASSES
 from tests.files.dicom import deflate, write_dicom
@@ -61,25 +62,28 @@ def make_zip(**contents: bytes) -> bytes:
 
 def test_multipart_and_zip_requests_match_local_predict(server: Server, case_release: Path, study: Path) -> None:
     (expected,) = predict(case_release, [study])
-    names = [Path(entry["image"]).name for entry in expected["pictures"]]
+    names = [Path(entry["image"]).name for entry in expected["images"]]
     assert names == ["IM0", "IM3", "IM1", "IM4", "IM2"]
-    command = ["curl", "-s", *(f"-Ffile=@{path}" for path in study.iterdir()), f"{server.url}/predict"]
+    command = ["curl", "-s", *(f"-Ffile=@{path}" for path in study.iterdir()), f"{server.url}/api/v1/predict"]
     from_files = json.loads(subprocess.run(command, capture_output=True).stdout)
     from_zip = server.request(
-        "/predict", make_zip(**{f"a/{path.name}": path.read_bytes() for path in study.iterdir()})
+        "/api/v1/predict", make_zip(**{f"a/{path.name}": path.read_bytes() for path in study.iterdir()})
     ).content
     for prediction, folder in ((from_files, ""), (from_zip, "a/")):
-        assert prediction["probabilities"] == pytest.approx(expected["probabilities"])
-        assert [entry["image"] for entry in prediction["pictures"]] == [folder + name for name in names]
-        for label, decisive in expected["decided_by"].items():
-            assert prediction["decided_by"][label]["image"] == folder + Path(decisive["image"]).name
-        assert (prediction["version"], prediction["left_out"], prediction["thresholds"]) == ("scans-1", [], None)
+        assert probabilities_of(prediction) == pytest.approx(expected["probabilities"])
+        assert [entry["file"] for entry in prediction["images"]] == [folder + name for name in names]
+        for entry in prediction["classes"]:
+            decisive = Path(expected["decided_by"][entry["label"]]["image"]).name
+            assert prediction["images"][entry["key_image"]["index"]]["file"] == folder + decisive
+        assert (prediction["model"]["version"], "skipped" in prediction) == ("scans-1", False)
 
 
 def test_duplicate_file_names_get_numbered_suffixes(server: Server, study: Path) -> None:
     files = [f"-Ffile=@{path};filename=4.dcm" for path in sorted(study.iterdir())]
-    prediction = json.loads(subprocess.run(["curl", "-s", *files, f"{server.url}/predict"], capture_output=True).stdout)
-    assert [entry["image"] for entry in prediction["pictures"]] == [
+    prediction = json.loads(
+        subprocess.run(["curl", "-s", *files, f"{server.url}/api/v1/predict"], capture_output=True).stdout
+    )
+    assert [entry["file"] for entry in prediction["images"]] == [
         "4.dcm", "4.dcm (4)", "4.dcm (2)", "4.dcm (5)", "4.dcm (3)"
     ]  # fmt: skip
 
@@ -93,23 +97,31 @@ def test_unnamed_multiframe_file_format_is_detected_from_content(server: Server,
     pages = [Image.fromarray(pixels) for pixels in slices]
     pages[0].save(tmp_path / "pages.tif", save_all=True, append_images=pages[1:])
     for path in (frames, tmp_path / "volume.nii.gz", tmp_path / "pages.tif"):
-        entries = server.request("/predict", path.read_bytes()).content["pictures"]
-        assert [(entry["image"], entry["frame"]) for entry in entries] == [("", 1), ("", 2), ("", 3)]
+        entries = server.request("/api/v1/predict", path.read_bytes()).content["images"]
+        assert [(entry["file"], entry["frame"]) for entry in entries] == [("", 1), ("", 2), ("", 3)]
 
 
 def test_corrupt_image_is_skipped_by_name_and_unusable_case_returns_400(server: Server, study: Path) -> None:
     Image.new("RGB", (8, 8)).save(png := BytesIO(), "PNG")
-    response = server.request("/predict", make_zip(a__png=png.getvalue(), b__png=b"broken", notes__txt=b"-"))
-    non_image, damaged = response.content["left_out"]
+    response = server.request("/api/v1/predict", make_zip(a__png=png.getvalue(), b__png=b"broken", notes__txt=b"-"))
+    non_image, damaged = response.content["skipped"]
     assert non_image == "1 file is not a readable image, the first notes.txt."
     assert damaged.startswith("1 image left out, the first because b.png cannot be decoded")
     other_study = write_dicom(study.parent / "other", np.zeros((8, 8), np.uint8), StudyInstanceUID="1.3").read_bytes()
     for body, path, message in (
-        (make_zip(b__png=b"no image"), "/predict", "b.png cannot be decoded (unknown image format); send the DICOM"),
-        (b"no image", "/predict", "the file cannot be decoded (unknown image format); send the DICOM files of one"),
-        (make_zip(a__txt=b"-", b__txt=b"-"), "/predict", "there is no image; send the DICOM files of one study"),
-        (make_zip(a=(study / "IM0").read_bytes(), b=other_study), "/predict", "these files are of 2 studies"),
-        (png.getvalue(), "/predict?frame=1", "scans classifies a whole case; omit the frame"),
+        (
+            make_zip(b__png=b"no image"),
+            "/api/v1/predict",
+            "b.png cannot be decoded (unknown image format); send the DICOM",
+        ),
+        (
+            b"no image",
+            "/api/v1/predict",
+            "the file cannot be decoded (unknown image format); send the DICOM files of one",
+        ),
+        (make_zip(a__txt=b"-", b__txt=b"-"), "/api/v1/predict", "there is no image; send the DICOM files of one study"),
+        (make_zip(a=(study / "IM0").read_bytes(), b=other_study), "/api/v1/predict", "these files are of 2 studies"),
+        (png.getvalue(), "/api/v1/predict?frame=1", "scans classifies a whole case; omit the frame"),
     ):
         rejection = server.request(path, body)
         assert rejection.status == 400
@@ -121,7 +133,7 @@ def test_zip_above_a_limit_returns_413(server: Server) -> None:
         (make_zip(a__png=bytes(2 << 20)), "the files have 2 MiB once they are unpacked, and a request may have 1 MiB"),
         (make_zip(**{str(number): b"" for number in range(5001)}), "these are 5,001 files"),
     ):
-        rejection = server.request("/predict", body)
+        rejection = server.request("/api/v1/predict", body)
         assert rejection.status == 413
         assert message in rejection.content["error"]
 
@@ -195,13 +207,13 @@ def test_web_page_shows_most_influential_images_of_case(server: Server, study: P
     slices = make_zip(**{path.name: path.read_bytes() for path in study.iterdir()})
     assert get(server.url, form(image=slices, where="yes"))[0] == 200
     status, page = get(server.url, form(image=slices))
-    prediction = server.request("/predict", slices).content
-    decisive = prediction["decided_by"][prediction["label"]]
+    prediction = server.request("/api/v1/predict", slices).content
+    top = prediction["classes"][0]
     text = text_of(page)
     assert status == 200
-    assert f"The score for {prediction['label']} rests most on" in text
-    assert f"{decisive['image']} image " in text
-    assert f"weight {100 * decisive['share']:.0f} %" in text
+    assert f"The score for {top['label']} rests most on" in text
+    assert f"{prediction['images'][top['key_image']['index']]['file']} image " in text
+    assert f"weight {100 * top['key_image']['weight']:.0f} %" in text
     assert page.count('<img src="data:image/png;base64,') in range(1, 5)
     assert page.count("<rect x=") == 5
     assert "classifies a whole case" in get(server.url, form(image=slices, frame="1"))[1]

@@ -39,13 +39,14 @@ from datavector.apps.serving.request_files import as_file
 from datavector.apps.serving.server import ServerOptions, check_addresses
 from datavector.config import read_tls_path
 from datavector.errors import NotReady, UnreadableData, UsageError
-from datavector.inference.predict import Model, predict
+from datavector.inference.predict import Model
 from datavector.release import CONFIRMATION_FILE, MODEL_FILE, SIGNATURE_FILE
 from datavector.release.graph.onnx_session import open_model
 from datavector.status.overview import Overview, record_default_model
 from datavector.utils.fs import replace_symlink
 from tests.datavector.apps.serving.conftest import Response, Server
 from tests.datavector.inference.edited_releases import learn, notice_bright
+from tests.datavector.inference.raw_predictions import predict, probabilities_of
 from tests.datavector.inference.sample_results import write_prevalence
 from tests.datavector.release.samples import CLASSES, release_tiny
 from tests.files.dicom import write_dicom
@@ -60,33 +61,35 @@ def expected(make_release: Callable[[str], Path], image: Path) -> dict:
 
 def test_curl_post_returns_prediction_as_one_json_line(server: Server, image: Path, expected: dict) -> None:
     response = subprocess.run(
-        ["curl", "-s", "--data-binary", f"@{image}", f"{server.url}/predict"], capture_output=True
+        ["curl", "-s", "--data-binary", f"@{image}", f"{server.url}/api/v1/predict"], capture_output=True
     )
-    assert json.loads(response.stdout) == {**expected, "thresholds": None, "confirmed": None}
+    assert probabilities_of(json.loads(response.stdout)) == expected["probabilities"]
     assert response.stdout.count(b"\n") == 1, "so that a shell loop prints JSON Lines"
     assert response.stdout.endswith(b"\n")
 
 
 @pytest.mark.parametrize("option", ["-Fimage=@{}", "-T{}"])
 def test_predict_accepts_multipart_form_and_put(server: Server, image: Path, expected: dict, option: str) -> None:
-    command = ["curl", "-s", option.format(image), f"{server.url}/predict"]
-    assert json.loads(subprocess.run(command, capture_output=True).stdout)["probabilities"] == expected["probabilities"]
+    command = ["curl", "-s", option.format(image), f"{server.url}/api/v1/predict"]
+    assert (
+        probabilities_of(json.loads(subprocess.run(command, capture_output=True).stdout)) == expected["probabilities"]
+    )
 
 
 def test_single_image_model_uses_first_of_several_files(
     server: Server, image: Path, expected: dict, tmp_path: Path
 ) -> None:
     Image.new("RGB", (8, 8)).save(tmp_path / "black.png")
-    command = ["curl", "-s", f"-Ffile=@{image}", f"-Ffile=@{tmp_path / 'black.png'}", f"{server.url}/predict"]
+    command = ["curl", "-s", f"-Ffile=@{image}", f"-Ffile=@{tmp_path / 'black.png'}", f"{server.url}/api/v1/predict"]
     response = json.loads(subprocess.run(command, capture_output=True).stdout)
-    assert response["probabilities"] == expected["probabilities"]
-    assert response["left_out"] == ["1 file left out: this model takes one image."]
+    assert probabilities_of(response) == expected["probabilities"]
+    assert response["skipped"] == ["1 file left out: this model takes one image."]
 
 
 def test_multiframe_dicom_requires_frame_parameter(server: Server, tmp_path: Path) -> None:
     file = write_dicom(tmp_path / "views.dcm", np.arange(192, dtype=np.uint8).reshape(3, 8, 8)).read_bytes()
-    assert "holds 3 frames" in server.request("/predict", file).content["error"]
-    assert server.request("/predict?frame=2", file).content["version"] == "brain-1"
+    assert "holds 3 frames" in server.request("/api/v1/predict", file).content["error"]
+    assert server.request("/api/v1/predict?frame=2", file).content["model"]["version"] == "brain-1"
 
 
 def class_strings(response: tritonclient.http.InferResult) -> list[str]:
@@ -184,15 +187,14 @@ def test_thresholds_are_null_until_known_on_every_protocol(
         tensor = tritonclient.grpc.InferInput("images", pixels.shape, "UINT8")
         tensor.set_data_from_numpy(pixels)
         return [
-            server.request("/predict", image.read_bytes()).content["thresholds"],
             json.loads(http.get_model_metadata("brain")["parameters"]["thresholds"]),
             json.loads(grpc.infer("brain", [tensor]).get_response().parameters["thresholds"].string_param),
         ]
 
-    assert thresholds_by_protocol(server) == [None] * 3
+    assert thresholds_by_protocol(server) == [None] * 2
     known = learn(Path(shutil.copytree(make_release("brain-1"), tmp_path / "known")), {"screening": 0.5})
     expected = {label: {"screening": 0.5} if label == CLASSES[0] else None for label in CLASSES}
-    assert thresholds_by_protocol(serve(known, "--grpc=127.0.0.1:0")) == [expected] * 3
+    assert thresholds_by_protocol(serve(known, "--grpc=127.0.0.1:0")) == [expected] * 2
 
 
 def test_ood_output_is_returned_on_every_protocol(
@@ -201,7 +203,10 @@ def test_ood_output_is_returned_on_every_protocol(
     server = serve(notice_bright(make_release("brain-1"), tmp_path / "release"), "--grpc=127.0.0.1:0")
     pixels = np.stack([np.full((8, 8, 3), grey, np.uint8) for grey in (0, 255)])
     Image.fromarray(pixels[1]).save(tmp_path / "white.png")
-    assert server.request("/predict", (tmp_path / "white.png").read_bytes()).content["unfamiliar"] is True
+    assert (
+        server.request("/api/v1/predict", (tmp_path / "white.png").read_bytes()).content["status"]
+        == "out_of_distribution"
+    )
     for protocol, address in (
         (tritonclient.http, server.url.removeprefix("http://")),
         (tritonclient.grpc, server.grpc),
@@ -231,14 +236,14 @@ def infer_body(shape: list[int], datatype: str = "UINT8", data: object = (0, 0, 
 @pytest.mark.parametrize(
     ("path", "body", "status", "message"),
     [
-        ("/predict", b"no image", 400, "the image cannot be decoded (unknown image format)"),
-        ("/predict", b"", 400, "the request is empty"),
-        ("/predict", None, 400, "send an image file, as `curl --data-binary @image.jpg` does"),
-        ("/predict", LARGE_BODY_BYTES, 413, "a request may have 1 MiB"),
+        ("/api/v1/predict", b"no image", 400, "the image cannot be decoded (unknown image format)"),
+        ("/api/v1/predict", b"", 400, "the request is empty"),
+        ("/api/v1/predict", None, 400, "send an image file, as `curl --data-binary @image.jpg` does"),
+        ("/api/v1/predict", LARGE_BODY_BYTES, 413, "a request may have 1 MiB"),
         ("/v2/models/liver/infer", LARGE_BODY_BYTES, 404, "there is no model 'liver'"),
-        ("/predict/liver", b"no image", 404, "there is no model 'liver'; ask for one of these: brain"),
+        ("/api/v1/predict/liver", b"no image", 404, "there is no model 'liver'; ask for one of these: brain"),
         *(
-            (f"/predict?frame={invalid}", b"no image", 400, "frame is the number of an image")
+            (f"/api/v1/predict?frame={invalid}", b"no image", 400, "frame is the number of an image")
             for invalid in ("two", "0", "-1", "", "9" * 5000)
         ),
         *(
@@ -299,7 +304,7 @@ async def test_nan_in_measured_values_is_rejected(tmp_path: Path) -> None:
 
 def test_16_bit_png_is_rejected_with_advice_to_export_8_bits(server: Server, tmp_path: Path) -> None:
     Image.fromarray(np.full((8, 8), 40_000, np.uint16)).save(tmp_path / "deep.png")
-    response = server.request("/predict", (tmp_path / "deep.png").read_bytes())
+    response = server.request("/api/v1/predict", (tmp_path / "deep.png").read_bytes())
     assert response.status == 400
     assert response.content["error"] == (
         "the image has values of more than 8 bits, and colour images have 8; "
@@ -310,13 +315,13 @@ def test_16_bit_png_is_rejected_with_advice_to_export_8_bits(server: Server, tmp
 def test_dicom_is_accepted_unless_it_lacks_pixel_data(server: Server, tmp_path: Path) -> None:
     grey = np.arange(64, dtype=np.uint8).reshape(8, 8)
     dicom_file = write_dicom(tmp_path / "IM1", grey)
-    assert server.request("/predict", dicom_file.read_bytes()).content["version"] == "brain-1"
+    assert server.request("/api/v1/predict", dicom_file.read_bytes()).content["model"]["version"] == "brain-1"
     import pydicom
 
     header = pydicom.dcmread(dicom_file)
     del header.PixelData
     header.save_as(tmp_path / "IM2")
-    response = server.request("/predict", (tmp_path / "IM2").read_bytes())
+    response = server.request("/api/v1/predict", (tmp_path / "IM2").read_bytes())
     assert response.status == 400
     assert response.content["error"].startswith("the image ")
 
@@ -329,19 +334,19 @@ def test_token_is_required_except_for_health_probes(
     server = serve(make_release("brain-1"), f"--token={tokens}", "--grpc=127.0.0.1:0")
     body = image.read_bytes()
     assert server.request("/v2/health/ready").content == {"ready": True}
-    assert server.request("/predict", body).status == 401
-    assert server.request("/predict", body, Authorization="Bearer third").status == 401
-    assert server.request("/predict", body, Authorization="Bearer second").status == 200
-    assert server.request("/predict", body, Authorization="Basic eDpmaXJzdA==").status == 200  # x:first
+    assert server.request("/api/v1/predict", body).status == 401
+    assert server.request("/api/v1/predict", body, Authorization="Bearer third").status == 401
+    assert server.request("/api/v1/predict", body, Authorization="Bearer second").status == 200
+    assert server.request("/api/v1/predict", body, Authorization="Basic eDpmaXJzdA==").status == 200  # x:first
     client = tritonclient.grpc.InferenceServerClient(server.grpc)
     assert client.is_server_ready()
     with pytest.raises(tritonclient.grpc.InferenceServerException, match="requires a token"):
         client.get_model_metadata("brain")
     assert client.get_model_metadata("brain", headers={"authorization": "Bearer first"}).name == "brain"
     tokens.write_text("third", encoding="utf-8")
-    assert server.request("/predict", body, Authorization="Bearer second").status == 401
+    assert server.request("/api/v1/predict", body, Authorization="Bearer second").status == 401
     tokens.unlink()
-    assert server.request("/predict", body, Authorization="Bearer third").status == 200
+    assert server.request("/api/v1/predict", body, Authorization="Bearer third").status == 200
 
 
 def test_model_swap_drops_no_request_and_revoked_model_returns_503(
@@ -353,22 +358,22 @@ def test_model_swap_drops_no_request_and_revoked_model_returns_503(
     body = image.read_bytes()
     stop = Event()
     assert server.request("/v2/health/ready").status == 503
-    assert server.request("/predict", body).content["error"].startswith("there is no model yet")
+    assert server.request("/api/v1/predict", body).content["error"].startswith("there is no model yet")
 
     def release(version: str) -> None:
         shutil.copytree(make_release(version), releases / version)
         replace_symlink(releases / "liver", version)
 
     def wait_for(status: int, **content: str) -> None:
-        while (
-            response := server.request("/predict/liver", body)
-        ).status != status or not content.items() <= response.content.items():
+        while (response := server.request("/api/v1/predict/liver", body)).status != status or not content.items() <= (
+            response.content | response.content.get("model", {})
+        ).items():
             time.sleep(0.05)
 
     def send_requests() -> list[Response]:
         responses = []
         while not stop.is_set():
-            responses.append(server.request("/predict/liver", body))
+            responses.append(server.request("/api/v1/predict/liver", body))
         return responses
 
     release("brain-1")
@@ -381,10 +386,10 @@ def test_model_swap_drops_no_request_and_revoked_model_returns_503(
         stop.set()
         responses = [response for future in futures for response in future.result()]
     assert {response.status for response in responses} == {200}
-    assert {response.content["version"] for response in responses} == {"brain-1", "brain-2"}
+    assert {response.content["model"]["version"] for response in responses} == {"brain-1", "brain-2"}
     (releases / "liver").unlink()
     wait_for(503)
-    for path in ("/predict/liver", "/predict"):
+    for path in ("/api/v1/predict/liver", "/api/v1/predict"):
         assert "brain-2 was revoked, and liver has no other version" in server.request(path, body).content["error"]
     release("brain-3")
     wait_for(200, version="brain-3")
@@ -780,7 +785,7 @@ async def test_endless_request_body_gets_response_after_discard_limit(monkeypatc
     async def send(message: Message) -> None:
         sent.append(message)
 
-    scope = {"type": "http", "path": "/predict", "headers": []}
+    scope = {"type": "http", "path": "/api/v1/predict", "headers": []}
     await middleware.RequestGate(JSONResponse({"error": "too large"}, 413), None)(scope, receive, send)
     assert (sent[0]["status"], sum(parts)) == (413, 10_000)
 
@@ -792,7 +797,7 @@ async def test_stalled_request_body_gets_408(monkeypatch: pytest.MonkeyPatch) ->
     async def send(message: Message) -> None:
         sent.append(message)
 
-    scope = {"type": "http", "path": "/predict", "method": "POST", "headers": [], "query_string": b""}
+    scope = {"type": "http", "path": "/api/v1/predict", "method": "POST", "headers": [], "query_string": b""}
     await http.make_app(ModelPool(), max_request_mib=1, tokens=None)(scope, asyncio.Event().wait, send)
     assert sent[0]["status"] == 408
 
@@ -813,7 +818,7 @@ async def test_body_is_drained_before_response_despite_single_idle_timeouts(
     async def send(message: Message) -> None:
         sent.append(message)
 
-    scope = {"type": "http", "path": "/predict", "headers": []}
+    scope = {"type": "http", "path": "/api/v1/predict", "headers": []}
     await middleware.RequestGate(JSONResponse({"error": "too large"}, 413), None)(scope, receive, send)
     assert (sent[0]["status"], parts) == (413, [])
 
@@ -873,6 +878,6 @@ def test_compressed_request_gives_same_logits_as_plain_one(server: Server, algor
 def test_invalid_compressed_body_is_rejected_with_explanation(
     server: Server, encoding: str, body: bytes, status: int, message: str
 ) -> None:
-    response = server.request("/predict", body, Content_Encoding=encoding)
+    response = server.request("/api/v1/predict", body, Content_Encoding=encoding)
     assert response.status == status
     assert message in response.content["error"]

@@ -38,6 +38,7 @@ from datavector.utils.fs import write_json
 from tests.datavector.apps.serving.conftest import Server, serving
 from tests.datavector.apps.serving.page_requests import BOUNDARY, form, get
 from tests.datavector.inference.edited_releases import notice_bright
+from tests.datavector.inference.raw_predictions import probabilities_of
 from tests.datavector.release.browser import CHROMIUM, Browser, browser
 from tests.datavector.release.pages.page_checks import CLIPPED_TABLES, CONTRAST, XSS_PAYLOAD, text_of
 from tests.datavector.release.samples import CLASSES, FINDINGS, release_multilabel
@@ -364,10 +365,10 @@ def test_page_works_for_single_release_without_store(make_release: Callable[[str
 
 def test_multilabel_model_predicts_through_api_and_page(image: Path, tmp_path: Path):
     with serving(release_multilabel(tmp_path, {}), "--web") as server:
-        prediction = server.request("/predict", image.read_bytes()).content
+        prediction = server.request("/api/v1/predict", image.read_bytes()).content
         page = get(server.url, form(image=image.read_bytes()))[1]
-    best = max(prediction["probabilities"], key=prediction["probabilities"].get)
-    assert set(prediction["findings"]) <= set(FINDINGS) == set(prediction["probabilities"])
+    best = prediction["classes"][0]["label"]
+    assert set(FINDINGS) == set(probabilities_of(prediction))
     assert f"The highest probability is for {best}" in text_of(page)
 
 

@@ -18,9 +18,9 @@ from datavector.apps.simulation.inputs import hospital as hospital_module
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.local_layers import withhold_local_layers
 from datavector.errors import DataError, GpuBusy, ReleaseError, UsageError
-from datavector.inference.predict import predict
 from datavector.utils.fs import sha256_file
 from tests.datavector.apps.simulation.report.reference_auroc import auroc_by_pairs
+from tests.datavector.inference.raw_predictions import predict, top_label
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
 from tests.files.graph_cache import write_graph_cached
 from tests.integration.conftest import draw_images
@@ -74,7 +74,7 @@ def test_simulate_reports_default_rows_and_release_reproduces_merged_accuracy(si
     assert (tmp_path / "out/training.png").read_bytes().startswith(b"\x89PNG")
 
     files = sorted((images / "test").rglob("*.png"))
-    labels = [prediction["label"] for prediction in predict(result.release, files)]
+    labels = [top_label(prediction) for prediction in predict(result.release, files)]
     accuracy = np.mean([label == file.parent.name for label, file in zip(labels, files, strict=True)])
     assert result.merged.accuracy.value == pytest.approx(accuracy)
 
@@ -311,7 +311,7 @@ def test_per_hospital_results_use_local_test_patients_and_escape_names_in_html(s
         (titles["south"], 18),
     ]
     north_test_files = files["north"][::3]
-    labels = [prediction["label"] for prediction in predict(result.release, north_test_files)]
+    labels = [top_label(prediction) for prediction in predict(result.release, north_test_files)]
     accuracy = np.mean([label == file.parent.name for label, file in zip(labels, north_test_files, strict=True)])
     assert north.merged.accuracy.value == pytest.approx(accuracy)
     logits = np.load(tmp_path / "out/work/logits/b alone.npy")[:30]
@@ -394,8 +394,8 @@ def test_simulate_accepts_tilde_paths_on_file_system_without_locks_modes_or_link
         monkeypatch.setattr(name, unsupported)
     result = simulate(["~/north", "south"], output="~/runs/first", rows="merged", generations=0)
     assert result.release == tmp_path / "runs/first/release"
-    (prediction,) = datavector.load_release("~/runs/first/release").predict("~/north/nevus/00.png")
-    assert "label" in prediction
+    (prediction,) = datavector.load_release("~/runs/first/release").classify("~/north/nevus/00.png")
+    assert prediction["status"] != "failed"
 
 
 def test_schedule_with_equal_timings_ends_with_the_lock_step_model(simulate, images):

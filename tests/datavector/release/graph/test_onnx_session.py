@@ -25,7 +25,7 @@ from datavector.apps.serving.model_pool import ModelPool
 from datavector.apps.serving.release_watcher import ReleaseWatcher
 from datavector.commands.main import command_line
 from datavector.errors import NotReady, ReleaseError, UsageError
-from datavector.inference.predict import Model, predict
+from datavector.inference.predict import Model
 from datavector.release import MODEL_FILE, OOD_SCORE, PROBES_FILE
 from datavector.release.checksums import hash_files
 from datavector.release.graph.ensemble import Ensemble, Output
@@ -33,6 +33,7 @@ from datavector.release.graph.parity_probes import load_probes, save_probes
 from datavector.release.signature import write_signature
 from datavector.utils.fs import replace_symlink
 from tests.datavector.inference.edited_releases import notice_bright
+from tests.datavector.inference.raw_predictions import predict
 
 CPU, CUDA = "CPUExecutionProvider", "CUDAExecutionProvider"
 IMAGES = np.full((1, 9, 9, 3), 90, np.uint8)
