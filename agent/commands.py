@@ -36,7 +36,6 @@ from datavector.commands.groups import (
     app,
     parse_settings,
     release_app,
-    resolve_signature_ca,
     resolve_trust,
     with_legacy_flags,
 )
@@ -174,7 +173,6 @@ def evaluate_release(
     from agent.evaluation.evaluate import evaluate
     from agent.state_folder import StateFolder
     from datavector.config import read_tls_path
-    from datavector.release import SIGNATURE_FILE
     from datavector.release.current_link import find_release
     from datavector.release.signature import is_signed_by_agent
     from datavector.utils.names import show_file_paths
@@ -186,7 +184,7 @@ def evaluate_release(
     columns = [name.strip() for name in by.split(",") if name.strip()]
     if config and not signer and is_signed_by_agent(release):
         signer = StateFolder(settings.state).signer_certificate
-    if config and not ca and (release / SIGNATURE_FILE).is_file():  # an unsigned release only gets a warning
+    if config and not ca:
         ca = read_tls_path(config, "ca")
     trust = resolve_trust(release, ca, signer, unsigned)
     evaluate(release, settings, by=columns, use_all=use_all, page=report, ca=trust, predictions=predictions)
@@ -379,7 +377,7 @@ def release_fetch(
     from agent.releases.watch import watch_releases
 
     settings = _settings(config, parse_settings(assignments))
-    verify = partial(verify_download, ca=resolve_signature_ca(settings.tls.ca, unsigned))
+    verify = partial(verify_download, ca=None if unsigned else settings.tls.ca)
     if watch:
         watch_releases(settings, output, verify, newest=newest, triton=triton, triton_header=triton_header)
     else:

@@ -3,7 +3,7 @@
     import datavector
 
     result = datavector.simulate(["north", "south", "east"])
-    datavector.load_release("simulation/release").classify("image.jpg")
+    datavector.load_release("simulation/release", unsigned=True).classify("image.jpg")
 
 The names in `__all__` are the public API; see docs/python.md. Each is imported on first use, so that importing the
 package loads neither NumPy nor PyTorch.

@@ -4,7 +4,7 @@ import sys
 
 import datavector
 
-release = datavector.load_release("simulation/release")  # for an aggregator's release, add ca="ca.crt"
+release = datavector.load_release("simulation/release", unsigned=True)  # for an aggregator's release: ca="ca.crt"
 for result in release.classify(sys.argv[1:]):
     if result["status"] == "classified":
         top = result["classes"][0]

@@ -41,7 +41,6 @@ from datavector.inference.predict import Model
 from datavector.inference.prevalence import Prevalence
 from datavector.personalisation.overview import RELEASE, Predictions
 from datavector.release import (
-    DESCRIPTION_FILE,
     IMAGE_WEIGHTS,
     OOD_SCORE,
 )
@@ -231,6 +230,7 @@ def run_release(
                 else model.batch_from_file(*record.image_refs[0])
             )
             output = model.run(*batch)
+            model.require_numbers(output)
             if model.classes.is_case_level:
                 case_key_images.append(first_image + output[IMAGE_WEIGHTS].argmax(axis=0))
             first_image += len(pixels)
@@ -252,12 +252,7 @@ def _to_logits(probabilities: FloatArray, *, is_multilabel: bool) -> FloatArray:
 
 
 def _operating_points(release: Path, model: Model) -> Mapping[str, OperatingPoints]:
-    """Read the release's operating points by class. A bare ONNX file has only the thresholds, without their metrics."""
-    if not (release / DESCRIPTION_FILE).is_file():
-        return {
-            label: {name: {"threshold": threshold} for name, threshold in thresholds.items()}
-            for label, thresholds in model.thresholds.items()
-        }
+    """Read the release's operating points by class."""
     by_class = results_by_class(read_description(release))
     return {label: metrics["points"] for label, metrics in by_class.items() if label not in model.untrained}
 

@@ -12,7 +12,7 @@ from agent.releases.revoked_versions import forget_revoked
 from agent.runtime import Agent, policy_name
 from agent.transport.client import Client, is_up_to_date, safe_join
 from datavector.errors import ArtifactError, NotFound, ProtocolError, ReleaseError, TryAgain
-from datavector.release import CHECKSUMS_FILE, DESCRIPTION_FILE, SIGNATURE_FILE
+from datavector.release import CHECKSUMS_FILE, SIGNATURE_FILE
 from datavector.utils.console import progress
 from datavector.utils.fs import fsync, link_or_copy
 from datavector.wire.v1.exchange_pb2 import DescribeReleaseReply, FileInfo
@@ -23,8 +23,8 @@ MAX_ATTEMPTS = 30  # all hospitals evaluate a new release at about the same time
 SIGNING_SECONDS = 1.0  # longer than the aggregator takes to sign a release again after updating its reports
 
 # One of these changes whenever a release does. They are replaced last and in this order, because a server reloads when
-# the signature changes or, if it verifies none, the description.
-UPDATE_MARKERS = (CHECKSUMS_FILE, DESCRIPTION_FILE, SIGNATURE_FILE)
+# the signature changes or, if it verifies none, the checksums.
+UPDATE_MARKERS = (CHECKSUMS_FILE, SIGNATURE_FILE)
 
 Verify = Callable[[Path], None]
 """Raises DataVectorError if a release folder fails verification."""

@@ -74,24 +74,27 @@ def load_release(
     ca: str | Path | None = None,
     prevalence: str | Path | None = None,
     signer: str | Path | None = None,
+    unsigned: bool = False,
 ) -> Release:
     """Load a release for inference, on a GPU if one works.
 
     Args:
         path: the release folder.
-        ca: the CA certificate against which the release's signature is verified. Without it, none is verified.
+        ca: the CA certificate against which the release's signature is verified.
         signer: for a personalised model, the certificate of the agent that has signed it.
+        unsigned: verify no signature, as for the release of a simulation. The checksums are still compared.
         prevalence: a JSON file with the local number of patients per class, for prevalence-adjusted probabilities.
 
     Raises:
         DataVectorError: the release is missing or damaged, or its signature is not valid.
 
     Example:
-        >>> release = datavector.load_release("simulation/release")
+        >>> release = datavector.load_release("simulation/release", unsigned=True)
         >>> release.classify("image.png")[0]["classes"][0]["label"]
         'melanoma'
     """
     folder = user_path(path)
     if not folder.is_dir():
         raise UsageError(f"{folder} is not a folder", remedy="give the folder of a release, which holds release.json")
-    return Release(*open_with_prevalence(folder, trust_in(ca, signer), user_path(prevalence) if prevalence else None))
+    trust = trust_in(ca, signer, unsigned=unsigned)
+    return Release(*open_with_prevalence(folder, trust, user_path(prevalence) if prevalence else None))

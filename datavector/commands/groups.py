@@ -124,28 +124,16 @@ BlankOption = Annotated[
 ]
 
 
-def resolve_signature_ca(ca: Path | None, unsigned: bool) -> Path | None:
-    """Resolve --ca and --unsigned to the CA that must have signed a release, or warn and return None to skip that."""
+def resolve_trust(source: Path, ca: Path | None, signer: Path | None, unsigned: bool) -> Trust | None:
+    """Resolve --ca, --signer and --unsigned to those who must have signed the models in `source`."""
+    from datavector.release.personalised import SIGNER_FILE
+    from datavector.release.signature import Signers, is_signed_by_agent, trust_in
+
     if unsigned:
         typer.echo("unsigned: the signature of this release is not verified", err=True)
-        return None
-    if ca is None:  # only a warning: commands written for older versions have no --ca
-        typer.echo(
-            "warning: no signature is verified, so this release may be forged; pass --ca ca.crt, the "
-            "collaboration's CA certificate, or set DATAVECTOR_CA to its path",
-            err=True,
-        )
-    return ca
-
-
-def resolve_trust(source: Path, ca: Path | None, signer: Path | None, unsigned: bool) -> Trust | None:
-    """Resolve --signer too. Unlike a release, a personalised model in `source` is rejected if no option is given."""
-    from datavector.release.personalised import SIGNER_FILE
-    from datavector.release.signature import Signers, is_signed_by_agent
-
-    if not unsigned and (signer or is_signed_by_agent(source) or (source / SIGNER_FILE).is_file()):
-        return Signers(ca, signer)
-    return resolve_signature_ca(ca, unsigned)
+    elif is_signed_by_agent(source) or (source / SIGNER_FILE).is_file():
+        return Signers(ca, signer)  # if that names nobody, the load asks for --signer, not for --ca
+    return trust_in(ca, signer, unsigned=unsigned)
 
 
 def parse_assignments(assignments: list[str] | None, flag: str = "--set") -> dict[str, str]:

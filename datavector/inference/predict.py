@@ -56,6 +56,7 @@ from datavector.release import (
     PIXELS,
     PROBES_FILE,
 )
+from datavector.release.checksums import read_checksums
 from datavector.release.formatting import model_warning
 from datavector.release.graph.onnx_session import Runtime, log_fallback
 from datavector.release.graph.parity_probes import load_probes
@@ -135,14 +136,14 @@ class Model:
 
         Args:
             release: the folder that holds `1/model.onnx`.
-            ca: a PEM file of the CA whose signature is required; None skips the signature check.
+            ca: a PEM file of the CA whose signature is required; with None, only the checksums are compared.
             use_gpu: if False, run on the CPU.
             on_fallback: see `Runtime`.
         """
-        signed_digests = None if ca is None else read_signature(release, ca)
-        release_metadata = _read_metadata(release, signed_digests)  # rejects a newer format
-        model = _read_file(release, MODEL_FILE, signed_digests)
-        if release_metadata and release_metadata.has_ood_score:
+        digests = read_checksums(release) if ca is None else read_signature(release, ca)
+        release_metadata = _read_metadata(release, digests)  # rejects a newer format
+        model = _read_file(release, MODEL_FILE, digests)
+        if release_metadata.has_ood_score:
             # Protobuf merges concatenated messages, so this adds the OOD score to the graph's outputs.
             model += OOD_OUTPUT_DECLARATION
         resizing, model = split_at_pixels(model)
@@ -150,7 +151,7 @@ class Model:
             model,
             resizing=resizing,
             use_gpu=use_gpu,
-            read_probes=lambda: load_probes(io.BytesIO(_read_file(release, PROBES_FILE, signed_digests))),
+            read_probes=lambda: load_probes(io.BytesIO(_read_file(release, PROBES_FILE, digests))),
             on_fallback=on_fallback,
         )
         model_meta = runtime.session.get_modelmeta()
@@ -175,8 +176,6 @@ class Model:
                 f"the model in {release} does not say its labels, how it sees images, and its version",
                 remedy="give a release that DataVector wrote; check it with `datavector verify`",
             ) from error
-        if release_metadata is None:
-            return loaded
         if (loaded.version, metadata.get("weights_sha256")) != release_metadata.model_identity:
             raise ReleaseError(
                 f"{release / DESCRIPTION_FILE} describes another model than {MODEL_FILE}, which is {loaded.version}",
@@ -240,6 +239,14 @@ class Model:
         """
         return dict(zip(self.outputs, self.runtime.run({tensor: images}), strict=True))
 
+    def require_numbers(self, outputs: Mapping[str, FloatArray]) -> None:
+        """Raise ReleaseError for NaN, which reaches no threshold, and so would rule every class out."""
+        if any(np.isnan(values).any() for values in outputs.values()):
+            raise ReleaseError(
+                f"{self.version} has computed NaN, so there is no prediction",
+                remedy="check the release with `datavector verify`, and inform the aggregator's operator",
+            )
+
     def to_prediction(
         self, outputs: Mapping[str, FloatArray], image_names: Sequence[tuple[str, int]] = ()
     ) -> RawPrediction:
@@ -248,6 +255,7 @@ class Model:
         Args:
             image_names: the file name and frame number of each image; only for a case.
         """
+        self.require_numbers(outputs)
         probabilities = outputs["probabilities"][0]
         by_label = dict(zip(self.labels, probabilities.tolist(), strict=True))
         is_ood = self.is_ood(outputs) if OOD_SCORE in outputs else None
@@ -320,7 +328,7 @@ def open_with_prevalence(
     """Load a release and the local class counts for a command.
 
     Args:
-        ca: a PEM file of the CA whose signature is required; None skips the signature check.
+        ca: a PEM file of the CA whose signature is required; with None, only the checksums are compared.
         on_provider: called with a line that names the execution provider, and again whenever the CPU takes over.
             By default, only the latter is logged.
     """
@@ -368,11 +376,8 @@ class _InferenceMetadata(NamedTuple):
     model_identity: tuple[str, str]  # the version and the digest of the weights, which the ONNX file has too
 
 
-def _read_metadata(release: Path, signed_digests: Mapping[str, str] | None) -> _InferenceMetadata | None:
-    """Read `release.json`; None if it is absent and the signature does not list it."""
-    if not (release / DESCRIPTION_FILE).is_file() and DESCRIPTION_FILE not in (signed_digests or {}):
-        return None
-    content = _read_file(release, DESCRIPTION_FILE, signed_digests)
+def _read_metadata(release: Path, digests: Mapping[str, str]) -> _InferenceMetadata:
+    content = _read_file(release, DESCRIPTION_FILE, digests)
     try:
         description = read_description(release, content)
         return _InferenceMetadata(
@@ -391,20 +396,18 @@ def _read_metadata(release: Path, signed_digests: Mapping[str, str] | None) -> _
         ) from error
 
 
-def _read_file(release: Path, name: str, signed_digests: Mapping[str, str] | None) -> bytes:
-    """Read a file, and check any signed digest. Reading only once ensures that the checked bytes are the ones used."""
+def _read_file(release: Path, name: str, digests: Mapping[str, str]) -> bytes:
+    """Read a file, and check its digest. Reading only once ensures that the checked bytes are the ones used."""
     try:
         content = (release / name).read_bytes()
     except OSError as error:
-        if signed_digests is None and not (release / name).exists():
-            raise ReleaseError(f"{release / name} does not exist", remedy="give the folder of a release") from error
         raise ReleaseError(
             f"{release / name} cannot be read ({error.strerror})", remedy="fetch the release again"
         ) from error
-    if signed_digests is not None and hashlib.sha256(content).hexdigest() != signed_digests.get(name):
+    if hashlib.sha256(content).hexdigest() != digests.get(name):
         raise ReleaseError(
-            f"{release / name} was altered after it was signed",
-            remedy="do not use this release; fetch it again, and inform the aggregator's operator",
+            f"{release / name} is damaged, or was altered after the release was made",
+            remedy="fetch the release again; if that does not help, inform the aggregator's operator",
         )
     return content
 

@@ -46,8 +46,9 @@ class ClassResult(TypedDict):
     probability: float
     """The model's output. It assumes that all classes are equally common, and is not the patient's risk."""
     decision: Decision
-    """positive: the threshold specificity90 is reached. indeterminate: only sensitivity95 is, so the class is not ruled
-    out. negative: neither is, which rules it out. no_decision: it is neither ruled in nor out.
+    """positive: the threshold specificity90 is reached. indeterminate: only sensitivity95 is, or the input has a
+    warning, so the class is not ruled out. negative: neither is reached, which rules it out. no_decision: it is neither
+    ruled in nor out.
 
     Each class is tested against all others, so several can be positive, even with the task multiclass."""
     no_decision_reason: NotRequired[NoDecisionReason]
@@ -102,7 +103,7 @@ class Classified(TypedDict):
     images: NotRequired[list[ImageResult]]
     """The images that a case-level model has seen, in order."""
     input_warnings: NotRequired[list[InputWarningResult]]
-    """Present if the input is no diagnostic image, or only a part of a study. Have a person review it."""
+    """Present if the input is no diagnostic image, or only a part of a study. No class is then negative."""
     skipped: NotRequired[list[str]]
     """Sentences on the files and images that the model has not seen, if any."""
     file: NotRequired[str]

@@ -80,7 +80,9 @@ def _class_result(prediction: RawPrediction, model: Model, label: str) -> ClassR
     if reason := _no_decision_reason(prediction, model, label):
         result["no_decision_reason"] = reason
     else:
-        result["decision"] = decide(probability, model.thresholds[label])
+        decision = decide(probability, model.thresholds[label])
+        is_doubtful = decision == "negative" and "input_warnings" in prediction  # the finding may be in what is missing
+        result["decision"] = "indeterminate" if is_doubtful else decision
     if (calibrated := (prediction["calibrated"] or {}).get(label)) is not None:
         result["calibrated_probability"] = calibrated
     adjusted = prediction.get("adjusted")

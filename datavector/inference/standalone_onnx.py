@@ -40,7 +40,12 @@ STANDARD_NAMES = {OOD_SCORE: "ood_score", IMAGE_PROBABILITIES: "image_probabilit
 
 
 def export_release(
-    release: str | Path, file: str | Path, *, ca: str | Path | None = None, signer: str | Path | None = None
+    release: str | Path,
+    file: str | Path,
+    *,
+    ca: str | Path | None = None,
+    signer: str | Path | None = None,
+    unsigned: bool = False,
 ) -> list[str]:
     """Verify a release, write it as one ONNX file, and return the names of that file's outputs.
 
@@ -48,13 +53,14 @@ def export_release(
 
     Args:
         release: the release folder.
-        ca: the CA certificate against which the release's signature is verified. Without it, none is verified.
+        ca: the CA certificate against which the release's signature is verified.
         signer: for a personalised model, the certificate of the agent that has signed it.
+        unsigned: verify no signature, as for the release of a simulation. The checksums are still compared.
 
     Raises:
         DataVectorError: the release does not verify, or the file cannot be at that path.
     """
-    return export_trusted(user_path(release), user_path(file), trust_in(ca, signer))
+    return export_trusted(user_path(release), user_path(file), trust_in(ca, signer, unsigned=unsigned))
 
 
 def export_trusted(folder: Path, output: Path, trust: Trust | None) -> list[str]:

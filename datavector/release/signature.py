@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from datavector.errors import CertificateError, ReleaseError
+from datavector.errors import CertificateError, ReleaseError, UsageError
 from datavector.pki.authority import AGENT_SIGNER
 from datavector.pki.certificate import RELEASES, load_certificates, load_chain_and_key, parse_identity, san_uris
 from datavector.pki.chain import is_issued_by
@@ -53,10 +53,17 @@ Trust = Path | Signers
 """Whose signatures are accepted. A path alone is that of the CAs."""
 
 
-def trust_in(ca: str | Path | None, signer: str | Path | None) -> Trust | None:
-    """Combine the arguments of a public function; None if they name nobody."""
-    ca_path = None if ca is None else user_path(ca)
-    return ca_path if signer is None else Signers(ca_path, user_path(signer))
+def trust_in(ca: str | Path | None, signer: str | Path | None, *, unsigned: bool) -> Trust | None:
+    """Combine the arguments of a command or a public function; None if the user has waived the signature."""
+    if unsigned:
+        return None
+    if ca is None and signer is None:
+        raise UsageError(
+            "no certificate is given against which to verify the release's signature",
+            remedy="pass --ca ca.crt, the collaboration's CA, or set DATAVECTOR_CA to its path; for a release that you "
+            'have made yourself, as in a simulation, pass --unsigned. In Python: ca="ca.crt", or unsigned=True',
+        )
+    return Signers(None if ca is None else user_path(ca), None if signer is None else user_path(signer))
 
 
 def write_signature(folder: Path, files: Mapping[str, str], *, certificate: Path, key: Path) -> None:

@@ -335,7 +335,7 @@ CASES: dict[str, BadInput] = {
         1, ("SHA256SUMS cannot be read",), lambda ws: ["verify", ws.folder, "--unsigned"]
     ),
     "predict on a folder without a release": BadInput(
-        1, ("model.onnx does not exist",), lambda ws: ["predict", ws.folder, "image.png", "--unsigned"]
+        1, ("give the folder of a release",), lambda ws: ["predict", ws.folder, "image.png", "--unsigned"]
     ),
     "status on a folder without a store": BadInput(
         2, ("holds no registry.sqlite",), lambda ws: ["status", "--store", ws.folder]

@@ -28,7 +28,7 @@ DECISIONS = ("positive", "indeterminate", "negative", "refused")
 
 
 def predict(*arguments):
-    return CliRunner().invoke(command_line(), ["predict", *map(str, arguments)])
+    return CliRunner().invoke(command_line(), ["predict", "--unsigned", *map(str, arguments)])
 
 
 def count_predicted(release, records, label):
@@ -115,7 +115,9 @@ def test_pipe_gets_no_class_for_the_refused_image(arguments):
 def test_terminal_gets_the_table_with_the_intended_use(arguments):
     screen, terminal = os.openpty()
     with os.fdopen(screen, "rb") as output, os.fdopen(terminal, "wb") as stdout:
-        subprocess.run([sys.executable, "-m", "datavector", "predict", *arguments[:2]], stdout=stdout, check=True)
+        subprocess.run(
+            [sys.executable, "-m", "datavector", "predict", "--unsigned", *arguments[:2]], stdout=stdout, check=True
+        )
         os.write(terminal, b"end\n")
         lines = [*iter(lambda: output.readline().strip(), b"end")]
     assert b"Intended use: Only for drawings." in lines

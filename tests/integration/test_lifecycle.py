@@ -150,7 +150,7 @@ def assert_documented_client_matches_predict(consortium: Consortium, release: Pa
         upright.resize((size, size)).save(image, exif=orientation)
     code = re.search(r"```python\n(# decide.py.*?)```", (ROOT / "docs/onnx.md").read_text(), re.DOTALL)
     assert code
-    export_release(release, folder / "model.onnx")
+    export_release(release, folder / "model.onnx", unsigned=True)
     program = code[1].replace('"image.jpg"', f'"{image}"').partition("(probabilities,)")[0]
     program += 'print(session.run(["probabilities"], inputs)[0][0].tolist())'
     assert str(image) in program

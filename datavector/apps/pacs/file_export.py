@@ -40,7 +40,8 @@ def export_predictions(
             studies[read_study_uid(sample.images[0][0])].append(sample)
     for study, samples in studies.items():
         now = datetime.now(UTC)
-        result = build_result([sample.beside_unreadable(failures[study]) for sample in samples], model.input, now)
+        marked = [sample.beside_unreadable(failures[study], model) for sample in samples]
+        result = build_result(marked, model.input, now)
         version = samples[0].prediction["version"]
         for name, dataset in result._asdict().items():
             written.append(folder / f"{study}-{name}.dcm")

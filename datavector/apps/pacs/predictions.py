@@ -57,11 +57,11 @@ class SamplePrediction(NamedTuple):
     def input_warnings(self) -> Sequence[InputWarning]:
         return () if "error" in self.prediction else self.prediction.get("input_warnings", ())
 
-    def beside_unreadable(self, count: int) -> SamplePrediction:
+    def beside_unreadable(self, count: int, model: Model) -> SamplePrediction:
         """Return the prediction, marked as partial if `count` other images of its study could not be read."""
         if "error" in self.prediction:
             return self
-        return self._replace(prediction=with_warnings(self.prediction, warn_of_unreadable(count)))
+        return self.of(with_warnings(self.prediction, warn_of_unreadable(count)), self.images, model)
 
     def decisive_image(self, label: str) -> ImageRef:
         """Return the image that contributes most to a class's probability."""

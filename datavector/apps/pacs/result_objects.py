@@ -251,6 +251,7 @@ def _measurement_groups(
         )
     if "error" in prediction or prediction["is_ood"]:
         return [build_group("no answer", sample.images[0], qualitative_evaluations=common_evaluations)]
+    none_reached = UNKNOWN if warning_codes else NO  # doubtful input rules nothing out
     groups = []
     for label, score in prediction["probabilities"].items():
         measurements = [
@@ -263,7 +264,7 @@ def _measurement_groups(
         reaches_code = _private_code(f"reaches {label}", f"Reaches a threshold for {label}")
         threshold_codes: Sequence[Code | CodedConcept] = [UNKNOWN]
         if names is not None:
-            threshold_codes = [_private_code(name, name) for name in names] or [NO]
+            threshold_codes = [_private_code(name, name) for name in names] or [none_reached]
         evaluations = [
             *common_evaluations,
             *(QualitativeEvaluation(reaches_code, answer) for answer in threshold_codes),

@@ -52,7 +52,7 @@ from datavector.apps.serving.v2_protocol import (
     statistics,
 )
 from datavector.data import Note
-from datavector.errors import DataVectorError, NotFound, NotReady
+from datavector.errors import DataVectorError, NotFound, NotReady, ReleaseError
 from datavector.inference.predict import Model
 from datavector.inference.prediction_types import RawPrediction
 from datavector.inference.results import to_result
@@ -62,7 +62,7 @@ from datavector.utils.extras import install_remedy
 GZIP_OR_ZLIB = 32  # added to wbits, makes zlib detect the format
 SEND_IMAGE_HINT = "send an image file, as `curl --data-binary @image.jpg` does"
 PREDICT_METHODS = ["GET", "POST", "PUT"]  # GET only gets a usage hint
-HTTP_STATUSES: dict[type[Exception], int] = {NotFound: 404, NotReady: 503, RequestTooLarge: 413}
+HTTP_STATUSES: dict[type[Exception], int] = {NotFound: 404, NotReady: 503, ReleaseError: 500, RequestTooLarge: 413}
 
 
 def make_app(

@@ -423,7 +423,7 @@ class ModelPool:
             notes += dataset.case_notes
         # The notes on the whole study are attached to the last prediction.
         prediction["left_out"] = [*prediction["left_out"], *notes]
-        predictions = [entry.beside_unreadable(len(errors)) for entry in predictions]
+        predictions = [entry.beside_unreadable(len(errors), model) for entry in predictions]
         decoded_count = sum(len(entry.images) for entry in predictions)
         return StudyPrediction(
             predictions, model.input, len(dataset.image_refs) - decoded_count, study_outcome(outcomes)
@@ -453,7 +453,7 @@ class ModelPool:
             )
         async with self._memory.reserve(estimate_bytes(image_count, height, width, model.input, is_case=is_case_level)):
             outputs = await served.infer(images, tensor)
-        if np.isnan(outputs["logits"]).any():
+        if tensor == IMAGES and np.isnan(outputs["logits"]).any():  # only a client's tensor can hold NaN
             raise UsageError("some values are NaN or infinite", remedy="give padding the lowest value of its image")
         return outputs
 

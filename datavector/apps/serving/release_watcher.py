@@ -27,9 +27,9 @@ from datavector.errors import DataVectorError, UsageError
 from datavector.inference.predict import Model
 from datavector.inference.prevalence import Prevalence
 from datavector.release import (
+    CHECKSUMS_FILE,
     CONFIRMATION_FILE,
     CURRENT_LINK,
-    DESCRIPTION_FILE,
     MODEL_FILE,
     SIGNATURE_FILE,
 )
@@ -52,7 +52,7 @@ EXPECTED_LAYOUT = (
 class ReleaseSnapshot(NamedTuple):
     """A release folder with modification times, to detect changes such as new thresholds after an evaluation.
 
-    If signatures are verified, the release's time is that of its signature, which is written last.
+    The release's time is that of its signature, or else of its checksums, which are written after the other files.
     """
 
     folder: Path
@@ -61,7 +61,7 @@ class ReleaseSnapshot(NamedTuple):
 
     @classmethod
     def read(cls, folder: Path, prevalence: Path | None, *, signed: bool) -> ReleaseSnapshot:
-        names = (SIGNATURE_FILE, DESCRIPTION_FILE) if signed else (DESCRIPTION_FILE,)
+        names = (SIGNATURE_FILE, CHECKSUMS_FILE) if signed else (CHECKSUMS_FILE,)
         last_written = next((path for name in names if (path := folder / name).is_file()), folder / MODEL_FILE)
         prevalence_mtime_ns = prevalence.stat().st_mtime_ns if prevalence and prevalence.is_file() else 0
         return cls(folder, last_written.stat().st_mtime_ns, prevalence_mtime_ns)

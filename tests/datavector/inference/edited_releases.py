@@ -9,6 +9,7 @@ from pathlib import Path
 import onnx
 
 from datavector.release import DESCRIPTION_FILE, MODEL_FILE
+from datavector.release.checksums import write_checksums
 
 
 def learn(release: Path, *classes: dict[str, float]) -> Path:
@@ -18,6 +19,7 @@ def learn(release: Path, *classes: dict[str, float]) -> Path:
         {"points": {name: {"threshold": value} for name, value in points.items()}} for points in classes
     ]
     (release / DESCRIPTION_FILE).write_text(json.dumps(description), encoding="utf-8")
+    write_checksums(release)
     return release
 
 
@@ -37,4 +39,5 @@ def notice_bright(release: Path, copy: Path, limit: int = 128) -> Path:
     model.graph.initializer.extend(graph.initializer)
     model.graph.output.extend(graph.output)
     onnx.save(model, copy / MODEL_FILE)
+    write_checksums(copy)
     return copy

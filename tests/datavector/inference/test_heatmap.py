@@ -49,9 +49,9 @@ def test_command_writes_pythons_map_for_each_classified_image(tiny_release, tmp_
     paths = [tmp_path / name for name in ("a.png", "a.bmp", "white.png")]
     for path, low in zip(paths, (0, 20, 150), strict=True):
         Image.fromarray(np.random.default_rng(low).integers(low, low + 100, (50, 70, 3), np.uint8)).save(path)
-    arguments = ["predict", release, *paths, "--heatmaps", tmp_path / "maps"]
+    arguments = ["predict", "--unsigned", release, *paths, "--heatmaps", tmp_path / "maps"]
     assert CliRunner().invoke(command_line(), [*map(str, arguments)]).exit_code == 0
-    loaded = datavector.load_release(release)
+    loaded = datavector.load_release(release, unsigned=True)
     assert {path.name: Image.open(path).crop((0, 0, 70, 50)).tobytes() for path in (tmp_path / "maps").iterdir()} == {
         "a.heatmap.png": loaded.heatmap(paths[0]).tobytes(),
         "a-2.heatmap.png": loaded.heatmap(paths[1]).tobytes(),
@@ -80,7 +80,7 @@ def test_caption_names_the_chosen_class_and_only_the_log_names_the_input(tiny_re
     monkeypatch.chdir(tmp_path)
     Image.linear_gradient("L").save("Surname.png")
     (tmp_path / "case.png").symlink_to("Surname.png")
-    arguments = ["predict", str(tiny_release), "case.png", "--heatmaps=.", "--heatmap-class=no tumour"]
+    arguments = ["predict", "--unsigned", str(tiny_release), "case.png", "--heatmaps=.", "--heatmap-class=no tumour"]
     printed = CliRunner().invoke(command_line(), arguments).stderr
     assert "case.no_tumour.heatmap.png: heat map for no tumour in case.png" in printed
     with Image.open("case.no_tumour.heatmap.png") as saved:

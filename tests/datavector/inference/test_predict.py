@@ -16,7 +16,7 @@ from PIL import Image
 from datavector.errors import ReleaseError
 from datavector.inference.predict import Model
 from datavector.release import DESCRIPTION_FILE
-from datavector.release.checksums import hash_files
+from datavector.release.checksums import hash_files, write_checksums
 from datavector.release.graph.parity_probes import generate_probes
 from datavector.release.signature import write_signature
 from tests.datavector.inference.edited_releases import learn, notice_bright
@@ -62,6 +62,7 @@ def test_calibrated_probability_is_given_only_for_validated_classes(release_copy
         {"points": {}, "calibration": None},
     ]
     (release_copy / DESCRIPTION_FILE).write_text(json.dumps(description), encoding="utf-8")
+    write_checksums(release_copy)
     prediction = next(predict(release_copy, images))
     probability = prediction["probabilities"][CLASSES[0]]
     expected = 1 / (1 + math.exp(1 - 0.5 * math.log(probability / (1 - probability))))
@@ -135,7 +136,7 @@ def test_predict_does_not_import_heavy_dependencies(tiny_release: Path, images: 
     program = """
 import json, sys
 from datavector import load_release
-print(json.dumps(load_release(sys.argv[1]).classify(sys.argv[2])[0]["classes"][0]["label"]))
+print(json.dumps(load_release(sys.argv[1], unsigned=True).classify(sys.argv[2])[0]["classes"][0]["label"]))
 heavy = {"pydicom", "torch", "onnx", "onnxscript", "grpc", "jinja2", "pydantic", "safetensors"}
 sys.exit(f"imported: {heavy & set(sys.modules)}" if heavy & set(sys.modules) else 0)
 """
@@ -162,14 +163,16 @@ def test_malformed_evaluation_is_reported_as_damaged_release_json(release_copy: 
     (release_copy / DESCRIPTION_FILE).write_text(
         json.dumps({**description, "evaluation": json.loads(damage)}), encoding="utf-8"
     )
-    with pytest.raises(ReleaseError, match=r"release\.json is damaged"):
+    write_checksums(release_copy)
+    with pytest.raises(ReleaseError, match=r"release\.json is damaged \("):
         predict(release_copy, [])
 
 
 def test_predict_raises_eagerly_for_missing_or_corrupt_model(release_copy: Path, tmp_path: Path) -> None:
-    with pytest.raises(ReleaseError, match="does not exist"):
+    with pytest.raises(ReleaseError, match="give the folder of a release"):
         predict(tmp_path / "nowhere", [])
     (release_copy / "1/model.onnx").write_bytes(b"damaged")
+    write_checksums(release_copy)
     with pytest.raises(ReleaseError, match="cannot load"):
         predict(release_copy, [])
 
@@ -178,5 +181,6 @@ def test_predict_raises_eagerly_for_missing_or_corrupt_model(release_copy: Path,
 def test_description_of_another_model_is_refused(tiny_release: Path, tmp_path: Path, key: str) -> None:
     path = shutil.copytree(tiny_release, tmp_path / "mixed") / DESCRIPTION_FILE
     path.write_text(json.dumps(json.loads(path.read_text()) | {key: "other"}))
+    write_checksums(path.parent)
     with pytest.raises(ReleaseError, match="describes another model"):
         Model.open(path.parent, None)

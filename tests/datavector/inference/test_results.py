@@ -3,9 +3,14 @@
 import json
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
+from datavector.errors import ReleaseError
+from datavector.inference.prediction_types import with_warnings
 from datavector.inference.result_text import class_table, format_result, summarize
+from datavector.inference.results import to_result
+from datavector.release import OOD_SCORE
 from tests.datavector.inference.sample_results import MODEL, THRESHOLDS, result_for
 
 
@@ -94,3 +99,19 @@ def test_open_critical_finding_is_named_among_many():
     labels = [f"f{number}" for number in range(30)]
     result = result_for(*[0.2] * 30, labels=labels, is_multilabel=True, thresholds=dict.fromkeys(labels, THRESHOLDS))
     assert "Not ruled out: f29, f0, f1, f2, f3, f4, f5," in summarize(result, "f29").text
+
+
+def test_input_with_a_warning_is_never_negative():
+    prediction = MODEL.to_prediction({"probabilities": np.array([[0.8, 0.15, 0.05]]), OOD_SCORE: np.array([[0.5]])})
+    warned = with_warnings(prediction, [{"code": "scout", "message": "This is a scout."}])
+    plain, doubtful = (
+        [entry["decision"] for entry in to_result(one, MODEL)["classes"]] for one in (prediction, warned)
+    )
+    assert plain == ["positive", "indeterminate", "negative"]
+    assert doubtful == ["positive", "indeterminate", "indeterminate"]
+
+
+@pytest.mark.parametrize(("probability", "ood_score"), [(np.nan, 0.5), (0.1, np.nan)])
+def test_nan_gives_no_result(probability, ood_score):
+    with pytest.raises(ReleaseError, match="NaN"):
+        result_for(probability, 0.2, 0.7, ood_score=ood_score)

@@ -23,7 +23,7 @@ IMAGES = np.random.default_rng(0).integers(0, 256, (3, 90, 70, 3), np.uint8)
 def test_exported_file_computes_the_releases_outputs(classes, runtime, tmp_path):
     module = pytest.importorskip(runtime)
     release, file = release_of(tmp_path, classes), tmp_path / "model.onnx"
-    names = datavector.export_release(release, file)
+    names = datavector.export_release(release, file, unsigned=True)
     onnx.checker.check_model(file, full_check=True)
     if runtime == "openvino":
         result = module.compile_model(file, "CPU", {"INFERENCE_PRECISION_HINT": "f32"})({"images": IMAGES})
@@ -36,7 +36,7 @@ def test_exported_file_computes_the_releases_outputs(classes, runtime, tmp_path)
 
 
 def test_metadata_describe_the_model_and_the_files_limits(tiny_release, tmp_path):
-    datavector.export_release(tiny_release, tmp_path / "model.onnx")
+    datavector.export_release(tiny_release, tmp_path / "model.onnx", unsigned=True)
     metadata = open_model(tmp_path / "model.onnx").get_modelmeta().custom_metadata_map
     assert json.loads(metadata["labels"]) == [*json.loads(metadata["thresholds"])] == [*CLASSES]
     assert "unsigned" in metadata["notice"]
@@ -45,13 +45,13 @@ def test_metadata_describe_the_model_and_the_files_limits(tiny_release, tmp_path
 def test_altered_release_is_not_exported(release_copy, tmp_path):
     (release_copy / "labels.txt").write_text("other")
     with pytest.raises(datavector.DataVectorError, match="does not verify"):
-        datavector.export_release(release_copy, tmp_path / "model.onnx")
+        datavector.export_release(release_copy, tmp_path / "model.onnx", unsigned=True)
     assert not (tmp_path / "model.onnx").exists()
 
 
 def test_release_is_never_overwritten(release_copy):
     with pytest.raises(datavector.DataVectorError, match="inside the release"):
-        datavector.export_release(release_copy, release_copy / "1/model.onnx")
+        datavector.export_release(release_copy, release_copy / "1/model.onnx", unsigned=True)
 
 
 def export_for_triton(release, folder):

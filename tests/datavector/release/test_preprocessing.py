@@ -93,7 +93,7 @@ def test_ct_release_predicts_from_dicom_hounsfield_values(tmp_path: Path) -> Non
     card = (release / "MODEL_CARD.md").read_text()
     assert "raw intensities, of which -160 is black and 240 white" in " ".join(card.split())
     program = re.findall(r"```python\n(.*?)```", card, re.DOTALL)[0]
-    export_release(release, tmp_path / "model.onnx")
+    export_release(release, tmp_path / "model.onnx", unsigned=True)
     process = subprocess.run(
         [sys.executable, "-c", f"{program}print(probabilities.tolist())"],
         cwd=tmp_path, capture_output=True, text=True, check=True,

@@ -128,7 +128,7 @@ def test_model_card_client_applies_exif_orientation_like_predict(tiny_release: P
     card = (tiny_release / "MODEL_CARD.md").read_text(encoding="utf-8")
     code_block = re.search(r"```python\n(.*?)```", card, re.DOTALL)
     assert code_block
-    export_release(tiny_release, tmp_path / "model.onnx")
+    export_release(tiny_release, tmp_path / "model.onnx", unsigned=True)
     program = code_block[1] + "print(probabilities.tolist())"
     process = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=True)
     (expected,) = predict(tiny_release, [tmp_path / "image.png"])

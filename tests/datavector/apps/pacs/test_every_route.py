@@ -117,7 +117,7 @@ def warning_codes(result: dict | Dataset) -> set[str]:
 @pytest.mark.parametrize("study", STUDIES.values(), ids=STUDIES)
 async def test_every_route_marks_a_study_alike(study: Study, served: Served, pacs, listener_settings, tmp_path):
     files = write_images(tmp_path / "data" / CLASSES[0], study)
-    loaded = datavector.load_release(served.release)
+    loaded = datavector.load_release(served.release, unsigned=True)
     raw = next(raw_predictions.predict(served.release, files))
     page_lines = _block_lines(Block({**raw, "is_ood": None}, None, ""))
     texts = {

@@ -9,6 +9,7 @@ from typer.testing import CliRunner
 
 import datavector
 from datavector.commands.main import command_line
+from datavector.release.checksums import write_checksums
 from tests.datavector.inference.edited_releases import notice_bright
 from tests.datavector.inference.sample_results import write_prevalence
 from tests.datavector.release.samples import CLASSES, release_multilabel
@@ -30,8 +31,8 @@ def request_and_validate(server, body, suffix=""):
 def test_server_command_and_python_give_the_same_result(server, make_release, image):
     release = make_release("brain-1")
     served = request_and_validate(server, image.read_bytes(), "/brain?frame=1") | {"file": str(image)}
-    printed = CliRunner().invoke(command_line(), ["predict", str(release), str(image), "--format", "api"]).stdout
-    assert [served] == [json.loads(printed)] == datavector.load_release(release).classify(image)
+    printed = CliRunner().invoke(command_line(), ["predict", str(release), str(image), "--unsigned"]).stdout
+    assert [served] == [json.loads(printed)] == datavector.load_release(release, unsigned=True).classify(image)
 
 
 @pytest.mark.parametrize(("size", "suffix"), [(9, ""), (9, "/other"), (9, "?frame=x"), (1 << 21, "")])
@@ -45,6 +46,7 @@ def test_decisions_and_foreign_images_are_described(serve, make_release, tmp_pat
     calibration = {"intercept": 0, "slope": 1, "gap": 0}
     description["evaluation"]["byClass"] = [{"points": {"confirming": {"threshold": 0}}, "calibration": calibration}]
     (release / "release.json").write_text(json.dumps(description))
+    write_checksums(release)
     server = serve(release, "--prevalence", write_prevalence(tmp_path / "here.json", dict.fromkeys(CLASSES, 9)))
     results = {}
     for colour in ("black", "white"):

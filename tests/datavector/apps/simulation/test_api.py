@@ -394,7 +394,7 @@ def test_simulate_accepts_tilde_paths_on_file_system_without_locks_modes_or_link
         monkeypatch.setattr(name, unsupported)
     result = simulate(["~/north", "south"], output="~/runs/first", rows="merged", generations=0)
     assert result.release == tmp_path / "runs/first/release"
-    (prediction,) = datavector.load_release("~/runs/first/release").classify("~/north/nevus/00.png")
+    (prediction,) = datavector.load_release("~/runs/first/release", unsigned=True).classify("~/north/nevus/00.png")
     assert prediction["status"] != "failed"
 
 
@@ -442,7 +442,7 @@ def test_refused_images_and_unranked_classes_are_reported(simulate, tmp_path):
     data = [tmp_path / "north", tmp_path / "West"]
     result = simulate(data, test=None, reference_images=tmp_path / "reference", rows="merged", generations=0)
     rows = [*csv.DictReader((tmp_path / "out/predictions.csv").read_text(encoding="utf-8").splitlines())]
-    served = datavector.load_release(result.release).classify(row["file"] for row in rows)
+    served = datavector.load_release(result.release, unsigned=True).classify(row["file"] for row in rows)
     assert [row["out_of_distribution"] == "1" for row in rows] == [entry["status"] != "classified" for entry in served]
     west, north = result.refusals
     assert west.refused == west.images == sum("West" in row["file"] for row in rows)

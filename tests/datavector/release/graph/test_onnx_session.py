@@ -421,7 +421,7 @@ def test_no_fallback_is_silent(gpu, tiny_release, base, image, caplog, caller, s
     ensemble = Ensemble(tiny_release, base, vector=None, block=0)
     pixels = np.zeros((1, 3, base.input.size, base.input.size), np.uint8)
     compute = {
-        "load_release": lambda: load_release(tiny_release).classify(image),
+        "load_release": lambda: load_release(tiny_release, unsigned=True).classify(image),
         "predict": lambda: [*predict(tiny_release, [image], ca=None)],
         "personalisation": lambda: ensemble.run(pixels, [Output.RELEASE_LOGITS], use_gpu=True),
     }[caller]
