@@ -28,9 +28,7 @@ from datavector.data import (
     group_paths_by_case,
     inspect_files,
     read_image_pixels,
-    to_graph_input,
 )
-from datavector.data.decode import decode
 from datavector.errors import DataVectorError, ReleaseError, UsageError
 from datavector.evaluation.roc import apply_calibration
 from datavector.head.case_pooling import is_case_ood
@@ -51,30 +49,25 @@ from datavector.release import (
     IMAGE_WEIGHTS,
     IMAGES,
     MODEL_FILE,
-    OOD_OUTPUT_DECLARATION,
     OOD_SCORE,
     PIXELS,
     PROBES_FILE,
 )
 from datavector.release.checksums import read_checksums
+from datavector.release.formats import parse_description
 from datavector.release.formatting import model_warning
+from datavector.release.graph.load import load_graph
 from datavector.release.graph.onnx_session import Runtime, log_fallback
 from datavector.release.graph.parity_probes import load_probes
-from datavector.release.graph.split import split_at_pixels
+from datavector.release.graph.subgraph import split_at_pixels
 from datavector.release.lineage import (
     calibrations,
     critical_class,
     has_provisional_head,
-    parse_description,
     read_description,
     thresholds,
 )
 from datavector.release.signature import Trust, read_signature
-
-# A placeholder for datavector-release/2, whose ONNX metadata have no `input` and are recognised by `calibrated_sha256`.
-# It only selects decoding as RGB: the graph does all preprocessing.
-_FORMAT_2_INPUT = Input(size=1, mean=(0, 0, 0), std=(1, 1, 1))
-
 
 Thresholds = Mapping[str, Mapping[str, float]]
 Value = TypeVar("Value")
@@ -142,11 +135,8 @@ class Model:
         """
         digests = read_checksums(release) if ca is None else read_signature(release, ca)
         release_metadata = _read_metadata(release, digests)  # rejects a newer format
-        model = _read_file(release, MODEL_FILE, digests)
-        if release_metadata.has_ood_score:
-            # Protobuf merges concatenated messages, so this adds the OOD score to the graph's outputs.
-            model += OOD_OUTPUT_DECLARATION
-        resizing, model = split_at_pixels(model)
+        # In one expression, so that the file's bytes are freed early.
+        resizing, model = split_at_pixels(load_graph(release, _read_file(release, MODEL_FILE, digests)))
         runtime = Runtime(
             model,
             resizing=resizing,
@@ -161,9 +151,7 @@ class Model:
             loaded = cls(
                 runtime=runtime,
                 labels=json.loads(metadata["labels"]),
-                input=_FORMAT_2_INPUT
-                if "calibrated_sha256" in metadata
-                else Input.parse(json.loads(metadata["input"])),
+                input=Input.parse(json.loads(metadata["input"])),
                 version=metadata["version"],
                 thresholds=properties.get("thresholds", {}),
                 is_multilabel=properties.get("multilabel", False),
@@ -181,8 +169,6 @@ class Model:
                 f"{release / DESCRIPTION_FILE} describes another model than {MODEL_FILE}, which is {loaded.version}",
                 remedy="if the release is being copied, wait for the end; otherwise fetch it again",
             )
-        if loaded.input is _FORMAT_2_INPUT:
-            loaded = replace(loaded, input=Input.parse(read_description(release)["input"]))
         # The ONNX file has the thresholds at export time. Those in `release.json` include later evaluations.
         return replace(
             loaded,
@@ -221,14 +207,10 @@ class Model:
 
     def batch_from_pixels(self, pixels: NDArray[np.uint8]) -> Batch:
         """Return the batch for images that are preprocessed as in training, shape (images, 3, size, size)."""
-        if self.runtime.resizing is None:  # datavector-release/2; its graph leaves images of the input size as they are
-            return Batch(to_graph_input(pixels, self.input))
         return Batch(pixels.astype(np.float32), PIXELS)
 
     def batch_from_file(self, path: Path, frame: int = 0) -> Batch:
         """Return the batch for one image of a file, or raise UnreadableData."""
-        if self.runtime.resizing is None:  # datavector-release/2
-            return Batch(decode(path, self.input, frame)[None])
         return self.batch_from_pixels(read_image_pixels(path, frame, self.input)[None])
 
     def run(self, images: NDArray[Any], tensor: str = IMAGES) -> dict[str, FloatArray]:
@@ -369,7 +351,6 @@ class _InferenceMetadata(NamedTuple):
 
     thresholds: Thresholds
     calibrations: Mapping[str, tuple[float, float]]
-    has_ood_score: bool
     intended_use: str
     critical: str
     is_provisional: bool
@@ -383,7 +364,6 @@ def _read_metadata(release: Path, digests: Mapping[str, str]) -> _InferenceMetad
         return _InferenceMetadata(
             thresholds(description),
             calibrations(description),
-            description.get("hasOodDetector", False),
             description.get("about", {}).get("purpose", ""),
             critical_class(description),
             has_provisional_head(description),

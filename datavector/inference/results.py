@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from datavector.evaluation.decisions import decide
-from datavector.evaluation.roc import OLD_THRESHOLD_NAMES
 from datavector.inference.predict import Model
 from datavector.inference.prediction_types import FailedPrediction, ImagePrediction, RawPrediction
 from datavector.inference.result_types import (
@@ -49,10 +50,9 @@ def to_result(prediction: RawPrediction, model: Model) -> Classified | OutOfDist
     return result
 
 
-def named_thresholds(model: Model, label: str) -> dict[str, float]:
-    """Return a class's thresholds, each once, under its current name. An untrained class has none."""
-    thresholds = {} if label in model.untrained else model.thresholds.get(label, {})
-    return {OLD_THRESHOLD_NAMES.get(name, name): value for name, value in thresholds.items()}
+def named_thresholds(model: Model, label: str) -> Mapping[str, float]:
+    """Return a class's thresholds by name. An untrained class has none."""
+    return {} if label in model.untrained else model.thresholds.get(label, {})
 
 
 def _classified(prediction: RawPrediction, model: Model, info: ModelInfo) -> Classified:

@@ -17,15 +17,15 @@ from datavector.release import (
     IMAGE_PROBABILITIES,
     IMAGE_WEIGHTS,
     MODEL_FILE,
-    OOD_OUTPUT_DECLARATION,
     OOD_SCORE,
     PROBES_FILE,
 )
 from datavector.release.formatting import runtime_restriction
-from datavector.release.graph.onnx_graph import remove_unused_initializers
+from datavector.release.graph.load import load_graph
 from datavector.release.graph.onnx_session import onnx_logits, open_model
 from datavector.release.graph.parity_probes import compare_logits, load_probes
 from datavector.release.graph.resize import replace_antialiased_resize
+from datavector.release.graph.subgraph import remove_unused_initializers
 from datavector.release.lineage import read_description
 from datavector.release.personalised import PRIVACY_WARNING
 from datavector.release.schema import ReleaseInfo
@@ -103,9 +103,7 @@ def notice(description: ReleaseInfo) -> str:
 def _build(folder: Path) -> onnx.ModelProto:
     description = read_description(folder)
     model = Model.open(folder, None, use_gpu=False)
-    exported = onnx.load(folder / MODEL_FILE)
-    if description.get("hasOodDetector"):
-        exported.MergeFromString(OOD_OUTPUT_DECLARATION)
+    exported = load_graph(folder)
     if runtime_restriction(description):
         exported = replace_antialiased_resize(exported, model.input)
     graph = exported.graph

@@ -10,7 +10,7 @@ from datavector.inference.results import to_result
 from datavector.release import OOD_SCORE
 from tests.datavector.release.samples import INPUT
 
-THRESHOLDS = {"sensitivity95": 0.125, "specificity90": 0.375, "screening": 0.125, "confirming": 0.375}
+THRESHOLDS = {"sensitivity95": 0.125, "specificity90": 0.375}
 MODEL = Model(None, ["a", "b", "c"], INPUT, "v-1", dict.fromkeys("abc", THRESHOLDS))
 
 

@@ -49,7 +49,7 @@ def test_above_field_is_null_for_classes_without_thresholds(release_copy: Path, 
     assert next(predict(release_copy, images))["above"] is None
     learn(release_copy, {"screening": 0, "confirming": 2}, {"screening": 2}, {})
     glioma, _, no_tumour, lesion = CLASSES
-    assert next(predict(release_copy, images))["above"] == {glioma: ["screening"], no_tumour: None, lesion: None}
+    assert next(predict(release_copy, images))["above"] == {glioma: ["sensitivity95"], no_tumour: None, lesion: None}
 
 
 def test_calibrated_probability_is_given_only_for_validated_classes(release_copy: Path, images: list[Path]) -> None:
