@@ -47,11 +47,17 @@ data:
   labels: {}
   # The manifest's columns for consent, with the values that mean yes, such as {consent: 'yes'}. Any other answer
   # excludes all of that patient's images: see docs/consent.md#consent-in-the-manifest. Helm's --set-json replaces the
-  # table, so use --set-string. Before a rollback to 0.20.0 or older, move the entries to data.filter.
+  # table, so use --set-string.
   consent: {}
   # Chooses the manifest's rows with these values, such as {Frontal/Lateral: Frontal}. With study-level labels,
   # SeriesDescription selects the series. Do not use it for consent.
   select: {}
+  # The manifest's columns that are irrelevant, such as [consent_form_version]. They are not read, even if their names
+  # speak of consent.
+  ignoreColumns: []
+  # The workbook's sheets that are irrelevant, such as [Archive]. They are not read, even if they list images or
+  # consent.
+  ignoreSheets: []
   # Meaning of -1 in a finding's column: unknown, yes or no. Required if the manifest contains -1.
   uncertain: ""
   # Meaning of an empty cell in multi-label data: unknown or no. Required if the manifest has one.
@@ -188,7 +194,7 @@ state:
   size: 20Gi
   # StorageClass; by default the cluster's.
   storageClassName: ""
-  # Access modes, also those of existingClaim. With ReadWriteMany, a personalised model's server may run on any node.
+  # Access modes, also those of existingClaim. With ReadWriteMany, the inference server may run on any node.
   accessModes: [ReadWriteOnce]
   # Name of a PersistentVolumeClaim to use instead of a new one.
   existingClaim: ""
@@ -306,15 +312,18 @@ serving:
   readerSecret: ""
   # Allowed clients, as a list of NetworkPolicyPeers; by default none.
   from: []
-  # Name of a Secret whose key `token` holds bearer tokens, one per line. By default requests need no token.
+  # Name of a Secret whose key `token` holds bearer tokens, one per line. Required, unless serving.open is set. Health
+  # checks and metrics need no token.
   token: ""
+  # Without serving.token, answer everybody who can reach the server.
+  open: false
   # Name of a Secret with tls.crt and tls.key, for HTTP and gRPC; by default TLS is off.
   tls: ""
   # Maximum request size in MiB.
   maxRequestMib: 64
   # Stop serving after this many days without contact with the aggregator, since a revocation would go unnoticed; 0 for
   # no limit.
-  maxStaleDays: 0
+  maxStaleDays: 7
   # The Service through which clients and the PACS reach the server.
   service:
     # ClusterIP, NodePort or LoadBalancer.

@@ -35,8 +35,10 @@ tls:
 # The release-signing key, with which clients detect forged releases. Only the operator mounts it.
 signing:
   # Name of a Secret with tls.crt and tls.key for spiffe://<trustDomain>/releases. By default releases-tls, or issued by
-  # tls.certManager. If tls.secret is set, set this too, or releases are not signed.
+  # tls.certManager. Required if tls.secret is set.
   secret: ""
+  # Do not sign releases. Clients then cannot detect a forged one, and load it only with --unsigned.
+  unsigned: false
 
 # Deny list: hospital names, or certificates as `serial=...`. `kubectl edit configmap <release>-denied` applies
 # immediately. A removed entry stays denied until you run `datavector unblock`.
@@ -238,8 +240,11 @@ serving:
     maxReplicas: 20
     # The autoscaler's metrics. By default it aims at 80% of the CPU request, and needs the cluster's metrics server.
     metrics: [{type: Resource, resource: {name: cpu, target: {type: Utilization, averageUtilization: 80}}}]
-  # Name of a Secret whose key `token` holds bearer tokens, one per line. By default requests need no token.
+  # Name of a Secret whose key `token` holds bearer tokens, one per line. Required, unless serving.open is set. Health
+  # checks and metrics need no token.
   token: ""
+  # Without serving.token, answer everybody who can reach the server.
+  open: false
   # Name of a Secret with tls.crt and tls.key; by default TLS is off.
   tls: ""
   # Also serve the web UI. It requires serving.token.
@@ -248,7 +253,7 @@ serving:
   largest: 64
   # Stop serving after this many days without a sign of life from the aggregator, since a revocation would go unnoticed;
   # 0 for no limit.
-  maxStaleDays: 0
+  maxStaleDays: 7
   # Allowed clients, as a list of NetworkPolicyPeers; by default every Pod in the cluster. An empty list allows any
   # source, which a load balancer or an ingress outside the Pod network needs.
   from: [{namespaceSelector: {}}]

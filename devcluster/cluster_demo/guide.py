@@ -50,7 +50,7 @@ class PrintingTerminal(Terminal):
 
 def check_prerequisites() -> None:
     """Check the programs that the guide calls, and download the weights that it needs."""
-    require_programs("bash", "curl", "tar")
+    require_programs("bash", "curl", "openssl", "tar")
     try:
         find_weights(ARCHITECTURE, None)
     except BaseModelError as error:

@@ -105,7 +105,8 @@ AGENTS: dict[str, Json] = {
     "another policy": {**AGENT, "policy": "brain-mri", "base": f"sha256:{'0' * 64}", "evaluation": {"enabled": False}},
     "storage": {**AGENT, "state": {"size": "100Gi", "storageClassName": "fast", "accessModes": ["ReadWriteOncePod"]}},
 }
-AGGREGATOR: Json = {"tls": {"secret": "aggregator-tls"}}
+AGGREGATOR: Json = {"tls": {"secret": "aggregator-tls"}, "signing": {"secret": "releases-tls"}}
+SERVING: Json = {"enabled": True, "token": "serving-token"}
 POLICY: Json = {
     "baseModelRef": "tiny",
     "trigger": {"minHospitals": 3},
@@ -153,11 +154,11 @@ AGGREGATORS: dict[str, Json] = {
         **AGGREGATOR,
         "receiver": SCHEDULING,
         "operator": SCHEDULING,
-        "serving": {"enabled": True, **SCHEDULING},
+        "serving": {"enabled": True, "open": True, **SCHEDULING},
         "test": {"resources": SCHEDULING["resources"]},
     },
-    "mirror": {**AGGREGATOR, **MIRROR, "serving": {"enabled": True}},
-    "user of the cluster's choice": {**AGGREGATOR, **ANY_USER, "serving": {"enabled": True}},
+    "mirror": {**AGGREGATOR, **MIRROR, "serving": SERVING},
+    "user of the cluster's choice": {**AGGREGATOR, **ANY_USER, "serving": SERVING},
     "denied": {**AGGREGATOR, "denied": ["south", "serial=0A1B2C", ":".join(["E6"] * 32)]},
     "objects": {**AGGREGATOR, "policies": {"brain-mri": POLICY}, "baseModels": {"tiny": BASE_MODEL}},
     "limits": {**AGGREGATOR, "limits": {"calls": 1000000, "pollSeconds": 0.5}},
@@ -170,10 +171,9 @@ AGGREGATORS: dict[str, Json] = {
         },
     },
     "no network policy": {**AGGREGATOR, "networkPolicy": {"enabled": False}},
-    "signing": {**AGGREGATOR, "signing": {"secret": "releases-tls"}},
+    "unsigned": {**AGGREGATOR, "signing": {"unsigned": True}, "serving": SERVING},
     "serving": {
         **AGGREGATOR,
-        "signing": {"secret": "releases-tls"},
         "serving": {
             "enabled": True,
             "replicas": 2,
@@ -185,17 +185,17 @@ AGGREGATORS: dict[str, Json] = {
     },
     "serving on a gpu": {
         **AGGREGATOR,
-        "serving": {"enabled": True, "gpu": {"enabled": True, "runtimeClassName": "nvidia"}},
+        "serving": {**SERVING, "gpu": {"enabled": True, "runtimeClassName": "nvidia"}},
     },
     "serving on any node": {
-        "serving": {"enabled": True, "policy": "trial", "replicas": 2, "autoscaling": {"enabled": True}},
+        "serving": {"enabled": True, "open": True, "policy": "trial", "replicas": 2, "autoscaling": {"enabled": True}},
         "networkPolicy": {"exchangeFrom": [{"ipBlock": {"cidr": "203.0.113.0/24"}}]},
         "serviceAccountAnnotations": {"operator": {"example.org/role": "a"}, "backup": {"example.org/role": "b"}},
     },
     "disruption": {**AGGREGATOR, "podDisruptionBudget": {"enabled": True}},
     "monitoring": {
         **AGGREGATOR,
-        "serving": {"enabled": True},
+        "serving": SERVING,
         "serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}},
         "prometheusRule": {"enabled": True, "labels": {"release": "prometheus"}},
     },

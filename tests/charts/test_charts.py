@@ -23,6 +23,7 @@ from tests.charts.rendering import (
     CHARTS,
     NAMESPACE,
     SCHEDULING,
+    SERVING,
     HelmFailed,
     Json,
     environment,
@@ -92,6 +93,7 @@ DIGEST = "sha256:" + "0" * 64
         ({"proxy": {"existingSecret": "p"}}, "networkPolicy.extraPorts must have the proxy's port"),
         ({"networkPolicy": {"extraPorts": [70000]}}, "/networkPolicy/extraPorts"),
         ({"extraEnv": [{"value": "a"}]}, "/extraEnv"),
+        ({"serving": {"enabled": True}}, "needs a token"),
         ({"trainig": {"epochs": 3}}, "'trainig' not allowed"),
     ],
     ids=str,
@@ -135,6 +137,9 @@ def test_invalid_agent_value_is_rejected_by_name(helm: Path, change: Json, expec
             "keeps Pods beside the volume",
         ),
         ({**AGGREGATOR, "operator": {"replicas": 2}}, "'replicas' not allowed"),
+        ({"tls": {"secret": "mine"}}, "tls.secret needs signing.secret"),
+        ({"signing": {"secret": "mine", "unsigned": True}}, "exclude one another"),
+        ({"serving": {"enabled": True}}, "needs a token"),
         ({**AGGREGATOR, "serving": {"web": True}}, "set serving.token"),
         ({**AGGREGATORS["serving on a gpu"], "image": {"digest": f"sha256:{'0' * 64}"}}, "image.gpuDigest"),
         ({**AGGREGATORS["serving on a gpu"], "image": {"gpuDigest": f"sha256:{'0' * 64}"}}, "image.gpuDigest"),
@@ -332,7 +337,7 @@ def test_cert_manager_certificate_has_hospital_spiffe_identity(helm: Path):
     ("values", "secrets"),
     [
         ({}, ["releases-tls", "aggregator-tls"]),
-        ({"tls": {"secret": "mine"}}, ["mine"]),
+        ({"tls": {"secret": "mine"}, "signing": {"unsigned": True}}, ["mine"]),
         ({"signing": {"secret": "mine"}}, ["mine", "aggregator-tls"]),
     ],
 )
@@ -470,7 +475,7 @@ def test_cert_manager_certificate_covers_external_and_in_cluster_aggregator_name
     assert {"merge.example.org", "north-receiver.site.svc"} <= set(certificate["dnsNames"])
 
 
-@pytest.mark.parametrize(("values", "secret"), [("signing", "releases-tls"), ("cert-manager", "north-releases")])
+@pytest.mark.parametrize(("values", "secret"), [("no value", "releases-tls"), ("cert-manager", "north-releases")])
 def test_only_operator_mounts_release_signing_key(helm: Path, values: str, secret: str):
     objects = render(helm, "aggregator", AGGREGATORS[values])
     if secret == "north-releases":
@@ -485,6 +490,15 @@ def test_only_operator_mounts_release_signing_key(helm: Path, values: str, secre
     paths = {env_var["value"] for env_var in container["env"] if "_SIGNING__" in env_var["name"]}
     assert paths == {f"{mount['mountPath']}/tls.crt", f"{mount['mountPath']}/tls.key"}
     assert secret not in str(pod(objects, "north-receiver"))
+
+
+def test_unsigned_aggregator_has_no_signing_key_and_says_so_to_operator_and_servers(helm: Path):
+    objects = render(helm, "aggregator", AGGREGATORS["unsigned"] | AGGREGATORS["cert-manager"])
+    variables = environment(pod(objects, "north-operator"))
+    settings = load_settings(OperatorSettings, None, {}, prefix="DATAVECTOR_OPERATOR_", environment=variables)
+    assert (settings.unsigned, settings.signing) == (True, None)
+    assert "north-releases" not in str(objects)
+    assert "--unsigned" in pod(objects, "north-serving")["spec"]["containers"][0]["args"]
 
 
 def test_service_monitor_selects_metrics_of_all_aggregator_pods(helm: Path):
@@ -519,7 +533,7 @@ def test_prometheus_rule_uses_release_namespace_and_chart_settings(helm: Path):
 
 def test_serving_pod_mounts_releases_but_neither_vectors_nor_tls_key(helm: Path):
     def mounted_folders(**serving: object) -> set[str]:
-        values = {**AGGREGATORS["serving"], "serving": {"enabled": True, **serving}}
+        values = {**AGGREGATORS["serving"], "serving": SERVING | serving}
         spec = pod(render(helm, "aggregator", values), "north-serving")["spec"]
         (secret,) = (volume["secret"] for volume in spec["volumes"] if volume["name"] == "tls")
         assert secret == {"secretName": "aggregator-tls", "items": [{"key": "ca.crt", "path": "ca.crt"}]}
@@ -528,7 +542,7 @@ def test_serving_pod_mounts_releases_but_neither_vectors_nor_tls_key(helm: Path)
         return {mount["subPath"] for mount in mounts}
 
     assert mounted_folders() == {"releases", "overview"}
-    assert mounted_folders(web=True, token="serving-token") == {"releases", "seen", "overview"}
+    assert mounted_folders(web=True) == {"releases", "seen", "overview"}
 
 
 @pytest.mark.parametrize(
@@ -580,12 +594,12 @@ def test_serve_command_parses_chart_arguments_and_its_files_are_mounted(helm: Pa
     options = serve.make_context(command, arguments).params
     files = {options[option].parent for option in ("ca", "token", "certificate", "key") if options[option]}
     mounted = {Path(mount["mountPath"]) for mount in container["volumeMounts"]}
-    assert files == ({Path("/tls"), Path("/token"), Path("/https")} if name == "serving" else set())
+    assert files == ({Path("/tls"), Path("/token"), Path("/https")} if name == "serving" else {Path("/tls")})
     assert files | {options["source"] / "releases"} <= mounted
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     listening = [int(options[option].rpartition(":")[2]) for option in ("listen", "grpc")]
     assert [ports["http"], ports["grpc"], ports["metrics"]] == [*listening, options["metrics_port"]]
-    assert container["readinessProbe"]["exec"]["command"][-1] == f"http{'s' if files else ''}://127.0.0.1:8000"
+    assert container["readinessProbe"]["exec"]["command"][-1] == f"http{'s' if options['key'] else ''}://127.0.0.1:8000"
 
 
 def test_log_format_reaches_receiver_and_operator(helm: Path):
@@ -620,6 +634,23 @@ def test_only_operator_mounts_service_account_token(helm: Path):
 
 
 # --- Both -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("chart", "values"), [("agent", AGENT), ("aggregator", AGGREGATOR)])
+@pytest.mark.parametrize(
+    ("serving", "expected"),
+    [
+        ({"token": "mine"}, {"--token=/token/token", "--max-stale-days=7"}),
+        ({"token": "mine", "open": True}, {"--token=/token/token", "--max-stale-days=7"}),
+        ({"open": True, "maxStaleDays": 0}, {"--open", "--max-stale-days=0"}),
+    ],
+)
+def test_server_has_a_token_and_a_limit_on_staleness_unless_told_otherwise(
+    helm: Path, chart: str, values: Json, serving: Json, expected: set[str]
+):
+    objects = render(helm, chart, {**values, "serving": {"enabled": True, **serving}})
+    (container,) = pod(objects, "north-serving")["spec"]["containers"]
+    assert {flag for flag in container["args"] if flag.startswith(("--token", "--open", "--max-stale"))} == expected
 
 
 @pytest.mark.parametrize(("chart", "sets"), [("agent", AGENTS), ("aggregator", AGGREGATORS)])

@@ -1,8 +1,7 @@
 """CRDs and volumes outlive a Helm release, and the next one copes with them. HELM_VERSION chooses the Helm."""
 
-import io
 import os
-import tarfile
+import shutil
 from contextlib import closing
 
 import pytest
@@ -13,9 +12,7 @@ from devcluster.pages import Terminal, page, section, steps
 from devcluster.programs import link_programs
 from tests.charts.rendering import CHARTS, for_helm
 from tests.cluster.aggregation import Namespace
-from tests.released.conftest import git_archive
 
-WITH_OTHER_CRDS = "9c8c35c"  # 0.19.0
 VOLUME_CONTROLLERS = ("persistentvolume-binder", "pv-protection", "pvc-protection")
 OLD_INSTALLATIONS = {
     "kubectl": "kubectl apply --server-side -f old/charts/crds/templates",
@@ -47,9 +44,12 @@ def test_documented_upgrade_adopts_older_crds(cluster, helm, terminal, creator):
     def rules(crd):
         return crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["x-kubernetes-validations"]
 
-    with tarfile.open(fileobj=io.BytesIO(git_archive(f"{WITH_OTHER_CRDS}:charts"))) as files:
-        files.extractall(terminal.folder / "old/charts", filter="data")
-    current = rules(yaml.safe_load((CHARTS / "crds/templates/datavectors.yaml").read_text()))
+    crd = yaml.safe_load((CHARTS / "crds/templates/datavectors.yaml").read_text())
+    current = list(rules(crd))
+    rules(crd).pop()
+    old_charts = shutil.copytree(CHARTS, terminal.folder / "old/charts")
+    for file in old_charts.rglob("datavectors.yaml"):
+        file.write_text(yaml.safe_dump(crd))
     terminal.type(OLD_INSTALLATIONS[creator])
     assert rules(cluster.get("crd/datavectors.datavector.dev")) != current
 

@@ -80,9 +80,9 @@ def test_documented_agent_upgrades_render(helm: Path, tmp_path: Path):
 def test_steps_yields_files_and_commands_of_install_section():
     text = section(page("docs/run-on-kubernetes.md", {"--wait": "--atomic"}), "Install the aggregator")
     files, lines = zip(*steps(text), strict=True)
-    assert files == ("", "", "", "", "aggregator.yaml", "", "")
+    assert files == ("", "", "", "", "", "aggregator.yaml", "", "")
     assert lines[0] == f"datavector certs init --server-name {SERVICE_NAME}"
-    assert "--atomic" in lines[5]
+    assert "--atomic" in lines[6]
 
     production = page(INSTALL)
     assert f"datavector certs init --server-name merge.example.org --server-name {SERVICE_NAME}\n" in production

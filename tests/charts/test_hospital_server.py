@@ -1,6 +1,7 @@
 """The inference server of the agent's chart."""
 
 import subprocess
+import tomllib
 
 import pytest
 import yaml
@@ -8,11 +9,10 @@ import yaml
 from agent.settings import PREFIX, AgentSettings
 from datavector.apps.pacs.settings import ArchiveSettings
 from datavector.config import load_settings
-from tests.charts.rendering import AGENT, AGENTS, HelmFailed, environment, find, pod_of, render
+from tests.charts.rendering import AGENT, AGENTS, SERVING, HelmFailed, environment, find, pod_of, render
 from tests.integration.processes import ROOT
 
 FULL = AGENTS["serving"]
-PREFERRED = "preferredDuringSchedulingIgnoredDuringExecution"
 
 
 def server_of(objects):
@@ -32,27 +32,14 @@ def test_server_has_no_gpu_and_of_the_agents_files_only_the_models_folder(helm):
     assert load_settings(AgentSettings, None, {}, prefix=PREFIX, environment=environment(agent)).personalised_model
 
 
-def test_one_value_serves_the_release_apart_from_the_agent_and_admits_nobody(helm):
-    objects = render(helm, "agent", {**AGENT, "serving": {"enabled": True}})
-    assert "north-state" not in str(server_of(objects))
-    assert "required" not in str(server_of(objects)["affinity"]), "an existing volume may be on another node"
-    assert not find(objects, "NetworkPolicy", "north-serving")["spec"]["ingress"]
-
-
-@pytest.mark.parametrize("mode", ["deployment", "cronjob", "job"])
-def test_server_of_the_release_prefers_the_agent_in_addition_to_the_users_placement(helm, mode):
-    term = {"weight": 1, "podAffinityTerm": {"topologyKey": "rack"}}
-    affinity = {**FULL["affinity"], "podAffinity": {PREFERRED: [term]}}
-    objects = render(helm, "agent", {**FULL, "mode": mode, "personalisedModel": False, "affinity": affinity})
-    (agent,) = (pod for pod in map(pod_of, objects) if pod and pod["spec"]["containers"][0]["name"] == "agent")
+def test_server_of_the_release_sees_the_agents_rejections_and_admits_nobody(helm):
+    objects = render(helm, "agent", {**AGENT, "serving": SERVING})
     server = server_of(objects)
-    assert agent["spec"]["affinity"] == affinity
-    assert (server["affinity"]["nodeAffinity"], server["nodeSelector"]) == (affinity["nodeAffinity"], {"pool": "gpu"})
-    users_term, node, zone = server["affinity"]["podAffinity"][PREFERRED]
-    assert users_term == term
-    for added, key in ((node, "kubernetes.io/hostname"), (zone, "topology.kubernetes.io/zone")):
-        assert added["podAffinityTerm"]["topologyKey"] == key
-        assert added["podAffinityTerm"]["labelSelector"]["matchLabels"].items() <= agent["metadata"]["labels"].items()
+    (mount,) = (mount for mount in server["containers"][0]["volumeMounts"] if mount["name"] == "state")
+    state = tomllib.loads(find(objects, "ConfigMap")["data"]["server.toml"])["state"]
+    assert (mount["mountPath"], mount["subPath"]) == (f"{state}/personalised", "personalised")
+    assert {"name": "state", "persistentVolumeClaim": {"claimName": "north-state"}} in server["volumes"]
+    assert not find(objects, "NetworkPolicy", "north-serving")["spec"]["ingress"]
 
 
 def test_init_container_leaves_a_writable_folder_and_keeps_its_models(helm, tmp_path):

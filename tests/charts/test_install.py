@@ -149,7 +149,7 @@ def test_release_upgrades_rolls_back_and_keeps_its_volume_on_uninstall(
 @pytest.mark.parametrize("way_back", ["rollback", "upgrade"])
 def test_release_takes_the_number_of_servers_back_from_the_autoscaler(helm, cluster, namespace, release, way_back):
     space = Namespace(cluster, namespace)
-    serving = {"enabled": True, "policy": "trial"}
+    serving = {"enabled": True, "open": True, "policy": "trial"}
     fixed = {"serving": serving | {"replicas": 3}}
 
     def replicas():

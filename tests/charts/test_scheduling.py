@@ -17,12 +17,10 @@ READY = {"conditions": [{"type": "Ready", "status": "True"}]}
 GPU = "nvidia.com/gpu"
 WITHDRAWAL_PAGE = (ROOT / "docs/withdrawal.md").read_text()
 ZONE = "topology.kubernetes.io/zone"
-HOSPITAL_WITH_SERVER = (
-    "aggregator=localhost:1,data.existingClaim=south-state,personalisedModel=true,serving.enabled=true"
-)
+HOSPITAL_WITH_SERVER = "aggregator=localhost:1,data.existingClaim=south-state,serving.enabled=true,serving.open=true"
 SERVERS = "aggregator-serving"
 SERVERS_ON_ANY_NODE = (
-    "helm upgrade --install aggregator charts/aggregator --set receiver.nodeSelector.pool=old,"
+    "helm upgrade --install aggregator charts/aggregator --set receiver.nodeSelector.pool=old,serving.open=true,"
     f"serving.enabled=true,serving.policy=trial,serving.tolerations[0].key={GPU},serving.tolerations[0].operator=Exists"
 )
 
@@ -112,7 +110,7 @@ def cluster(three_nodes):
 
 def test_pods_follow_a_new_node_pool_and_reach_a_tainted_gpu_node(cluster):
     for pool in ("old", "new"):
-        values = f"serving.enabled=true,receiver.nodeSelector.pool={pool}"
+        values = f"serving.enabled=true,serving.open=true,receiver.nodeSelector.pool={pool}"
         cluster.run(f"helm upgrade --install aggregator charts/aggregator --set {values}")
         until(lambda pool=pool: cluster.nodes_of("aggregator") == [pool] * 3, f"Pods on {pool}", interval=0.3)
 
@@ -188,19 +186,10 @@ def test_adding_a_gpu_moves_a_hospitals_agent_and_server(cluster, pause):
     until(lambda: cluster.nodes_of("south") == ["gpu"] * 2, "both Pods on the GPU node", interval=0.3)
 
 
-@pytest.mark.parametrize("mode", ["deployment", "cronjob"])
-def test_server_of_the_release_starts_beside_the_agents_volume_and_can_be_personalised(cluster, mode):
-    values = f"{HOSPITAL_WITH_SERVER},personalisedModel=false,serving.enabled=false,mode={mode},cronjob.suspend=true"
-    cluster.run(f"helm install south charts/agent --set {values}")
-    (node,) = cluster.roll_out("south") if mode == "deployment" else ["new"]
-    # The scheduler writes this for a volume that is made on demand. The other node has more room.
-    cluster.run(f"kubectl annotate pvc south-state --overwrite volume.kubernetes.io/selected-node={node}")
-    container = {"name": "load", "image": "none", "resources": {"requests": {"cpu": 12, "memory": "48Gi"}}}
-    spec = {"nodeName": node, "containers": [container], "automountServiceAccountToken": False}
-    cluster.create({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "load"}, "spec": spec})
-    upgrade = "helm upgrade south charts/agent --reset-then-reuse-values --set"
-    cluster.run(f"{upgrade} serving.enabled=true")
-    assert cluster.roll_out("south-serving") == [node]
-    cluster.run(f"{upgrade} personalisedModel=true")
+def test_added_server_starts_beside_the_agent(cluster):
+    cluster.run(f"helm install south charts/agent --set {HOSPITAL_WITH_SERVER},serving.enabled=false")
+    cluster.roll_out("south")
+    cluster.run("helm upgrade south charts/agent --reset-then-reuse-values --set serving.enabled=true")
     until(lambda: len(nodes := {*cluster.nodes_of("south")}) == 1 and all(nodes), "one node", interval=0.3)
-    cluster.roll_out("south-serving")
+    (node,) = cluster.roll_out("south-serving")
+    until(lambda: cluster.nodes_of("south") == [node] * 2, "no other Pod", interval=0.3)

@@ -81,16 +81,12 @@ def test_autoscaler_aims_at_80_percent_of_the_cpu_request(helm, resources, witho
     assert metric["resource"] == {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 80}}
 
 
-def test_stopping_server_waits_until_its_clients_have_reconnected(helm):
-    spec = pod(render(helm, "aggregator", VALUES), "serving")["spec"]
+@pytest.mark.parametrize("name", ["serving", "serving on any node"])
+def test_stopping_server_waits_until_its_clients_have_reconnected(helm, name):
+    spec = pod(render(helm, "aggregator", AGGREGATORS[name]), "serving")["spec"]
     before_sigterm = spec["containers"][0]["lifecycle"]["preStop"]["sleep"]["seconds"]
     assert before_sigterm >= 5 + 1.1 * MAX_CONNECTION_AGE_SECONDS  # gRPC varies the age by a tenth
     assert spec["terminationGracePeriodSeconds"] > before_sigterm + 2 * GRACE_SECONDS
-
-
-def test_limit_on_stale_models_reaches_the_server(helm):
-    objects = render(helm, "aggregator", {"serving": VALUES["serving"] | {"maxStaleDays": 7}})
-    assert "--max-stale-days=7" in pod(objects, "serving")["spec"]["containers"][0]["args"]
 
 
 def test_preferred_anti_affinity_adds_to_the_spread_over_zones(helm):
@@ -103,7 +99,7 @@ def test_preferred_anti_affinity_adds_to_the_spread_over_zones(helm):
 
 def test_required_pod_affinity_is_refused_only_for_servers_that_mount_the_store(helm):
     affinity = {"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": "rack"}]}
-    values = {"serving": {"enabled": True, "affinity": {"podAffinity": affinity}}}
+    values = {"serving": {"enabled": True, "open": True, "affinity": {"podAffinity": affinity}}}
     objects = render(helm, "aggregator", values, "--set=serving.policy=trial")
     assert pod(objects, "serving")["spec"]["affinity"]["podAffinity"] == affinity
     with pytest.raises(HelmFailed, match="beside the volume"):
@@ -131,7 +127,7 @@ def test_no_alert_expects_the_models_of_other_policies(helm):
     ("assignment", "reason"),
     [
         ("serving.web=true,serving.token=token", "serving.web reads"),
-        ("tls.secret=mine", "needs signed releases"),
+        ("signing.unsigned=true", "needs signed releases"),
         ("serving.policy=", "set serving.policy"),
         ("serving.policy=Brain_MRI", "/serving/policy"),
         ("serving.replicas=0", "autoscaler's minimum"),

@@ -13,7 +13,9 @@ from tests.integration.processes import Process
 
 
 def test_readiness_probe_passes_without_releases_and_fails_on_unloadable_release(helm: Path, tmp_path: Path):
-    serving = find(render(helm, "aggregator", {"serving": {"enabled": True}}), "Deployment", "north-serving")
+    serving = find(
+        render(helm, "aggregator", {"serving": {"enabled": True, "open": True}}), "Deployment", "north-serving"
+    )
     (container,) = serving["spec"]["template"]["spec"]["containers"]
     _, *script, _, _ = container["readinessProbe"]["exec"]["command"]
     store = Store(tmp_path / "store")

@@ -72,7 +72,7 @@ pacs.toml: |
 
 {{/* Non-empty if agent and server share a volume that only one node can mount. */}}
 {{- define "agent.sharesNode" -}}
-{{ if and .Values.serving.enabled .Values.personalisedModel (not (has "ReadWriteMany" .Values.state.accessModes)) }}true{{ end }}
+{{ if and .Values.serving.enabled (not (has "ReadWriteMany" .Values.state.accessModes)) }}true{{ end }}
 {{- end -}}
 
 {{/* A label of both Pods for all that decides on the node of an agent that always runs. If it changes, both are replaced,
@@ -83,28 +83,7 @@ datavector.dev/placement: {{ pick .Values "gpu" "resources" "nodeSelector" "affi
 {{- end -}}
 {{- end -}}
 
-{{/* Adds preferences for the agent's node and zone to a server's affinity. Takes (dict "root" $ "affinity" ...).
-     The server's volume is bound where the server first runs, and personalisedModel later needs both volumes on one node.
-     A requirement would strand a server whose volume is already elsewhere. */}}
-{{- define "agent.preferAgentsNode" -}}
-{{- $preferred := "preferredDuringSchedulingIgnoredDuringExecution" -}}
-{{- $labels := set (include "agent.selector" .root | fromYaml) "app.kubernetes.io/component" "agent" -}}
-{{- $terms := dig "podAffinity" $preferred list .affinity -}}
-{{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" -}}
-{{- $terms = append $terms (dict "weight" 100 "podAffinityTerm" (dict "topologyKey" . "labelSelector" (dict "matchLabels" $labels))) -}}
-{{- end -}}
-{{- $_ := mergeOverwrite .affinity (dict "podAffinity" (dict $preferred $terms)) -}}
-{{- /* Between its runs, a Job's or CronJob's agent has no Pod. Its claim names the node for which the volume was made. */ -}}
-{{- if ne .root.Values.mode "deployment" -}}
-{{- $claim := lookup "v1" "PersistentVolumeClaim" .root.Release.Namespace (include "agent.stateClaim" .root) -}}
-{{- with dig "metadata" "annotations" "volume.kubernetes.io/selected-node" "" $claim -}}
-{{- $term := dict "weight" 100 "preference" (dict "matchFields" (list (dict "key" "metadata.name" "operator" "In" "values" (list .)))) -}}
-{{- $_ := mergeOverwrite $.affinity (dict "nodeAffinity" (dict $preferred (append (dig "nodeAffinity" $preferred list $.affinity) $term))) -}}
-{{- end -}}
-{{- end -}}
-{{- end -}}
-
-{{/* A Pod's affinity. Takes (dict "root" $ "neighbours" ... "isServer" ...). The neighbours are the components whose node
+{{/* A Pod's affinity. Takes (dict "root" $ "neighbours" ...). The neighbours are the components whose node
      the Pod must share, if agent and server share the state volume. A Pod that is among its own neighbours may go to any
      node while none of them runs. */}}
 {{- define "agent.affinity" -}}
@@ -116,8 +95,6 @@ datavector.dev/placement: {{ pick .Values "gpu" "resources" "nodeSelector" "affi
 {{- $selector := dict "matchLabels" $labels "matchExpressions" (list $component) -}}
 {{- $terms := append (dig "podAffinity" $required list $affinity) (dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector) -}}
 {{- $affinity = mergeOverwrite $affinity (dict "podAffinity" (dict $required $terms)) -}}
-{{- else if and .isServer (not (has "ReadWriteMany" .root.Values.state.accessModes)) -}}
-{{- include "agent.preferAgentsNode" (dict "root" .root "affinity" $affinity) -}}
 {{- end -}}
 {{- with $affinity -}}
 affinity:

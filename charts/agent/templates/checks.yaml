@@ -30,11 +30,12 @@
 {{- if and .proxy.https (contains "@" .proxy.https) }}{{ fail "proxy.https has a password, which everybody who sees the Pod could read: put the URL into a Secret under the key https_proxy, and set proxy.existingSecret to its name" }}{{ end -}}
 {{- if and .proxy.existingSecret .networkPolicy.enabled (not .networkPolicy.extraPorts) }}{{ fail "networkPolicy.extraPorts must have the proxy's port, which proxy.existingSecret hides, such as --set networkPolicy.extraPorts={3128}" }}{{ end -}}
 
+{{- if and .serving.enabled (not (or .serving.token .serving.open)) }}{{ fail (printf "the inference server needs a token: run `kubectl -n %s create secret generic NAME --from-literal=token=$(openssl rand -hex 32)`, and set serving.token=NAME. To answer without one, set serving.open=true" $.Release.Namespace) }}{{ end -}}
 {{- $pacs := .serving.pacs -}}
 {{- if and $pacs.enabled (not .serving.enabled) }}{{ fail "serving.pacs.enabled needs the server: set serving.enabled too" }}{{ end -}}
 {{- if and $pacs.enabled (not (and $pacs.senders $pacs.results.aeTitle (regexMatch ".:[0-9]+$" $pacs.results.address))) }}{{ fail "serving.pacs needs senders, results.aeTitle and results.address (host:port): see docs/serve-in-the-hospital.md" }}{{ end -}}
-{{- if and .serving.enabled .personalisedModel -}}
-{{- if has "ReadWriteOncePod" .state.accessModes }}{{ fail "the agent and the server of a personalised model share the state volume: set state.accessModes to ReadWriteOnce" }}{{ end -}}
+{{- if .serving.enabled -}}
+{{- if has "ReadWriteOncePod" .state.accessModes }}{{ fail "the agent and its server share the state volume: set state.accessModes to ReadWriteOnce" }}{{ end -}}
 {{- $runsJobs := or (eq .mode "job") (and (eq .mode "cronjob") (not .cronjob.suspend)) -}}
 {{- if and (include "agent.sharesNode" $) $runsJobs (int .gpu.count) (not (or .nodeSelector .affinity)) }}{{ fail "the server could take the state volume to a node without a GPU: name the GPU nodes in nodeSelector" }}{{ end -}}
 {{- end -}}

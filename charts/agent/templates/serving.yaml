@@ -50,8 +50,7 @@ spec:
       {{- include "agent.podWithoutVolumes" $ | nindent 6 }}
       {{- /* An agent that always runs chooses the node, as it may need a GPU. */}}
       {{- $neighbours := eq $.Values.mode "deployment" | ternary (list "agent") (list "agent" "serving") }}
-      {{- include "agent.affinity" (dict "root" $ "neighbours" $neighbours "isServer" true) | nindent 6 }}
-      {{- if $.Values.personalisedModel }}
+      {{- include "agent.affinity" (dict "root" $ "neighbours" $neighbours) | nindent 6 }}
       # The kubelet creates an absent subPath as root. Where the volume ignores fsGroup, as NFS does, the agent could not
       # write to it. So create the folder first, and replace an empty one that the kubelet has already created.
       initContainers:
@@ -69,7 +68,6 @@ spec:
           {{- include "agent.containerDefaults" $ | nindent 10 }}
           volumeMounts:
             - {name: state, mountPath: /state}
-      {{- end }}
       containers:
         - name: serving
           image: {{ include "agent.image" $ }}
@@ -85,9 +83,7 @@ spec:
             - --max-stale-days={{ .maxStaleDays }}
             - --log-format={{ $.Values.logFormat }}
             - --log-level={{ $.Values.logLevel }}
-            {{- if .token }}
-            - --token=/token/token
-            {{- end }}
+            - {{ empty .token | ternary "--open" "--token=/token/token" }}
             {{- if .tls }}
             - --certificate=/https/tls.crt
             - --key=/https/tls.key
@@ -123,9 +119,8 @@ spec:
             {{- toYaml .resources | nindent 12 }}
           {{- include "agent.containerDefaults" $ | nindent 10 }}
           volumeMounts:
-            {{- if $.Values.personalisedModel }}
-            - {name: state, mountPath: /state/personalised, subPath: personalised}  # writable, to erase a revoked model
-            {{- end }}
+            # The agent's rejections of versions, and its personalised models, which the server erases once they are revoked.
+            - {name: state, mountPath: /state/personalised, subPath: personalised}
             - {name: serving, mountPath: /serving}
             - {name: config, mountPath: /config, readOnly: true}
             {{- range $volume, $_ := include "agent.servingSecrets" $ | fromYaml }}
@@ -133,10 +128,8 @@ spec:
             {{- end }}
             - {name: memory, mountPath: /tmp}
       volumes:
-        {{- if $.Values.personalisedModel }}
         - name: state
           persistentVolumeClaim: {claimName: {{ include "agent.stateClaim" $ }}}
-        {{- end }}
         - name: serving
           persistentVolumeClaim: {claimName: {{ .volume.existingClaim | default $name }}}
         - name: config

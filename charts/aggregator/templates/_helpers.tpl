@@ -33,13 +33,8 @@ datavector.dev/metrics: "true"
 {{ .Values.tls.secret | default (empty .Values.tls.certManager.issuerRef.name | ternary "aggregator-tls" (printf "%s-tls" .Release.Name)) }}
 {{- end -}}
 
-{{/* Name of the Secret with the release-signing key; empty if there is none. An installation that names only
-     tls.secret may have no such Secret, so it gets no default. */}}
 {{- define "aggregator.signingSecret" -}}
-{{- if .Values.signing.secret }}{{ .Values.signing.secret }}
-{{- else if .Values.tls.certManager.issuerRef.name }}{{ .Release.Name }}-releases
-{{- else if not .Values.tls.secret }}releases-tls
-{{- end }}
+{{ .Values.signing.secret | default (empty .Values.tls.certManager.issuerRef.name | ternary "releases-tls" (printf "%s-releases" .Release.Name)) }}
 {{- end -}}
 
 {{/* The name of the read-only client as which the inference servers follow the receiver; empty if they do not. */}}

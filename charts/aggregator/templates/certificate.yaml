@@ -19,7 +19,7 @@ spec:
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
   duration: {{ .certManager.duration }}
   renewBefore: {{ .certManager.renewBefore }}
-{{- if not $.Values.signing.secret }}
+{{- if not (or $.Values.signing.secret $.Values.signing.unsigned) }}
 ---
 apiVersion: cert-manager.io/v1
 kind: Certificate

@@ -2,14 +2,17 @@
 {{- with .Values -}}
 {{- $issuer := .tls.certManager.issuerRef.name -}}
 {{- if and .tls.secret $issuer }}{{ fail "tls.secret and tls.certManager.issuerRef.name exclude one another: set tls.secret if you have a Secret, otherwise only the issuer" }}{{ end -}}
+{{- if and .signing.secret .signing.unsigned }}{{ fail "signing.secret and signing.unsigned exclude one another: set only one" }}{{ end -}}
+{{- if and .tls.secret (not (or .signing.secret .signing.unsigned)) }}{{ fail (printf "tls.secret needs signing.secret, the key that signs releases: run `datavector certs secret --releases --namespace %s | kubectl apply -f -`, and set signing.secret=releases-tls. To publish releases that no client can verify, set signing.unsigned=true" $.Release.Namespace) }}{{ end -}}
 {{- if and .service.nodePort (eq .service.type "ClusterIP") }}{{ fail "service.nodePort needs service.type NodePort or LoadBalancer" }}{{ end -}}
 {{- if has "ReadWriteOncePod" .store.accessModes }}{{ fail "store.accessModes has ReadWriteOncePod, but receiver, operator and Jobs share the volume: use ReadWriteOnce, which one node can mount, or ReadWriteMany" }}{{ end -}}
 {{- range include "aggregator.storeParts" $ | fromJsonArray }}
 {{- if dig "podAffinity" "requiredDuringSchedulingIgnoredDuringExecution" "" (get $.Values .).affinity }}{{ fail "affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution is the chart's own, which keeps Pods beside the volume: use nodeAffinity, nodeSelector, or preferredDuringSchedulingIgnoredDuringExecution" }}{{ end -}}
 {{- end -}}
+{{- if and .serving.enabled (not (or .serving.token .serving.open)) }}{{ fail (printf "the inference server needs a token: run `kubectl -n %s create secret generic NAME --from-literal=token=$(openssl rand -hex 32)`, and set serving.token=NAME. To answer without one, set serving.open=true" $.Release.Namespace) }}{{ end -}}
 {{- if include "aggregator.reader" $ -}}
 {{- if .serving.web }}{{ fail "serving.web reads the aggregator's status from the store, which servers with serving.policy do not mount: set only one of them" }}{{ end -}}
-{{- if not (include "aggregator.signingSecret" $) }}{{ fail "serving.policy needs signed releases, because its servers verify what they download: run `datavector certs secret --releases`, and set signing.secret" }}{{ end -}}
+{{- if .signing.unsigned }}{{ fail "serving.policy needs signed releases, because its servers verify what they download: turn signing.unsigned off" }}{{ end -}}
 {{- end -}}
 {{- if and .serving.enabled .serving.autoscaling.enabled -}}
 {{- if not .serving.policy }}{{ fail "serving.autoscaling is for servers that do not mount the store: set serving.policy to the name of a MergePolicy" }}{{ end -}}

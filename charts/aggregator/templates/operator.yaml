@@ -50,7 +50,9 @@ spec:
             {{- if include "aggregator.backupPlace" . }}
             - {name: DATAVECTOR_OPERATOR_BACKED_UP, value: "true"}
             {{- end }}
-            {{- if include "aggregator.signingSecret" . }}
+            {{- if .Values.signing.unsigned }}
+            - {name: DATAVECTOR_OPERATOR_UNSIGNED, value: "true"}
+            {{- else }}
             - {name: DATAVECTOR_OPERATOR_SIGNING__CERTIFICATE, value: /signing/tls.crt}
             - {name: DATAVECTOR_OPERATOR_SIGNING__KEY, value: /signing/tls.key}
             {{- end }}
@@ -81,16 +83,16 @@ spec:
             {{- include "aggregator.containerSecurity" . | nindent 12 }}
           volumeMounts:
             - {name: store, mountPath: /store}
-            {{- if include "aggregator.signingSecret" . }}
+            {{- if not .Values.signing.unsigned }}
             - {name: signing, mountPath: /signing, readOnly: true}
             {{- end }}
             - {name: tmp, mountPath: /tmp}
       volumes:
         - name: store
           persistentVolumeClaim: {claimName: {{ include "aggregator.storeClaim" . }}}
-        {{- with include "aggregator.signingSecret" . }}
+        {{- if not .Values.signing.unsigned }}
         - name: signing
-          secret: {secretName: {{ . }}, defaultMode: 0440}
+          secret: {secretName: {{ include "aggregator.signingSecret" . }}, defaultMode: 0440}
         {{- end }}
         - name: tmp
           emptyDir: {}

@@ -1,13 +1,9 @@
 {{- if .Values.serving.enabled }}
 {{- $part := dict "root" . "part" "serving" }}
-{{- $signed := include "aggregator.signingSecret" . }}
+{{- $signed := not .Values.signing.unsigned }}
 {{- with .Values.serving }}
 {{- $folders := ternary (list "releases" "overview" "seen") (list "releases" "overview") .web }}
 {{- $scheme := empty .tls | ternary "HTTP" "HTTPS" }}
-{{- /* A stopping Pod waits 5 seconds, until every node has removed it from the Service's endpoints. With serving.policy,
-       it also waits until its connections have reached their maximum age, because stopping a gRPC server cancels
-       the calls that are just arriving. */}}
-{{- $drainSeconds := empty .policy | ternary 5 40 }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -37,7 +33,7 @@ spec:
       {{- if and .gpu.enabled .gpu.runtimeClassName }}
       runtimeClassName: {{ .gpu.runtimeClassName }}
       {{- end }}
-      terminationGracePeriodSeconds: {{ add $drainSeconds 45 }}  # after SIGTERM, up to 20 each for requests over HTTP and over gRPC
+      terminationGracePeriodSeconds: 85  # the preStop hook, and then up to 20 each for requests over HTTP and over gRPC
       {{- if not .policy }}
       # The kubelet creates an absent subPath as root. Where the volume ignores fsGroup, nothing could then write to it.
       initContainers:
@@ -77,10 +73,8 @@ spec:
             - --metrics-port=9090
             - --max-request-mib={{ .largest }}
             - --max-stale-days={{ .maxStaleDays }}
-            - {{ empty $signed | ternary "--unsigned" "--ca=/tls/ca.crt" }}
-            {{- if .token }}
-            - --token=/token/token
-            {{- end }}
+            - {{ $signed | ternary "--ca=/tls/ca.crt" "--unsigned" }}
+            - {{ empty .token | ternary "--open" "--token=/token/token" }}
             {{- if .tls }}
             - --certificate=/https/tls.crt
             - --key=/https/tls.key
@@ -128,8 +122,8 @@ spec:
             {{- end }}
             periodSeconds: 5
             timeoutSeconds: 30  # a busy node slows all its servers at once, and must not take them out of the Service
-          lifecycle:
-            preStop: {sleep: {seconds: {{ $drainSeconds }}}}
+          lifecycle:  # answer until the Service has dropped this Pod, and its connections have reached their maximum age
+            preStop: {sleep: {seconds: 40}}
           resources:
             {{- include "aggregator.servingResources" . | nindent 12 }}
           terminationMessagePolicy: FallbackToLogsOnError

@@ -26,6 +26,6 @@ spec:
               matchExpressions:  # the Pods that may have the state volume
                 - key: app.kubernetes.io/component
                   operator: In
-                  values: {{ .Values.personalisedModel | ternary "[agent, serving]" "[agent]" }}
+                  values: [agent, serving]
   containers:
     {{- include "agent.container" (dict "root" . "name" "preflight" "args" (list "agent" "--preflight") "device" "cpu") | nindent 4 }}
