@@ -36,15 +36,18 @@ INSTALL = "docs/install-the-aggregator.md"
 IMAGE = "melanoma/00.png"
 BACKUP_CLAIM = "backup.existingClaim=copies"
 POLICY = "mergepolicies/brain-mri"
+SERVING = "serving.enabled=true,serving.token=serving-token"
 RESTORABLE_AGGREGATOR = (
     "aggregator charts/aggregator --namespace datavector --values aggregator.yaml --wait "
-    "--set serving.enabled=true,limits.pollSeconds=2,backup.schedule=@yearly"
+    f"--set {SERVING},limits.pollSeconds=2,backup.schedule=@yearly"
 )
 PREDICT = """
 import io, urllib.request, PIL.Image
 image = io.BytesIO()
 PIL.Image.new("RGB", (42, 42)).save(image, "PNG")
-print(urllib.request.urlopen("http://127.0.0.1:8000/predict/brain-mri", image.getvalue()).read().decode())
+headers = {"Authorization": "Bearer " + open("/token/token").read().strip()}
+request = urllib.request.Request("http://127.0.0.1:8000/api/v1/predict/brain-mri", image.getvalue(), headers)
+print(urllib.request.urlopen(request).read().decode())
 """
 QUICK_TRAINING = (
     "--set training.epochs=4 --set state.size=1Gi --set resources.requests.cpu=100m,resources.requests.memory=500Mi"
@@ -60,7 +63,7 @@ def test_documented_aggregator_install_passes_helm_test(platform: Terminal, aggr
             "minHospitals: 2, quietPeriodSeconds: 10": "minHospitals: 1, quietPeriodSeconds: 0",
             "expectedMembers: [north, south]": "",
             "type: LoadBalancer": "type: ClusterIP",  # `--wait` would wait for an address
-            "--pixel-type gray --output": "--size 42 --epochs 1 --blocks 2 --output",
+            "--pixel-type gray --output": "--size 42 --epochs 1 --trainable-blocks 2 --output",
         },
     )
     draw_images(platform.folder / "reference", seed=9)
@@ -124,15 +127,16 @@ def test_inference_server_matches_hospitals_local_prediction(
         hospital.type(f"{agent} release fetch --output /tmp/model")
         local = json.loads(hospital.type(f"{agent} predict --ca /tls/ca.crt /tmp/model /data/{IMAGE} 2>/dev/null"))
         remote = json.loads(platform.type(predict_command))
-        return (local, remote) if local["version"] == remote["model"]["version"] else None  # else one is newer
+        return (local, remote) if local["model"]["version"] == remote["model"]["version"] else None  # else one is newer
+
+    def probabilities(prediction: Json) -> dict[str, float]:
+        return {entry["label"]: entry["probability"] for entry in prediction["classes"]}
 
     local, remote = aggregator.until(predict_on_both)
-    assert local["here"]["of"].startswith("north ("), "the hospital adjusts for its local prevalence"
-    assert "prevalence_population" not in remote, "the aggregator does not know that prevalence"
-    assert remote["classes"][0]["label"] == local["label"]
-    assert {entry["label"]: entry["probability"] for entry in remote["classes"]} == pytest.approx(
-        local["probabilities"]
-    )
+    assert "prevalence_population" not in local | remote
+    assert remote["status"] == local["status"] == "classified"
+    assert probabilities(remote) == pytest.approx(probabilities(local))
+    assert "HTTP/1.1 401" in platform.type(predict_command.replace("$(cat token)", "wrong") + " --include")
     assert aggregator.kubectl("exec", "deployment/aggregator-serving", "--", "ls", "/store").split() == [
         "overview",
         "releases",
@@ -460,9 +464,11 @@ def hospital(shell_environment: dict[str, str], tmp_path_factory: pytest.TempPat
 @pytest.fixture
 def serving_section(platform: Terminal) -> Iterator[str]:
     """Enable the inference server. Yield the guide's section on it, with a free port."""
+    if not (platform.folder / "token").exists():
+        platform.type(commands(section(page("docs/kubernetes.md"), "Serving"))[0])
     platform.type(
         "helm upgrade aggregator charts/aggregator --namespace datavector --values aggregator.yaml "
-        "--set serving.enabled=true --wait"
+        f"--set {SERVING} --wait"
     )
     replacements = {"8080": str(free_port()), "lesions": "brain-mri", "v1/predict": "v1/predict/brain-mri"}
     yield section(page(GUIDE, replacements), "Request a prediction")

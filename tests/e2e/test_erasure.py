@@ -20,6 +20,7 @@ from tests.integration.processes import policy_file
 NAMESPACE = "erasure"
 HOSPITALS = ("north", "south", "east")
 RECEIVER = f"aggregator-receiver.{NAMESPACE}.svc"
+OPEN_SERVER = "serving.enabled=true,serving.open=true"
 PATIENT = "p17"
 POLICY = {"baseModelRef": "dinov2-small", "expectedMembers": HOSPITALS, "trigger": {"quietPeriodSeconds": 0}}
 CLIENT = """
@@ -58,7 +59,7 @@ def space(cluster, shell):
     space = Space(cluster, NAMESPACE)
     draw_images(shell.folder / "reference", seed=9, images=12)
     shell.save("policy.yaml", policy_file(POLICY))
-    values = f"image.repository={AGGREGATOR.tag.partition(':')[0]},limits.pollSeconds=2,serving.enabled=true"
+    values = f"image.repository={AGGREGATOR.tag.partition(':')[0]},limits.pollSeconds=2,{OPEN_SERVER}"
     for command in (
         f"datavector certs init --server-name {RECEIVER}",
         f"datavector certs secret --server --namespace {NAMESPACE} | kubectl apply -f -",
@@ -77,7 +78,7 @@ def space(cluster, shell):
         space.fill_claim(f"{name}-images", shell.folder / name, AGGREGATOR.tag)
         values = f"{AGENT_VALUES},aggregator={RECEIVER}:8443,data.existingClaim={name}-images"
         if name == "east":
-            values += ",personalisedModel=true,serving.enabled=true,serving.from[0].podSelector.matchLabels.app=client"
+            values += f",personalisedModel=true,{OPEN_SERVER},serving.from[0].podSelector.matchLabels.app=client"
         shell.type(f"datavector certs issue --hospital {name}")
         shell.type(f"datavector certs secret --hospital {name} --namespace {NAMESPACE} | kubectl apply -f -")
         shell.type(f"helm install {name} charts/agent --namespace {NAMESPACE} --set '{values}'")

@@ -69,7 +69,7 @@ def consortium(cluster, shell, running):
         "datavector certs secret --hospital east --namespace east --create-namespace | kubectl apply -f -",
         "helm upgrade --install datavector-crds charts/crds --namespace default",
         f"helm install aggregator charts/aggregator --namespace {NAMESPACE} --set {values} --wait",
-        "datavector base create --images reference --size 42 --epochs 1 --blocks 2 --output base",
+        "datavector base create --images reference --size 42 --epochs 1 --trainable-blocks 2 --output base",
         f"tar -cf - base | kubectl -n {NAMESPACE} exec -i deployment/aggregator-receiver -- datavector base import -",
         f"kubectl -n {NAMESPACE} apply -f policy.yaml",
         f"kubectl -n {NAMESPACE} port-forward service/aggregator-receiver {port}:8443 &",
@@ -166,7 +166,7 @@ def test_hospital_serves_clients_and_its_pacs_until_another_hospital_withdraws(c
     wait_for_personalised_model()
     shell.type(f"helm upgrade east charts/agent --namespace east --reset-then-reuse-values --set {AGENT_OFF} --wait")
     plain = f"{AGENT_VALUES},{AGENT_OFF},serving.enabled=true,serving.readerSecret=east-serving-tls"
-    shell.type(f"helm install plain charts/agent --namespace east --set {plain},state.existingClaim=none --wait")
+    shell.type(f"helm install plain charts/agent --namespace east --set {plain},serving.token=east-token --wait")
     east.until(lambda: " is served" in log("plain-serving"), why=lambda: log("plain-serving"))
     personalised, release = connect("east-serving"), connect("plain-serving")
     east.until(lambda: is_personalised(personalised()) and release_of(personalised()) == release())

@@ -58,7 +58,7 @@ def test_policies_allow_exactly_the_documented_connections(cluster, helm, make_s
     require_enforcement(pods, aggregator)
 
     common = {"networkPolicy": {"metricsNamespaces": [monitoring.name]}}
-    serving = {"serving": {"enabled": True, "policy": "trial"}}
+    serving = {"serving": {"enabled": True, "open": True, "policy": "trial"}}
     policies = []
     for space, chart, values in (aggregator, "aggregator", serving), (hospital, "agent", AGENT):
         for manifest in render(helm, chart, values | common, f"--namespace={space.name}"):

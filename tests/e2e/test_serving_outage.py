@@ -33,27 +33,30 @@ SERVERS = "deployments/aggregator-serving"
 AGGREGATOR_PARTS = "deployments/aggregator-receiver", "deployments/aggregator-operator"
 POLICY = {"baseModelRef": "dinov2-small", "trigger": {"minHospitals": 1, "quietPeriodSeconds": 0}}
 CLIENT = """
-import io, time, urllib.request, PIL.Image
+import io, sys, time, urllib.request, PIL.Image
 image = io.BytesIO()
 PIL.Image.new("RGB", (42, 42)).save(image, "PNG")
+headers = {"authorization": f"Bearer {sys.argv[1]}"}
+request = urllib.request.Request("http://aggregator-serving:8000/api/v1/predict", image.getvalue(), headers)
 while True:
     try:
-        print(urllib.request.urlopen("http://aggregator-serving:8000/api/v1/predict", image.getvalue(), 300).status)
+        print(urllib.request.urlopen(request, timeout=300).status)
     except OSError as error:
         print(getattr(error, "code", error))
     time.sleep(0.25)
 """
 # One gRPC channel and one HTTP session, neither of which retries a request.
 LASTING_CLIENTS = """
-import io, time, numpy, PIL.Image, tritonclient.grpc as triton, urllib3
+import io, sys, time, numpy, PIL.Image, tritonclient.grpc as triton, urllib3
 pixels, image = numpy.zeros((1, 42, 42, 3), "uint8"), io.BytesIO()
 PIL.Image.fromarray(pixels[0]).save(image, "PNG")
 tensor = triton.InferInput("images", pixels.shape, "UINT8").set_data_from_numpy(pixels)
+headers = {"authorization": f"Bearer {sys.argv[1]}"}
 channel = triton.InferenceServerClient("aggregator-serving:8001")
 session = urllib3.HTTPConnectionPool("aggregator-serving", 8000, retries=False, timeout=300)
 requests = {
-    "grpc": lambda: channel.infer("trial", [tensor]) and 200,
-    "http": lambda: session.request("POST", "/api/v1/predict", body=image.getvalue()).status,
+    "grpc": lambda: channel.infer("trial", [tensor], headers=headers) and 200,
+    "http": lambda: session.request("POST", "/api/v1/predict", body=image.getvalue(), headers=headers).status,
 }
 while True:
     for protocol, request in requests.items():
@@ -85,7 +88,7 @@ def consortium(shell):
     shell.save("policy.yaml", policy_file(POLICY))
     for command in (
         "datavector certs issue --hospital south",
-        "datavector base create --images reference --size 42 --epochs 1 --blocks 2 --output base",
+        "datavector base create --images reference --size 42 --epochs 1 --trainable-blocks 2 --output base",
         f"tar -cf - base | kubectl -n {NAMESPACE} exec -i deployment/aggregator-receiver -- datavector base import -",
         f"kubectl -n {NAMESPACE} apply -f policy.yaml",
         f"kubectl -n {NAMESPACE} wait mergepolicy/trial --for=condition=Ready --timeout=10m",
@@ -95,6 +98,10 @@ def consortium(shell):
         consortium = Consortium(folder / "outside", folder / "certs", folder / "base", folder, {"epochs": 4}, running)
         consortium.agent("south", forward_receiver(shell), "--once", evaluation={"enabled": False}).succeed()
         yield consortium
+
+
+def read_token(shell):
+    return (shell.folder / "token").read_text().strip()
 
 
 def forward_receiver(shell):
@@ -165,7 +172,7 @@ def test_lasting_clients_lose_no_request_to_a_scale_up_an_eviction_a_lapsed_cert
         assert space.restarts() == 0
 
     (first_server,) = space.servers()
-    space.run_pod("lasting-clients", AGGREGATOR.tag, ["python", "-c", LASTING_CLIENTS])
+    space.run_pod("lasting-clients", AGGREGATOR.tag, ["python", "-c", LASTING_CLIENTS, read_token(shell)])
     end_step("the start")
 
     # The receiver ends connections sooner, so that the servers meet its certificate without waiting ten minutes.
@@ -238,7 +245,7 @@ def test_requests_succeed_through_an_outage_with_a_rollout_and_a_scale_up_until_
         events = (event for event in space.items("events") if "receiver has not answered" in event["message"])
         return {event["involvedObject"]["name"] for event in events} & space.servers()
 
-    space.run_pod("client", AGGREGATOR.tag, ["python", "-c", CLIENT])
+    space.run_pod("client", AGGREGATOR.tag, ["python", "-c", CLIENT, read_token(shell)])
     shell.type(f"{UPGRADE} --set serving.policy=")  # the way back, from which existing installations start
     space.wait_for_servers(1)
     manual = section(page("docs/kubernetes.md", NAMES | {"brain-mri": "trial"}), "Serving on any node")

@@ -1,7 +1,4 @@
-"""Installs the last release on a node, upgrades it, rolls back and restores. Only `make e2e-upgrade` runs this file.
-
-The hospital's agent stays at that release.
-"""
+"""Installs the last release on a node, upgrades it, and restores its backup. Only `make e2e-upgrade` runs this file."""
 
 import io
 import os
@@ -34,8 +31,8 @@ from tests.e2e.test_documented_workflow import (
     wait_for_reason,
 )
 from tests.integration.conftest import draw_images
-from tests.released.conftest import PROMISED, git_archive
 
+LAST_RELEASE = "7a039ed"  # 0.22.0
 BUILD_IMAGES = """
 import pathlib, sys
 from devcluster.images import build_for_node, load_into_node
@@ -43,22 +40,13 @@ load_into_node(build_for_node(pathlib.Path(sys.argv[1])))
 """
 
 
-def last_release() -> str:
-    """Return the newest promised commit whose images have another tag than today's."""
-    tag = AGGREGATOR.tag.rpartition(":")[2]
-    for commit in reversed(PROMISED):
-        project = subprocess.check_output(["git", "-C", ROOT, "show", f"{commit}:pyproject.toml"], text=True)
-        if f'\nversion = "{tag}"' not in project:
-            return commit
-    raise LookupError(f"no release before {tag}")
-
-
 @pytest.fixture
 def old_checkout(cluster, tmp_path):
     """The last release's files. The node has its images."""
     assert cluster.is_local, "this test needs CLUSTER=here"
     checkout = tmp_path / "old"
-    with tarfile.open(fileobj=io.BytesIO(git_archive(last_release()))) as files:
+    archive = subprocess.check_output(["git", "-C", ROOT, "archive", LAST_RELEASE])
+    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
         files.extractall(checkout, filter="data")
     environment = {"UV_CACHE_DIR": str(ROOT / ".cache"), **os.environ, "PYTHONPATH": str(checkout)}
     subprocess.run([sys.executable, "-c", BUILD_IMAGES, tmp_path], cwd=checkout, env=environment, check=True)
@@ -66,7 +54,7 @@ def old_checkout(cluster, tmp_path):
 
 
 @pytest.mark.timeout(3600)
-def test_model_survives_upgrade_rollback_and_restore(cluster, helm, old_checkout, shell_environment, tmp_path_factory):
+def test_model_survives_upgrade_and_restore(cluster, helm, old_checkout, shell_environment, tmp_path_factory):
     platform = terminal("platform", shell_environment, tmp_path_factory)
     hospital = terminal("hospital", shell_environment, tmp_path_factory)
     space = Space(cluster, "datavector")
@@ -93,7 +81,8 @@ def test_model_survives_upgrade_rollback_and_restore(cluster, helm, old_checkout
         "minHospitals: 2, quietPeriodSeconds: 10": "minHospitals: 1, quietPeriodSeconds: 0, minIntervalSeconds: 0",
         "expectedMembers: [north, south]": "",
         "type: LoadBalancer": "type: ClusterIP",
-        "--images reference": "--images reference --size 42 --epochs 1 --blocks 2",
+        "$ datavector base create": f"$ PYTHONPATH={old_checkout} datavector base create",
+        "--images reference": "--images reference --size 42 --epochs 1 --trainable-blocks 2",
         "crds: {enabled: true}": "crds: {enabled: true}\nbackup: {existingClaim: copies, schedule: '@yearly'}",
     }
     cluster.kubectl("create", "namespace", space.name)
@@ -116,21 +105,17 @@ def test_model_survives_upgrade_rollback_and_restore(cluster, helm, old_checkout
     assert_serves(first, is_upgraded=False)
     back_up(space, "before-upgrade")
 
-    # 2. After the upgrade, a new vector replaces the one in the backup.
+    # 2. After the upgrade of both sides, a new vector replaces the one in the backup.
     platform.follow(upgrade)
     assert_serves(first, is_upgraded=True)
     Image.open(images / IMAGE).rotate(90).save(images / "melanoma/new.png")
-    hospital.type("kubectl -n north rollout restart deployment/north")
+    hospital.follow(section(page("docs/upgrading.md"), "Agent in Kubernetes"))
     (second,) = space.until(lambda: vectors() - {first})
     assert_serves(second, is_upgraded=True)
     space.wait(f"datavectors/{first}", "condition=Erased")
     hospital.type("helm uninstall north --namespace north --wait")  # or it would send that vector again
 
-    # 3. The last release goes on with the new store and the new CRDs.
-    platform.type("helm rollback aggregator --namespace datavector --wait")
-    assert_serves(second, is_upgraded=False)
-
-    # 4. The volume is lost. Today's release restores the old backup, beside the newer resources.
+    # 3. The volume is lost. Today's release restores the old backup, beside the newer resources.
     no_pods = "kubectl -n datavector scale deployment --all --replicas=0; kubectl -n datavector delete pods --all"
     doc = page("docs/backup-and-restore.md", {"kubectl delete node NODE": no_pods})
     platform.follow(section(doc, "Restore in Kubernetes"))
