@@ -16,7 +16,6 @@ from datavector.data.case_input import Case, load_case
 from datavector.data.checks.class_counts import DataSummary, can_train, summarise
 from datavector.data.decode import read_images
 from datavector.data.index.case_grouping import find_case
-from datavector.data.index.consent_report import ConsentReport
 from datavector.data.index.dicom_headers import clear_header_cache
 from datavector.data.index.loader import read_records
 from datavector.data.index.strict_manifest import read_strict_manifest
@@ -138,8 +137,7 @@ class ImageDataset:
 
     def summary(self, min_patients: int = 1) -> DataSummary:
         """Count the records and run the checks that need no decoding."""
-        summary = summarise(self.records, self.classes, self.source, min_patients)
-        return replace(summary, id_unit=self.consent.unit) if isinstance(self.consent, ConsentReport) else summary
+        return summarise(self.records, self.classes, self.source, min_patients)
 
     def with_splits(
         self,

@@ -40,7 +40,6 @@ class DataSummary:
         patients_per_class: multi-label only: the number of patients per class.
         image_count: the number of images in all samples.
         faults: the errors that prevent training.
-        id_unit: what `patients` counts, such as "lesion", if the report on consent has found that out.
     """
 
     classes: Classes
@@ -51,7 +50,6 @@ class DataSummary:
     patients_per_class: Mapping[str, int] = field(default_factory=dict)
     image_count: int = 0
     faults: Sequence[DataError] = ()
-    id_unit: str = "patient"
 
     def raise_for_faults(self) -> DataSummary:
         """Raise the first fault, such as no training images, a single class or an unknown label; else return self."""
@@ -73,7 +71,7 @@ class DataSummary:
         return counts_by_split
 
     def __str__(self) -> str:
-        patients = f" of {format_count(self.patients, self.id_unit)}" if self.patients else ""
+        patients = f" of {format_count(self.patients, 'patient')}" if self.patients else ""
         splits = (f"{count:,} {split}" for split, count in self.splits.items())
         classes = format_count(len(self.classes), "class", "classes")
         if self.classes.is_multilabel:
