@@ -1,4 +1,4 @@
-"""Check a dataset's files: ignored files, masks and previews, and DICOM headers."""
+"""Check a dataset's files: ignored files, previews, and DICOM headers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from datavector.data.records import MANIFEST_FILE, ImageRecord, count_record_ima
 from datavector.data.study_inspection import StudyInspection, inspect_study
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.console import format_count, format_list
-from datavector.utils.names import MASK_FILE_PATTERN
 
 # A class's patient folders may really be disease subtypes if there are fewer than FEW_PATIENTS_PER_CLASS of them, and
 # they have at least MANY_FOLDERS_PER_PATIENT subfolders on average.
@@ -27,7 +26,7 @@ IGNORED_FILES_WARNING_RATIO = 0.1  # above this ratio of ignored files to images
 
 
 def check_files(source: Path, records: Sequence[ImageRecord], classes: Classes = UNNAMED_CLASSES) -> list[Remark]:
-    """Report ignored files, suspicious folder levels, masks, and raster images that may be previews of DICOM files.
+    """Report ignored files, suspicious folder levels, and raster images that may be previews of DICOM files.
 
     Args:
         classes: the model's classes, which decide which extensions are ignored: case-level models, which classify
@@ -43,7 +42,6 @@ def check_files(source: Path, records: Sequence[ImageRecord], classes: Classes =
         )
         remarks.append(Remark(severity, "passed over", f"Files that are not read: {extensions_text}."))
     remarks += _check_folder_levels(records) if source.is_dir() and not (source / MANIFEST_FILE).is_file() else []
-    remarks += _check_masks(records)
     files = _distinct_files(records)
     raster_count = sum(extension(path.name) in RASTER_EXTENSIONS for path in files)
     non_raster_count = len(files) - raster_count
@@ -81,20 +79,6 @@ def _check_folder_levels(records: Sequence[ImageRecord]) -> list[Remark]:
         "that of the class, or give a manifest with a column patient."
     )
     return [Remark("warning", "patients", f"{text}. {remedy}")] if suspicious else []
-
-
-def _check_masks(records: Sequence[ImageRecord]) -> list[Remark]:
-    """Find images whose names mark them as the segmentation mask of another image."""
-    stems = {(record.path.parent, record.path.stem) for record in records}
-    masks = [
-        (record,)
-        for record in records
-        if (match := MASK_FILE_PATTERN.fullmatch(record.path.stem)) and (record.path.parent, match[1]) in stems
-    ]
-    if not masks:
-        return []
-    text = f"{format_count(len(masks), 'image is a mask', 'images are masks')} of another by its name: remove them."
-    return [Remark("warning", "masks", text, tuple(masks))]
 
 
 def check_dicom_headers(records: Sequence[ImageRecord]) -> list[Remark]:

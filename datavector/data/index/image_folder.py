@@ -10,22 +10,26 @@ from __future__ import annotations
 
 import os
 import re
-from collections import Counter
-from collections.abc import Callable, Iterator
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from datavector.data.input_errors import WarningNote
 from datavector.data.io.dicom import is_dicom
 from datavector.data.io.formats import VOLUME_EXTENSIONS, extension, is_image, lacks_extension, supported_extensions
 from datavector.data.records import MANIFEST_FILE, SPLIT_ALIASES, ImageRecord
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.console import format_count, format_list
+from datavector.utils.names import MASK_FILE_PATTERN
 
 SYSTEM_FOLDERS = {  # folders that file servers and archives add, with thumbnails, older copies and deleted files
     "@eadir", "@recycle", "#recycle", "#snapshot", "$recycle.bin", "__macosx", "lost+found", "recycler",
     "system volume information",
 }  # fmt: skip
+MASK_FOLDERS = ("mask", "masks")
+IMAGE_FOLDERS = ("image", "images", "Image", "Images")
 SIMULATION_MARKER = ".datavector-simulation"
 DICOMDIR_FILE = "dicomdir"  # a DICOM export has a table of contents with this name
 EXPORT_SLICES_REMEDY = "export the slices that show the finding as DICOM, PNG or TIFF files"
@@ -56,6 +60,7 @@ class FolderContents:
         stray_folders: top-level folders that hold images but are not splits; empty if there are no split folders.
         is_dicom_export: whether the folder has a DICOMDIR, so that its subfolders are patients and studies.
         empty_folder_count: the number of leaf folders without an image.
+        broken_link_count: the number of links whose target is missing, apart from those that are named like images.
     """
 
     splits: tuple[str, ...]
@@ -64,6 +69,7 @@ class FolderContents:
     stray_folders: tuple[str, ...]
     is_dicom_export: bool
     empty_folder_count: int
+    broken_link_count: int
 
 
 def read_folder(
@@ -77,7 +83,7 @@ def read_folder(
     in a class folder is a case by itself.
 
     Args:
-        add_note: receives a message about empty folders.
+        add_note: receives messages about empty folders, broken links and masks.
     """
     contents = _scan_folder(root, classes)
     _require_layout(root, contents, classes)
@@ -85,8 +91,13 @@ def read_folder(
         add_note(
             f"{format_count(contents.empty_folder_count, 'folder holds', 'folders hold')} no image, and so no case."
         )
+    if contents.broken_link_count:
+        subject = format_count(contents.broken_link_count, "link leads", "links lead")
+        add_note(WarningNote(f"{subject} nowhere, so images may be missing: check that all drives are mounted."))
+    masks = find_masks([path for path, _ in contents.images], add_note)
+    images = [(path, folders) for path, folders in contents.images if path not in masks]
     class_depth = 1 if contents.splits else 0
-    shared_depth = _shared_folder_depth({folders[class_depth + 1 :] for _, folders in contents.images})
+    shared_depth = _shared_folder_depth({folders[class_depth + 1 :] for _, folders in images})
     return [
         ImageRecord(
             path,
@@ -96,8 +107,33 @@ def read_folder(
             "".join(folders[class_depth + 1 + shared_depth : class_depth + 2 + shared_depth]),
             study=_study_path(path, folders, class_depth + 1 + shared_depth) if classes.is_case_level else "",
         )
-        for path, folders in contents.images
+        for path, folders in images
     ]
+
+
+def find_masks(files: Collection[Path], add_note: Callable[[str], None]) -> set[Path]:
+    """Find masks of other `files`: `7_mask.png` beside `7.png`, or `masks/7.png` beside `images/7.png`."""
+    stems_by_folder = defaultdict[Path, dict[Path, str]](dict)
+    for path in files:
+        stems_by_folder[path.parent][path] = path.stem
+    masks = set()
+    for folder, stems in stems_by_folder.items():
+        if folder.name.lower() in MASK_FOLDERS:
+            images = {
+                stem for name in IMAGE_FOLDERS for stem in stems_by_folder.get(folder.with_name(name), {}).values()
+            }
+            masks |= {path for path, stem in stems.items() if images & {stem, _masked_stem(stem)}}
+        images = set(stems.values())
+        masks |= {path for path, stem in stems.items() if _masked_stem(stem) in images}
+    if masks:
+        add_note(f"{format_count(len(masks), 'image')} left out, by name the masks of others.")
+    return masks
+
+
+def _masked_stem(stem: str) -> str:
+    """Return scan7 for scan7_mask, and "" for a name that is not a mask's."""
+    match = MASK_FILE_PATTERN.fullmatch(stem)
+    return match[1] if match else ""
 
 
 def _study_path(path: Path, folders: tuple[str, ...], patient_depth: int) -> str:
@@ -129,11 +165,14 @@ def _scan_folder(root: Path, classes: Classes) -> FolderContents:
     images: list[tuple[Path, tuple[str, ...]]] = []
     ignored_counts: Counter[str] = Counter()
     stray_folders: set[str] = set()
+    broken_link_count = 0
     for folders, path, names in tree:
         is_in_class_folder = len(folders) > (1 if splits else 0) and (not splits or folders[0] in splits)
         for name in names:
             if is_in_class_folder and (is_image(name, classes) or _may_be_dicom(path / name)):
                 images.append((path / name, folders))
+            elif not os.path.exists(path / name):  # noqa: PTH110  it never raises
+                broken_link_count += 1
             else:
                 ignored_counts[extension(name)] += 1
                 if splits and folders and folders[0] not in splits and is_image(name, classes):
@@ -144,7 +183,9 @@ def _scan_folder(root: Path, classes: Classes) -> FolderContents:
     empty_folder_count = sum(
         folders not in nonempty_folders and folders not in parent_folders for folders, _, _ in tree
     )
-    return FolderContents(splits, images, ignored_counts, tuple(sorted(stray_folders)), is_export, empty_folder_count)
+    return FolderContents(
+        splits, images, ignored_counts, tuple(sorted(stray_folders)), is_export, empty_folder_count, broken_link_count
+    )
 
 
 def _may_be_dicom(path: Path) -> bool:

@@ -18,6 +18,12 @@ from datavector.utils.console import format_count
 DATE_ORDERS = ("ymd", "dmy", "mdy")  # orders of year, month and day
 DICOM_DATE_LENGTH = len("20260131")
 
+UNMATCHED_DATE = Problem(
+    "the date is that of none of the patient's several studies, so it is not known which one has the label",
+    "write the StudyDate of the DICOM headers in digits, such as 2026-01-31, or name the study in a column "
+    "StudyInstanceUID or AccessionNumber; if the label holds for all studies, name the column in data.ignore_columns",
+)
+
 Headers = Mapping[Path, DicomInfo]
 
 
@@ -30,31 +36,39 @@ def narrow_to_dates(
 ) -> list[RowTarget | Problem]:
     """Narrow the target of each row that has a patient and a date to the studies of that date.
 
-    Dates are used only if at least half of the patients have a study on a date that the manifest lists for them,
-    because the column may hold birth or report dates instead. The date format that matches the most rows is used. A row
-    whose date matches no study gets the problem NOT_EXPORTED, and is skipped later. A row without a date is unchanged.
+    The date format that matches the most rows is used. A row without a date is unchanged. If a row's date matches no
+    study, the result depends on the other rows:
+
+    - If at least half of the patients have a study on one of their dates, this study is missing: NOT_EXPORTED.
+    - Otherwise the dates may be shifted, or those of births or reports. Then a row with several studies gets
+      UNMATCHED_DATE, as it also does if its date cannot be parsed, or its studies have none.
 
     Args:
         names: the patient ID, study ID or folder of each row.
         targets: the images that each row refers to, or the reason why none were found.
         date_cells: the text in each row's date column.
     """
-    study_dates = [_patient_study_dates(name, target, headers) for name, target in zip(names, targets, strict=True)]
+    has_choice = [isinstance(target, RowTarget) and len(_studies(target, headers)) > 1 for target in targets]
+    study_dates = [
+        _dates(target, headers) if is_choice else _patient_study_dates(name, target, headers)
+        for name, target, is_choice in zip(names, targets, has_choice, strict=True)
+    ]
     row_dates = max(
         ([_to_dicom_date(cell, order) for cell in date_cells] for order in DATE_ORDERS),
         key=lambda parsed: sum(date in dates for date, dates in zip(parsed, study_dates, strict=True)),
     )
     patients_with_study_dates = {name for name, dates in zip(names, study_dates, strict=True) if dates}
     matched_patients = {name for name, date, dates in zip(names, row_dates, study_dates, strict=True) if date in dates}
+    are_study_dates = 2 * len(matched_patients) >= len(patients_with_study_dates)
     narrowed = list(targets)
-    if matched_patients and 2 * len(matched_patients) >= len(patients_with_study_dates):
-        for index, (target, date, dates) in enumerate(zip(targets, row_dates, study_dates, strict=True)):
-            if isinstance(target, RowTarget) and date and dates:
-                same_day = [
-                    (path, frame) for path, frame in target.image_refs if path in headers and headers[path].date == date
-                ]
-                # `is_group` means that the row stands for several files.
-                narrowed[index] = RowTarget(same_day, is_group=True) if same_day else NOT_EXPORTED
+    for index, (target, date, dates) in enumerate(zip(targets, row_dates, study_dates, strict=True)):
+        if isinstance(target, RowTarget) and date in dates:
+            same_day = [ref for ref in target.image_refs if ref[0] in headers and headers[ref[0]].date == date]
+            narrowed[index] = RowTarget(same_day, is_group=True)  # the row stands for several files
+        elif are_study_dates and date and dates:
+            narrowed[index] = NOT_EXPORTED
+        elif date_cells[index] and has_choice[index]:
+            narrowed[index] = UNMATCHED_DATE
     if skipped_count := len(_all_images(targets) - _all_images(narrowed)):
         add_note(f"{format_count(skipped_count, 'image')} left out, of days that the manifest does not name.")
     if multi_study_count := sum(
@@ -107,6 +121,10 @@ def _patient_study_dates(name: str, target: RowTarget | Problem, headers: Header
         [headers[path] for path, _ in target.image_refs if path in headers] if isinstance(target, RowTarget) else []
     )
     return {header.date for header in target_headers if header.patient in (name, hash_identifier(name))} - {""}
+
+
+def _dates(target: RowTarget | Problem, headers: Headers) -> set[str]:
+    return {headers[path].date for path, _ in _all_images([target]) if path in headers} - {""}
 
 
 def _all_images(targets: Sequence[RowTarget | Problem]) -> set[ImageRef]:

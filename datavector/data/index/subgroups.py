@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
 
+from datavector.data.input_errors import WarningNote
 from datavector.data.records import ManifestOptions
 from datavector.errors import UsageError
-from datavector.utils.names import fold_case, normalize_name
+from datavector.utils.console import format_count
+from datavector.utils.names import MISSING_VALUES, fold_case, normalize_name
 
 SUBGROUP_COLUMN_ALIASES: Mapping[str, tuple[str, ...]] = {
     "sex": ("sex", "gender", "patient sex", "patient gender", "patientsex", "patientsex dicom"),
@@ -25,6 +28,8 @@ AGE_PATTERN = re.compile(r"(\d+)(?:[.,]\d+)?\s*([a-z]*)", re.IGNORECASE)  # DICO
 UNITS_PER_YEAR = {"": 1, "y": 1, "j": 1, "a": 1, "m": 12, "w": 52, "d": 365}  # by first letter; j: Jahre, a: ans
 AGE_BANDS = {18: "under 18", 40: "18 to 39", 60: "40 to 59", 80: "60 to 79"}  # by exclusive upper bound
 MAX_VALUE_LENGTH = 60  # characters
+UNKNOWN_WORDS = {"", "u", "unknown", "unbekannt", *MISSING_VALUES}
+READABLE_FORMS = {"sex": "female, male or other", "age": "a number of years"}
 
 Subgroups = Mapping[str, str]
 """A patient's subgroup attributes, such as {"sex": "female"}; "" for unknown ones."""
@@ -77,6 +82,20 @@ def make_subgroup_reader(
         return {attribute: _normalize_value(attribute, value)[:max_length] for attribute, value in cells}
 
     return lambda row: parse_values(tuple([row[column] for column in columns.values()]))
+
+
+def describe_unread_cells(
+    location: str, header: Sequence[str], names: Sequence[str], rows: Sequence[Mapping[str, str]]
+) -> Iterator[WarningNote]:
+    """Count the filled cells that give no sex or age, such as a code or `>89`. Their meaning is not guessed."""
+    for attribute, column in find_subgroup_columns(location, header, names).items():
+        cells = Counter(fold_case(row[column]) for row in rows if attribute in READABLE_FORMS)
+        unread = [cell for cell in cells.keys() - UNKNOWN_WORDS if not _normalize_value(attribute, cell)]
+        if count := sum(cells[cell] for cell in unread):
+            yield WarningNote(
+                f"{format_count(count, 'cell')} of the column {column!r} cannot be read, so the results by {attribute} "
+                f"leave those patients out: write {READABLE_FORMS[attribute]}."
+            )
 
 
 def label_column_candidates(header: Sequence[str], columns: Mapping[str, str], options: ManifestOptions) -> list[str]:

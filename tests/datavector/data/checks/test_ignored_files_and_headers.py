@@ -20,8 +20,3 @@ def test_warns_that_few_patients_with_many_subfolders_may_be_subtypes(tmp_path: 
     assert not remarks_by_kind(
         tmp_path, *(f"benign/P{patient}/{side}/1.png" for patient in range(3) for side in ("left", "right"))
     )
-
-
-def test_mask_files_are_detected_by_matching_image_name(tmp_path: Path) -> None:
-    names = ["benign (1).png", "benign (1)_mask.png", "benign (1)_mask_1.png", "lone_mask.png"]
-    assert remarks_by_kind(tmp_path, *(f"benign/P/{name}" for name in names))["masks"].startswith("2 images are masks")

@@ -160,3 +160,34 @@ def test_repeated_inode_number_hides_no_folder(write_image, tmp_path, monkeypatc
     with monkeypatch.context() as patch:
         patch.setattr(os, "stat", with_one_inode)
         assert [record.path for record in read_records(tmp_path)] == paths
+
+
+def test_masks_of_other_images_are_skipped(tmp_path: Path) -> None:
+    touch(
+        tmp_path, "a/a (1).png", "a/a (1)_mask.png", "a/a (1)_mask_1.png", "a/lone_mask.png", "b/2.jpg", "b/2_seg.png"
+    )
+    notes = list[str]()
+    assert [record.path.name for record in read_records(tmp_path, add_note=notes.append)] == [
+        "a (1).png", "lone_mask.png", "2.jpg",
+    ]  # fmt: skip
+    assert notes == ["3 images left out, by name the masks of others."]
+
+
+def test_folder_of_masks_is_skipped_and_is_no_patient(tmp_path: Path) -> None:
+    touch(tmp_path, "a/images/1.png", "a/masks/1.png", "b/images/2.png", "b/masks/2_mask.png")
+    assert groups_by_path(tmp_path) == {"a/images/1.png": "", "b/images/2.png": ""}
+
+
+def test_masks_are_skipped_in_a_manifest_that_also_lists_their_images(tmp_path: Path) -> None:
+    touch(tmp_path, "1.png", "1_mask.png", "2.png", "2_mask.png")
+    (tmp_path / "manifest.csv").write_text("file,label\n1.png,a\n1_mask.png,a\n2_mask.png,b\n")
+    assert [record.path.name for record in read_records(tmp_path)] == ["1.png", "2_mask.png"]
+
+
+def test_broken_link_to_a_folder_gets_the_advice_on_mounts(tmp_path: Path) -> None:
+    touch(tmp_path, "a/P1/1.png")
+    (tmp_path / "a/P2").symlink_to(tmp_path / "unmounted/P2")
+    notes = list[str]()
+    assert len(read_records(tmp_path, add_note=notes.append)) == 1
+    assert notes == ["1 link leads nowhere, so images may be missing: check that all drives are mounted."]
+    assert not count_ignored_files(tmp_path)

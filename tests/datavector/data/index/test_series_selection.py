@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -17,6 +18,7 @@ from pydicom.uid import (
 from datavector.data import ImageRecord, ManifestOptions
 from datavector.data.index.case_grouping import find_case
 from datavector.data.index.loader import read_records
+from datavector.errors import UnreadableData
 from datavector.labels import Classes
 from tests.datavector.data.conftest import WriteSeries
 from tests.files.dicom import write_dicom
@@ -201,11 +203,34 @@ def test_row_without_date_labels_all_studies_of_patient_with_note(follow_ups: Pa
     assert "6 images left out, of days that the manifest does not name." in notes
 
 
-def test_dates_that_match_no_study_are_ignored_with_note(follow_ups: Path) -> None:
-    follow_ups.write_text("PatientID,date,label\nP1,1961-03-04,a\nP2,1950-03-04,b\n")  # birth dates
-    notes = list[str]()
-    assert len(read_records(follow_ups, CASES, notes.append)) == 4
-    assert any(note.startswith("2 rows match several studies each, and the label counts for all") for note in notes)
+@pytest.mark.parametrize("date", ["15-JAN-25", "Jan 15, 2025", "15012025", "2025-02-01", "1961-03-04"])
+def test_unmatched_date_is_refused_only_where_it_leaves_a_choice(follow_ups: Path, date: str) -> None:
+    follow_ups.write_text(f"PatientID;date;label\nP1;{date};a\nP2;;b\n")
+    with pytest.raises(UnreadableData, match="row 2: the date is that of none of the patient's several studies"):
+        read_records(follow_ups, CASES)
+    assert len(read_records(follow_ups, replace(CASES, root=follow_ups.with_name("2025")))) == 2
+
+
+def test_one_unparsed_date_among_matching_ones_is_refused(follow_ups: Path) -> None:
+    follow_ups.write_text("PatientID,date,label\nP1,2025-01-15,a\nP2,2025-02-15,a\nP3,15-MAR-25,b\n")
+    with pytest.raises(UnreadableData, match="row 4: the date"):
+        read_records(follow_ups, CASES)
+
+
+def test_date_is_refused_if_the_studies_have_none(tmp_path: Path, write_series: WriteSeries) -> None:
+    for study in "12":
+        write_series(study, 3, study, PatientID="P1", StudyDate="")
+    (tmp_path / "list.csv").write_text("PatientID,date,label\nP1,2025-01-15,a\n")
+    with pytest.raises(UnreadableData, match="row 2: the date"):
+        read_records(tmp_path / "list.csv", CASES)
+
+
+@pytest.mark.parametrize("column", ["patient", "file"])
+def test_date_selects_among_the_studies_of_a_folder(tmp_path: Path, write_series: WriteSeries, column: str) -> None:
+    for year in ("2025", "2026"):
+        write_series(f"folder/{year}", 3, year, PatientID="P1", StudyDate=f"{year}0115")
+    (tmp_path / "list.csv").write_text(f"{column},date,label\nfolder,2026-01-15,a\n")
+    assert {record.path.parent.name for record in read_records(tmp_path / "list.csv")} == {"2026"}
 
 
 def test_study_id_rounded_by_spreadsheet_is_rejected(tmp_path: Path, write_series: WriteSeries) -> None:

@@ -64,3 +64,14 @@ def test_subgroups_survive_splitting_and_do_not_affect_record_equality(tmp_path:
     without_subgroups = [ImageRecord(record.path, record.labels, record.split, record.group) for record in records]
     assert without_subgroups == records
     assert {*without_subgroups} == {*records}
+
+
+def test_unread_sexes_and_ages_are_counted_and_not_guessed(tmp_path: Path):
+    create_dataset(tmp_path, "file,label,sex,age\na.png,x,1,>89\nb.png,y,2,NA\nc.png,x,Unknown,058Y\n")
+    notes = list[str]()
+    records = read_records(tmp_path, add_note=notes.append)
+    assert [record.subgroups["sex"] for record in records] == ["", "", ""]
+    assert [note.partition(" cannot be read")[0] for note in notes] == [
+        "2 cells of the column 'sex'",
+        "1 cell of the column 'age'",
+    ]
