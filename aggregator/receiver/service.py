@@ -63,7 +63,6 @@ from datavector.errors import (
     DataVectorError,
     NotFound,
     NotReady,
-    OtherVersion,
     ProtocolError,
     Replaced,
     TryAgain,
@@ -92,8 +91,6 @@ from datavector.wire.v1.exchange_pb2 import (
     DescribeRequest,
     FetchRequest,
     FileInfo,
-    ListTasksReply,
-    ListTasksRequest,
     Needed,
     PolicyInfo,
     SentVector,
@@ -110,8 +107,6 @@ logger = logging.getLogger(__name__)
 SERVICE = exchange_pb2.DESCRIPTOR.services_by_name["Exchange"]
 # Downloads of these files appear in the access log; those of labels and model cards do not.
 MODEL_FILE_SUFFIXES = (".onnx", ".safetensors")
-# Methods of earlier protocol versions, which old agents may still call.
-REMOVED_METHODS = ("Meet", "BeginStatistics", "SendStatistics", "Evaluate")
 
 
 class Receiver:
@@ -254,7 +249,6 @@ class Receiver:
             POLL: self._poll,
             SUBMIT_EVALUATION: self._submit_evaluation,
             "DescribeRelease": self._describe_release,
-            "ListTasks": self._list_tasks,
         }
         gated = {
             method: self._gate.wrap(method, handler, is_unary=not SERVICE.methods_by_name[method].client_streaming)
@@ -266,15 +260,11 @@ class Receiver:
         rpc_handlers = {
             method: _rpc_method_handler(SERVICE.methods_by_name[method], handler) for method, handler in gated.items()
         }
-        for method in REMOVED_METHODS:
-            reject = self._gate.wrap(method, _reject_removed_method, is_unary=False)
-            rpc_handlers[method] = grpc.stream_stream_rpc_method_handler(reject)
         return grpc.method_handlers_generic_handler(SERVICE.full_name, rpc_handlers)
 
     # --- Policies, releases and downloads
 
     async def _describe(self, _: DescribeRequest, call: Call) -> DescribeReply:
-        self._retraining.forget_top_up(call.hospital)  # agents call this before they read their images
         policies = []
         for policy in self.resources.policies():
             base = await self._policy_base(policy)
@@ -419,9 +409,7 @@ class Receiver:
                 remedy="fetch one of those and train again",
             )
         start_version = self._require_start_version(info, hospital) if info.start else None
-        vector = parse_announcement(hospital, base, info, start_version)
-        # A replacement may have the counts of the vector that it lists, but is no top-up of it.
-        return vector if info.erases_through else self._retraining.mark_top_up(vector)
+        return parse_announcement(hospital, base, info, start_version)
 
     def _require_start_version(self, info: VectorInfo, hospital: str) -> ModelVersion:
         """Return the merged version from which a vector was retrained.
@@ -488,7 +476,7 @@ class Receiver:
             self._restore_hold.confirm(hospital, call.written_at)
 
         reply = PollResponse(
-            poll_seconds=self._poll_seconds(),
+            poll_seconds=max(round(self.settings.limits.poll_seconds), 1),
             revoked=self.resources.revoked_among(request.held),
             withdrawn=Withdrawn(vectors=self.resources.withdrawn_vectors(hospital)) if hospital else None,
         )
@@ -666,13 +654,6 @@ class Receiver:
         call.add_log_fields(said=receipt)  # a released name
         return EvaluationReceipt(said=receipt)  # a released name
 
-    async def _list_tasks(self, _: ListTasksRequest, __: Call) -> ListTasksReply:
-        """Answer the poll of the oldest agents. There are never any tasks."""
-        return ListTasksReply(poll_seconds=self._poll_seconds())
-
-    def _poll_seconds(self) -> int:
-        return max(round(self.settings.limits.poll_seconds), 1)
-
     # --- Base models
 
     async def _require_base(self, digest: str) -> BaseModelFolder:
@@ -740,13 +721,6 @@ def _server_options(limits: Limits) -> list[tuple[str, int]]:
         ("grpc.http2.bdp_probe", 0),
         ("grpc.http2.lookahead_bytes", 4 << 20),
     ]
-
-
-async def _reject_removed_method(_: object, __: Call) -> None:
-    raise OtherVersion(
-        "this agent is older than the aggregator, which no longer supports this call",
-        remedy="use the same release of DataVector on both sides",
-    )
 
 
 async def _read_upload_header(call: Call) -> UploadOpen:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.trainings import OpenCohort, TrainingRequest
-from aggregator.resources.vector import DataVector, last_sequence
+from aggregator.resources.vector import last_sequence
 from datavector.wire.poll_reply import start_label
 from datavector.wire.v1.exchange_pb2 import Network
 
@@ -30,7 +30,7 @@ class _Poll(NamedTuple):
         sequence: The highest sequence number of its vectors at that time.
         generation: Of the vector that it was asked for; None if it was asked for none.
         is_reliable: False once it has polled again without delivering. An agent does not poll while it trains, so it
-            has postponed the request, or is too old to know it.
+            has postponed the request.
     """
 
     at: datetime
@@ -44,7 +44,6 @@ class RetrainingCoordinator:
 
     def __init__(self) -> None:
         self._polls: defaultdict[str, dict[str, _Poll]] = defaultdict(dict)  # by policy, then by hospital
-        self._repeated: dict[str, DataVector] = {}  # by hospital: the vector whose training it was asked to repeat
 
     def request_for(self, hospital: str, state: PolicyState, now: datetime) -> TrainingRequest | None:
         """Return the training that a polling hospital should run now, if any."""
@@ -65,29 +64,7 @@ class RetrainingCoordinator:
         if previous and previous.sequence == sequence:
             is_reliable = previous.is_reliable and previous.generation is None
         polls[hospital] = _Poll(now, sequence, request.generation if request else None, is_reliable)
-
-        # A training from the base model repeats the hospital's first vector, by which `mark_top_up` recognises it.
-        if request and not request.start_version:
-            first_vectors = state.table.in_generation(state.table.vectors.oldest_first, 0)
-            self._repeated[hospital] = [vector for vector in first_vectors if vector.spec.hospital == hospital][-1]
-        else:
-            self.forget_top_up(hospital)
         return request
-
-    def forget_top_up(self, hospital: str) -> None:
-        """Expect no top-up until the next request, as from an agent that has restarted and may have new data."""
-        self._repeated.pop(hospital, None)
-
-    def mark_top_up(self, vector: DataVector) -> DataVector:
-        """Set `topUpOf` for agents before 0.16. As new data, each late top-up would call for another, without end."""
-        spec = vector.spec
-        repeated = self._repeated.get(spec.hospital)
-        if repeated is None or spec.top_up_of or spec.sequence <= repeated.spec.sequence:
-            return vector
-        same_fields = ("base_model_ref", "start", "sample_count", "class_counts")
-        if any(getattr(spec, field) != getattr(repeated.spec, field) for field in same_fields):
-            return vector
-        return vector.model_copy(update={"spec": spec.model_copy(update={"top_up_of": repeated.data_sequence})})
 
 
 def _is_recruited(

@@ -3,8 +3,6 @@
 A version *adds* vectors to its *parent model*, which is the base model or an earlier version. It *inherits* the vectors
 of the versions that it builds on, and marks these as `held`.
 
-Up to DataVector 0.15, a version could be a *chain*, whose sum has several vectors of one hospital and generation.
-
 Tests: tests/aggregator/resources/test_validation.py, tests/aggregator/resources/test_crds.py.
 """
 
@@ -236,12 +234,6 @@ class ModelVersion(Resource):
         """By hospital, the vector that has its most recent data. New data arrive in generation 0."""
         oldest_first = sorted(self.contributions, key=lambda entry: (-entry.generation, entry.sample_count))
         return {entry.hospital: entry for entry in oldest_first}
-
-    @property
-    def is_chain(self) -> bool:
-        """Whether an older DataVector has built the version, in a way that may depend on the order of arrival."""
-        spec = self.spec
-        return spec.replaced is None if spec.start else len(spec.inputs) > len(self.hospitals)
 
     @property
     def disclosed_sizes(self) -> dict[str, int]:

@@ -19,8 +19,6 @@ MergeFunction = Callable[[Any], FloatArray | DoubleArray]
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
-REMOVED_METHODS = ("auto", "fisher", "regmean")  # Older versions had these, so they get an error of their own.
-
 NO_EXPOSURE = ""
 """The `exposure` of a method that only transforms the vectors' sum, so that a cohort hides each vector."""
 
@@ -150,13 +148,8 @@ def get_method(name: str) -> Method:
     """Look up a merge method.
 
     Raises:
-        ConfigError: The method is unknown or has been removed.
+        ConfigError: The method is unknown.
     """
-    if name in REMOVED_METHODS:
-        raise ConfigError(
-            f"the merge method {name!r} has been removed",
-            remedy="omit the method to use the default, or choose one that `datavector merge --methods` lists",
-        )
     if name not in _METHODS:
         raise ConfigError(f"unknown merge method {name!r}", remedy=_suggest(name, method_names()))
     return _METHODS[name]

@@ -72,15 +72,15 @@ class PollReply:
         retraining: None if no retraining is requested.
         awaits_cohort: the hospital's vector enters a model only after other hospitals have sent new ones.
         revoked: the revoked or unknown versions among those that the poll named.
-        withdrawn_vectors: base digest and SHA-256 of each withdrawn vector of the hospital. None if the aggregator
-            does not say, as older ones do not; an empty set means that it knows of no withdrawal.
-        needed_vectors: the same for its vectors that are in a model which is still in use. None if the aggregator does
-            not say, as older ones do not.
+        withdrawn_vectors: base digest and SHA-256 of each withdrawn vector of the hospital. None if the reply
+            does not say; an empty set means that the aggregator knows of no withdrawal.
+        needed_vectors: the same for its vectors that are in a model which is still in use. None if the reply does not say.
+        awaits_withdrawals: the aggregator was restored, and needs this hospital's withdrawals, even if there are none.
         poll_seconds: the time until the next poll.
-        next_update: whether new images are wanted now; empty from older aggregators.
+        next_update: whether new images are wanted now.
         notices: the hospital's work that is not used.
         evaluated: the versions of which the aggregator has the hospital's evaluation results.
-        is_provisional, untrained: the release's limits, for `model_warning`. Older aggregators do not say.
+        is_provisional, untrained: the release's limits, for `model_warning`.
     """
 
     version: str
@@ -95,6 +95,7 @@ class PollReply:
     revoked: tuple[str, ...]
     withdrawn_vectors: frozenset[tuple[str, str]] | None
     needed_vectors: frozenset[tuple[str, str]] | None
+    awaits_withdrawals: bool
     poll_seconds: int
     next_update: NextUpdate
     notices: tuple[Notice, ...]
@@ -122,6 +123,7 @@ class PollReply:
             revoked=tuple(message.revoked),
             withdrawn_vectors=_to_keys(message.withdrawn.vectors) if message.HasField("withdrawn") else None,
             needed_vectors=_to_keys(message.needed.vectors) if message.HasField("needed") else None,
+            awaits_withdrawals=message.awaits_withdrawals,
             poll_seconds=message.poll_seconds,
             next_update=message.next_update,
             notices=tuple(message.notices),

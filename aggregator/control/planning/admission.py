@@ -70,7 +70,7 @@ class Admission:
     @cached_property
     def has_final_model(self) -> bool:
         model = self.current_model
-        return model is not None and model.has_final_head and not model.is_chain
+        return model is not None and model.has_final_head
 
     # --- Inputs
 
@@ -115,8 +115,8 @@ class Admission:
     def _taken(self) -> set[str]:
         """The uploads that are already accepted for merging, as vector names and digests of feature statistics.
 
-        Most are listed in `update.inputs`. The inputs of Ready models count too: if the aggregator was downgraded for a
-        while, the older software may have merged uploads without listing them.
+        Most are listed in `update.inputs`. The inputs of Ready models count too, because that record may be missing or
+        older than they are, as after a restore.
         """
         taken = set(self.update.inputs if self.update else ())
         for version in self.versions.values():

@@ -28,7 +28,6 @@ from aggregator.control.planning.anonymity_cohorts import (
     revealed_hospitals,
     reveals_nothing_new,
 )
-from aggregator.control.planning.chains import is_kept_chain, resting_chain
 from aggregator.control.planning.final_head import MIN_HOSPITALS_FOR_HEAD
 from aggregator.control.planning.release_gate import ResultsByHospital
 from aggregator.control.planning.revocation import mark_withdrawn, revoke_affected
@@ -292,8 +291,7 @@ class PolicyState:
 
     @cached_property
     def training_plan(self) -> TrainingPlan:
-        chain = resting_chain(self._newest_allowed, self.table, self.update)
-        return TrainingPlan(self.policy, self.table, self.built, chain, self.admission, self.next_start)
+        return TrainingPlan(self.policy, self.table, self.built, self.admission, self.next_start)
 
     @cached_property
     def _rows(self) -> list[TableRow]:
@@ -391,14 +389,13 @@ class PolicyState:
     def _kept_version(self) -> ModelVersion | None:
         """The newest Ready model version, if the policy should keep it instead of merging again; otherwise None.
 
-        It is kept in any of these cases:
+        It is kept in either of these cases:
 
-        - `is_kept_chain`: DataVector 0.15 or older built it, and there is no new vector to merge.
         - `_would_lose_hospital`: a new merge would have to leave out one of its hospitals, for anonymity.
         - `is_ahead`: a new merge would have fewer rounds of training, and no new vector. A withdrawal can cause this.
         """
         newest = self._newest_allowed
-        if newest is None or is_kept_chain(newest, self.table, self.update) or self._would_lose_hospital(newest):
+        if newest is None or self._would_lose_hospital(newest):
             return newest
         is_ahead = 0 < len(self._rows) == len(self.built) <= newest.spec.generation
         return newest if is_ahead and not self.table.has_news(newest) else None

@@ -90,9 +90,6 @@ class TrainingPlan:
     Attributes:
         table: The policy's vectors, by hospital and generation (training round; 0 starts from the base model).
         built: The merged model of each generation, as far as they are built. Generation g + 1 trains from `built[g]`.
-        resting_chain: Usually None. It is the policy's newest model if DataVector 0.15 or older built that model and
-            nothing has been uploaded since. The policy keeps such a model, so that upgrading causes no extra training.
-            See the module `chains`.
         admission: Which uploads the current update (cycle of merging and retraining) may use.
         next_start: Why and when the next update may begin.
     """
@@ -100,7 +97,6 @@ class TrainingPlan:
     policy: MergePolicy
     table: SlotTable
     built: Sequence[ModelVersion]
-    resting_chain: ModelVersion | None
     admission: Admission
     next_start: UpdateStart
 
@@ -137,7 +133,7 @@ class TrainingPlan:
         # merge may need the extra vector.
         if wait and wait.until:
             return None
-        if self.policy.spec.suspend or self.resting_chain:  # an extra vector would not be merged anyway
+        if self.policy.spec.suspend:  # an extra vector would not be merged anyway
             return None
         # Uploads that are put off until the next update (cycle of merging and retraining) may supply the missing
         # vectors then. So request no extra vector now.
@@ -272,11 +268,8 @@ class TrainingPlan:
 
     @property
     def rows(self) -> Sequence[TableRow]:
-        """The policy's vectors, as one row per training round.
-
-        Empty while the policy keeps a model that DataVector 0.15 or older built (`resting_chain`).
-        """
-        return () if self.resting_chain else self.table.generations
+        """The policy's vectors, as one row per training round."""
+        return self.table.generations
 
     @cached_property
     def withheld_vectors(self) -> tuple[DataVector, ...]:
@@ -355,12 +348,6 @@ class TrainingPlan:
         return TrainingRequest(row.number, self.built[row.number - 1] if row.number else None, purpose)
 
     def _is_allowed(self, request: TrainingRequest) -> bool:
-        start = request.start_version
-        # `resting_chain` is a model that DataVector 0.15 or older built. While the policy keeps it, ask only for the
-        # retraining that the old software would have asked for, so that upgrading costs hospitals no extra training.
-        if chain := self.resting_chain:
-            is_from_chain = start is not None and start.name in (chain.name, chain.spec.start)
-            return is_from_chain and request.purpose is Purpose.EMPTY_SLOT
         return request.purpose is Purpose.EMPTY_SLOT or not self.policy.spec.suspend
 
     # --- Waiting for uploads from the hospitals that the policy lists in `expectedMembers`

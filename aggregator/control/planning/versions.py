@@ -18,7 +18,6 @@ from typing import Any
 
 from aggregator.control.job_runner import MAX_ATTEMPTS, JobFailure
 from aggregator.control.planning.actions import Action, CreateVersion, RecordEvaluations, RunJob, SaveStatus, WakeAt
-from aggregator.control.planning.chains import is_left_behind
 from aggregator.control.planning.debounce import discard_future, merge_due_at
 from aggregator.control.planning.input_status import mark_quarantined
 from aggregator.control.planning.policy_state import PolicyState
@@ -393,20 +392,20 @@ def _apply_gate(state: PolicyState, now: datetime) -> list[Action]:
 
 
 def _retire_left_behind(state: PolicyState, now: datetime) -> list[Action]:
-    """Retire outdated models: those built from the policy's former base model, or by DataVector 0.15 or older.
+    """Retire outdated models: those built from the policy's former base model.
 
     Nothing is retired while the model that clients get (`served`) is itself outdated. Once clients get an up-to-date
     model, the outdated ones must go, or clients would fall back to one of them if `served` were revoked.
     """
     served = newest_served(state.ready)
-    if served is None or is_left_behind(served, state.table):
+    if served is None or served.name not in state.table.versions:
         return []
     needed = {version.name for version in (*state.built, *state.held_at_gate)}
     starts = {version.spec.start for version in (served, *state.pending)}
     return [
         supersede(version, f"clients have moved on to {served.name}", now)
         for version in state.ready
-        if is_left_behind(version, state.table) and version.name not in needed | starts
+        if version.name not in state.table.versions and version.name not in needed | starts
     ]
 
 

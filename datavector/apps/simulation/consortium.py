@@ -147,7 +147,6 @@ class VirtualConsortium(ABC):
         now = aggregator.now
         agent.starts_at = now + agent.period - (now - due_at) % agent.period if agent.period else None
         agent.is_running = True
-        aggregator.coordinator.forget_top_up(agent.name)
         update = next_update(agent.name, state, now) if agent.knows_updates else NextUpdate()
         current = (state.base.digest, agent.edition)
         if agent.trained != current and not update.new_images_wait:

@@ -185,20 +185,22 @@ class UploadReply(_message.Message):
     def __init__(self, vector: _Optional[str] = ...) -> None: ...
 
 class WithdrawRequest(_message.Message):
-    __slots__ = ("base_digest", "reason", "sent", "only_sent", "preview", "results")
+    __slots__ = ("base_digest", "reason", "sent", "only_sent", "preview", "results", "base_digests")
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     SENT_FIELD_NUMBER: _ClassVar[int]
     ONLY_SENT_FIELD_NUMBER: _ClassVar[int]
     PREVIEW_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
+    BASE_DIGESTS_FIELD_NUMBER: _ClassVar[int]
     base_digest: str
     reason: str
     sent: _containers.RepeatedCompositeFieldContainer[SentVector]
     only_sent: bool
     preview: bool
     results: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, base_digest: _Optional[str] = ..., reason: _Optional[str] = ..., sent: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., only_sent: bool = ..., preview: bool = ..., results: _Optional[_Iterable[str]] = ...) -> None: ...
+    base_digests: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, base_digest: _Optional[str] = ..., reason: _Optional[str] = ..., sent: _Optional[_Iterable[_Union[SentVector, _Mapping]]] = ..., only_sent: bool = ..., preview: bool = ..., results: _Optional[_Iterable[str]] = ..., base_digests: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class SentVector(_message.Message):
     __slots__ = ("base_digest", "sha256")
@@ -257,7 +259,7 @@ class AgentLimits(_message.Message):
     def __init__(self, retraining_refusal: _Optional[str] = ..., max_generation: _Optional[int] = ..., evaluation_refusal: _Optional[str] = ..., digest: _Optional[str] = ..., failure: _Optional[str] = ...) -> None: ...
 
 class BeginVisitReply(_message.Message):
-    __slots__ = ("version", "base_digest", "weights", "poll_seconds", "directions", "revoked", "network", "withdrawn", "anew", "frame", "familiar", "alone", "block_detector", "next_update", "notices", "evaluated", "provisional", "untrained", "needed")
+    __slots__ = ("version", "base_digest", "weights", "poll_seconds", "directions", "revoked", "network", "withdrawn", "anew", "frame", "familiar", "alone", "block_detector", "next_update", "notices", "evaluated", "provisional", "untrained", "needed", "awaits_withdrawals")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     WEIGHTS_FIELD_NUMBER: _ClassVar[int]
@@ -277,6 +279,7 @@ class BeginVisitReply(_message.Message):
     PROVISIONAL_FIELD_NUMBER: _ClassVar[int]
     UNTRAINED_FIELD_NUMBER: _ClassVar[int]
     NEEDED_FIELD_NUMBER: _ClassVar[int]
+    AWAITS_WITHDRAWALS_FIELD_NUMBER: _ClassVar[int]
     version: str
     base_digest: str
     weights: FileInfo
@@ -296,7 +299,8 @@ class BeginVisitReply(_message.Message):
     provisional: bool
     untrained: _containers.RepeatedScalarFieldContainer[str]
     needed: Needed
-    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., directions: _Optional[bytes] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., familiar: _Optional[bytes] = ..., alone: bool = ..., block_detector: _Optional[_Union[BlockDetector, _Mapping]] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., evaluated: _Optional[_Iterable[str]] = ..., provisional: bool = ..., untrained: _Optional[_Iterable[str]] = ..., needed: _Optional[_Union[Needed, _Mapping]] = ...) -> None: ...
+    awaits_withdrawals: bool
+    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., directions: _Optional[bytes] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., familiar: _Optional[bytes] = ..., alone: bool = ..., block_detector: _Optional[_Union[BlockDetector, _Mapping]] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., evaluated: _Optional[_Iterable[str]] = ..., provisional: bool = ..., untrained: _Optional[_Iterable[str]] = ..., needed: _Optional[_Union[Needed, _Mapping]] = ..., awaits_withdrawals: bool = ...) -> None: ...
 
 class Needed(_message.Message):
     __slots__ = ("vectors",)
@@ -500,13 +504,3 @@ class DescribeReleaseReply(_message.Message):
     version: str
     files: _containers.RepeatedCompositeFieldContainer[FileInfo]
     def __init__(self, version: _Optional[str] = ..., files: _Optional[_Iterable[_Union[FileInfo, _Mapping]]] = ...) -> None: ...
-
-class ListTasksRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
-
-class ListTasksReply(_message.Message):
-    __slots__ = ("poll_seconds",)
-    POLL_SECONDS_FIELD_NUMBER: _ClassVar[int]
-    poll_seconds: int
-    def __init__(self, poll_seconds: _Optional[int] = ...) -> None: ...

@@ -89,11 +89,6 @@ class ExchangeStub(object):
                 request_serializer=datavector_dot_wire_dot_v1_dot_exchange__pb2.Chunk.SerializeToString,
                 response_deserializer=datavector_dot_wire_dot_v1_dot_exchange__pb2.Chunk.FromString,
                 _registered_method=True)
-        self.ListTasks = channel.unary_unary(
-                '/datavector.v1.Exchange/ListTasks',
-                request_serializer=datavector_dot_wire_dot_v1_dot_exchange__pb2.ListTasksRequest.SerializeToString,
-                response_deserializer=datavector_dot_wire_dot_v1_dot_exchange__pb2.ListTasksReply.FromString,
-                _registered_method=True)
 
 
 class ExchangeServicer(object):
@@ -135,14 +130,15 @@ class ExchangeServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PreviewWithdrawal(self, request, context):
-        """Dry run of Withdraw. A separate method, because old aggregators would ignore `preview` and withdraw.
+        """Dry run of Withdraw.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RepeatWithdrawal(self, request, context):
-        """Withdraws only what is listed, for an erasure or as a replay. Old aggregators would ignore `only_sent` in Withdraw.
+        """Withdraws only what is listed, which is all that the caller has ever withdrawn, for an erasure or as a replay. After
+        a restore, the models with the caller's vectors wait for this call, even if it lists nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -172,13 +168,6 @@ class ExchangeServicer(object):
     def Post(self, request_iterator, context):
         """Relays an offline bundle from an air-gapped hospital, or its certificate if it has not written a bundle yet, and
         returns the aggregator's bundle. The relay can neither read nor modify either: see datavector/pki/sealed_bundle.py.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def ListTasks(self, request, context):
-        """Polled by old agents. Always empty: tasks no longer exist.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -241,11 +230,6 @@ def add_ExchangeServicer_to_server(servicer, server):
                     servicer.Post,
                     request_deserializer=datavector_dot_wire_dot_v1_dot_exchange__pb2.Chunk.FromString,
                     response_serializer=datavector_dot_wire_dot_v1_dot_exchange__pb2.Chunk.SerializeToString,
-            ),
-            'ListTasks': grpc.unary_unary_rpc_method_handler(
-                    servicer.ListTasks,
-                    request_deserializer=datavector_dot_wire_dot_v1_dot_exchange__pb2.ListTasksRequest.FromString,
-                    response_serializer=datavector_dot_wire_dot_v1_dot_exchange__pb2.ListTasksReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -545,33 +529,6 @@ class Exchange(object):
             '/datavector.v1.Exchange/Post',
             datavector_dot_wire_dot_v1_dot_exchange__pb2.Chunk.SerializeToString,
             datavector_dot_wire_dot_v1_dot_exchange__pb2.Chunk.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def ListTasks(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/datavector.v1.Exchange/ListTasks',
-            datavector_dot_wire_dot_v1_dot_exchange__pb2.ListTasksRequest.SerializeToString,
-            datavector_dot_wire_dot_v1_dot_exchange__pb2.ListTasksReply.FromString,
             options,
             channel_credentials,
             insecure,

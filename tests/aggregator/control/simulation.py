@@ -52,7 +52,6 @@ class Aggregator(MemoryAggregator):
         self.timeline: list[tuple[datetime, ModelVersion | None, Update | None]] = []
         self.peak_files = 0
         self.peak_vectors_per_hospital = 0
-        self.has_old_agents = False  # which do not say that a vector is a top-up
         self.served: dict[str, str] = {}  # version name by policy
         self.data_sequences: dict[str, int] = {}  # by hospital, of the vector that brought its current data
         self.marks: dict[str, int] = {}  # by vector
@@ -93,13 +92,11 @@ class Aggregator(MemoryAggregator):
         sequence = 1 + sum(existing.spec.hospital == hospital for existing in self.vectors.values())
         if request is None:
             self.data_sequences[hospital] = sequence
-            self.coordinator.forget_top_up(hospital)
         start = request.start_version if request else None
-        top_up_of = self.data_sequences[hospital] if request and not start and not self.has_old_agents else None
+        top_up_of = self.data_sequences[hospital] if request and not start else None
         uploaded = vector(
             hospital, sequence, at=self._elapsed_seconds, base=self.base.digest, start=start, top_up_of=top_up_of
         )
-        uploaded = self.coordinator.mark_top_up(uploaded)
         if hospital in self.open_marks and not start:
             self.marks[uploaded.name] = self.open_marks[hospital]
         self.add_vector(uploaded)

@@ -20,7 +20,6 @@ from agent.transport.client import Client, safe_join
 from agent.transport.connection import CertificateFiles
 from agent.transport.disclosure_ledger import Ledger, read_ledger
 from agent.transport.upload import upload
-from aggregator.receiver.service import REMOVED_METHODS
 from aggregator.resources.policy import PolicyStatus
 from aggregator.resources.version import ModelVersion
 from datavector.artifacts.base_model import DISTRIBUTED_FILES
@@ -45,8 +44,6 @@ from datavector.wire.upload_chunks import CHUNK_BYTES, serialize_chunk
 from datavector.wire.v1.exchange_pb2 import (
     FetchRequest,
     FileInfo,
-    ListTasksReply,
-    ListTasksRequest,
     SentVector,
     UploadOpen,
     UploadRequest,
@@ -325,20 +322,6 @@ def test_vectors_of_old_agents_without_class_counts_are_merged(receiver, connect
         info.ClearField("class_counts")
         assert upload(connect(receiver.address, hospital), path, info).sent
     assert receiver.release().hospitals == ("north", "south")
-
-
-def test_list_tasks_returns_poll_interval_to_old_agents(receiver, connect):
-    reply = connect(receiver.address).unary("ListTasks", ListTasksRequest(), ListTasksReply)
-    assert reply.poll_seconds == receiver.receiver.settings.limits.poll_seconds
-
-
-@pytest.mark.parametrize("method", REMOVED_METHODS)
-def test_removed_methods_return_unimplemented_with_upgrade_advice(receiver, authority, method):
-    channel = grpc.secure_channel(receiver.address, channel_credentials(authority, "north"))
-    with channel, pytest.raises(grpc.RpcError) as caught:
-        channel.unary_unary(f"/datavector.v1.Exchange/{method}")(b"", timeout=10)
-    assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
-    assert "use the same release of DataVector on both sides" in caught.value.details()
 
 
 # --- The deny list --------------------------------------------------------------------------------------------
