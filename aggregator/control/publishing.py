@@ -17,7 +17,7 @@ from pathlib import Path
 
 from aggregator.resources.version import ModelVersion, Phase, served_by_policy
 from aggregator.store.files import Store
-from aggregator.store.restore_hold import RestoreState
+from aggregator.store.restore_hold import RestoreHold
 from datavector.errors import DataVectorError, ReleaseError
 from datavector.release import CHECKSUMS_FILE, SIGNATURE_FILE
 from datavector.release.checksums import read_checksums
@@ -53,11 +53,11 @@ def finalise_release(version: ModelVersion, store: Store, about: Mapping[str, st
     return version.with_status(release_digest=files.immutable_digest)
 
 
-def publish_releases(versions: Collection[ModelVersion], store: Store) -> None:
+def publish_releases(versions: Collection[ModelVersion], store: Store, hold: RestoreHold) -> None:
     """Point the symlink `releases/<policy>` at each policy's served version, and remove it if there is none.
 
     Releases that were built before a signing key was configured are signed first, and so are those that a backup or a
-    snapshot caught while being rewritten. During the hold after a restore, all symlinks are removed.
+    snapshot caught while being rewritten. A version that `hold` withholds gets no symlink.
     """
     complete = store.releases()
     for version in versions:
@@ -67,8 +67,8 @@ def publish_releases(versions: Collection[ModelVersion], store: Store) -> None:
                 finalise_release(version, store)
             except (DataVectorError, OSError) as error:  # the symlinks must be set regardless
                 logger.error("%s is not signed: %s", version.name, error)
-    served = {} if RestoreState.read(store).on_hold else served_by_policy(versions)
-    store.link_releases({policy: version.name for policy, version in served.items()})
+    served = served_by_policy(versions)
+    store.link_releases({policy: version.name for policy, version in served.items() if not hold.awaited(version)})
 
 
 def _is_finalised(release: Path, *, signed: bool) -> bool:

@@ -107,6 +107,7 @@ class Reconciler:
         self._inbox = Inbox(self.store.root)
         self._snapshot = Snapshot()
         self._view: View | None = None
+        self._view_mtime_ns = 0  # of the file that this process wrote last
         self._missing: ResourceKeys = frozenset()
         self._missing_changed_at = 0.0  # monotonic clock
         self._next_cleanup_at = UNIX_EPOCH
@@ -189,8 +190,8 @@ class Reconciler:
         view = View(policies=policies, vectors=tuple(snapshot.vectors), versions=tuple(snapshot.versions))
         has_changed = view != self._view
         if has_changed:
-            view.write(self.store.root)
-        publish_releases(view.versions, self.store)
+            self._write_view(view)
+        publish_releases(view.versions, self.store, snapshot.hold)
         inbox_names = self._inbox.names()
         if inbox_names:
             for name in inbox_names & {vector.name for vector in snapshot.vectors}:
@@ -207,14 +208,13 @@ class Reconciler:
 
     def _take_snapshot(self, errors: ErrorsByScope) -> Snapshot:
         """Take a snapshot. If the store is missing before or after, record an error, so that nothing acts on it."""
-        previous = self._snapshot
         self._check_store(errors)  # a restore may finish while the snapshot is taken
-        self._snapshot = take_snapshot(self.store, self.registry, self.jobs, self._inbox, previous=previous)
+        self._snapshot = take_snapshot(self.store, self.registry, self.jobs, self._inbox, previous=self._snapshot)
         errors |= self._snapshot.unreadable
         self._check_store(errors)
-        is_new_hold = not previous.restore.on_hold or previous.replay_grace_until != self._snapshot.replay_grace_until
-        if self._snapshot.restore.on_hold and is_new_hold:
-            self._view = None  # the view from the backup replaces the cached one
+        with suppress(OSError):
+            if (self.store.root / VIEW_FILE).stat().st_mtime_ns != self._view_mtime_ns:
+                self._view = None  # after a restore, the view from the backup replaces the cached one
         return self._snapshot
 
     def _check_store(self, errors: ErrorsByScope) -> None:
@@ -222,6 +222,10 @@ class Reconciler:
             self.store.check()
         except StoreMissing as error:
             errors[STORE_SCOPE] = error
+
+    def _write_view(self, view: View) -> None:
+        view.write(self.store.root)
+        self._view_mtime_ns = (self.store.root / VIEW_FILE).stat().st_mtime_ns
 
     def _last_view(self) -> View:
         """Return the view that this or an earlier process wrote last, or an empty view if none can be read."""
@@ -257,9 +261,7 @@ class Reconciler:
                     failure = error
                     continue
                 restored_count += 1
-                if isinstance(resource, DataVector):
-                    self.store.mark_recovered()
-                else:
+                if not isinstance(resource, DataVector):
                     self.on_event(created, "BroughtBack", "the resource or its status was lost, and has been restored")
         except DataVectorError as error:
             failure = error
@@ -270,7 +272,8 @@ class Reconciler:
             withdrawn = effective_withdrawals(self._inbox.withdrawn(), last_view.vectors, last_view.versions)
             revoked = {version.name for version in revoke_affected(withdrawn, last_view.versions, utc_now())}
             revoked |= {version.name for version in snapshot.versions if version.status.phase is Phase.REVOKED}
-            publish_releases([version for version in last_view.versions if version.name not in revoked], self.store)
+            remaining = [version for version in last_view.versions if version.name not in revoked]
+            publish_releases(remaining, self.store, snapshot.hold)
         if restored_count:
             logger.warning("%d resources were lost, and have been restored from %s", restored_count, VIEW_FILE)
         return bool(lost)
@@ -324,7 +327,7 @@ class Reconciler:
         # A version whose resource was lost stays in the view, from which it is restored.
         versions = {version.name: version for version in (*view.versions, *snapshot.versions)}
         with suppress(DataVectorError, OSError):  # a full disk must not prevent an erasure; `publish` reports it
-            view.model_copy(update={"versions": tuple(versions.values())}).write(self.store.root)
+            self._write_view(view.model_copy(update={"versions": tuple(versions.values())}))
 
     def _execute_scope(self, scope: str, actions: list[Action], errors: ErrorsByScope) -> None:
         """Execute the actions of one scope, up to the first error."""
@@ -400,9 +403,7 @@ class Reconciler:
                     return stopped
                 served = None if STORE_SCOPE in errors else snapshot.served_version(policy)
                 return with_availability(stopped, served, now)
-        return with_policy_status(
-            snapshot.policy_states[policy.name], now, self.deny_list_condition(), snapshot.restore
-        )
+        return with_policy_status(snapshot.policy_states[policy.name], now, self.deny_list_condition())
 
     def _clean_up(self, snapshot: Snapshot, now: datetime) -> bool:
         """Delete orphaned files and expired resources, and renew the disk space that is reserved for withdrawals.
@@ -467,8 +468,7 @@ def _needs_polling(snapshot: Snapshot) -> bool:
         or any(
             state.base is None or state.is_store_full or state.held_at_gate for state in snapshot.policy_states.values()
         )
-        or snapshot.restore.on_hold
-        or bool(snapshot.restore.unconfirmed)
+        or any(state.awaited_after_restore for state in snapshot.policy_states.values())
     )
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import replace
+from datetime import timedelta
 
 from aggregator.control.job_runner import JobFailure, JobRunner
 from aggregator.control.planning.policy_state import PolicyState
@@ -26,11 +27,13 @@ from aggregator.store.files import Store
 from aggregator.store.inbox import Inbox, effective_withdrawals
 from aggregator.store.marks import read_marks
 from aggregator.store.private_statistics import GuestStore
-from aggregator.store.restore_hold import HOLD_DURATION, RestoreState
+from aggregator.store.restore_hold import RestoreHold
 from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.updates import UpdateRecords
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.release.lineage import has_thresholds, left_out_results, lowest_thresholds
+
+REPLAY_GRACE = timedelta(minutes=3)  # an idle agent polls once a minute, and retries after another minute
 
 
 def take_snapshot(
@@ -44,6 +47,7 @@ def take_snapshot(
     now = utc_now()
     previous = previous or Snapshot()
     running = frozenset(jobs.running())  # read first: a job that ends during the snapshot triggers another round
+    hold = RestoreHold.read(store)
     versions = registry.versions()
     registered_vectors = registry.vectors()
 
@@ -82,9 +86,9 @@ def take_snapshot(
         bases={base.digest: base for base in store.bases()},
         file_sizes={vector.name: store.blob_size(vector) for vector in without_known_file},
         released={**history, **{version.spec.backbone_id: version.added_vectors for version in unrecorded_releases}},
-        replay_grace_until=store.recovered_at() + HOLD_DURATION,
+        replay_grace_until=store.recovered_at() + REPLAY_GRACE,
         unrecorded_releases=unrecorded_releases,
-        restore=RestoreState.read(store),
+        hold=hold,
         on_disk=store.versions(),
         blobs=blobs,
         backbones_with_statistics=store.backbones_with_statistics(),
@@ -187,6 +191,7 @@ def _read_policy_state(
         agents=records.agents(),
         marks=read_marks(store),
         replay_grace_until=snapshot.replay_grace_until,
+        hold=snapshot.hold,
         reports=reports,
         feature_statistics={backbone: store.feature_statistics(backbone) for backbone in backbones},
         guests={backbone: GuestStore(store.root).guests(backbone, snapshot.withdrawn) for backbone in backbones},

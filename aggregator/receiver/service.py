@@ -25,7 +25,7 @@ from aggregator.control.planning.erasures import needed_vectors
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.slot_table import last_generation
 from aggregator.control.planning.trainings import TrainingRequest
-from aggregator.control.status.policy_status import build_deny_list_condition, hold_message
+from aggregator.control.status.policy_status import build_deny_list_condition
 from aggregator.receiver.access_log import LastSeen
 from aggregator.receiver.auth import RAW_REQUESTS, Call, CallGate, GatedHandler, Handler, read_only_error
 from aggregator.receiver.evaluations import Evaluations
@@ -54,7 +54,7 @@ from aggregator.settings import Limits, ReceiverSettings
 from aggregator.store.files import Store, find_bases
 from aggregator.store.inbox import VIEW_FILE
 from aggregator.store.marks import read_marks
-from aggregator.store.restore_hold import RestoreHold, RestoreState
+from aggregator.store.restore_hold import RestoreHold, describe_hold, mark_hospitals, record_replay
 from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.updates import AgentStatus, UpdateRecords
 from datavector.artifacts.base_model import DIGEST_PATTERN, DISTRIBUTED_FILES, BaseModelFolder
@@ -146,7 +146,6 @@ class Receiver:
         self._guest_queries = GuestQueries(store, self.resources, self.metrics, wake)
         self._retraining = RetrainingCoordinator()
         self._policy_states: dict[str, PolicyState] = {}
-        self._restore_hold = RestoreHold(store, wake)
         self._reported_condition: ConditionChanges = {}  # `deny_list_condition` at the last call of `wake`
         self._server: grpc.aio.Server | None = None
         self._background_tasks: list[asyncio.Task[None]] = []
@@ -164,6 +163,8 @@ class Receiver:
         address = self.settings.listen
         if self._gate.deny_list:
             self._gate.deny_list.require_valid()
+        with suppress(OSError):  # a full disk must not block a withdrawal, and the hold stays
+            mark_hospitals(self.store)
         credentials = ReloadingCredentials(self.settings.tls)
         self.metrics.certificate_expiry.set_function(lambda: credentials.expiry().timestamp())
         self._credentials = credentials
@@ -181,7 +182,6 @@ class Receiver:
         self._background_tasks = [
             asyncio.create_task(credentials.watch(), name="reload the certificate"),
             asyncio.create_task(self._gate.watch(), name="abort the calls of denied clients"),
-            asyncio.create_task(self._restore_hold.watch(), name="end the hold after a restore"),
         ]
         host = address.rpartition(":")[0]
         return f"{host}:{self.port}"
@@ -268,7 +268,7 @@ class Receiver:
         policies = []
         for policy in self.resources.policies():
             base = await self._policy_base(policy)
-            ready = newest_ready(self._offered_versions(policy.name))
+            ready = newest_ready(self._policy_versions(policy.name))
             state = await self._policy_state(policy.name) if call.hospital else None
             policies.append(
                 PolicyInfo(
@@ -286,9 +286,8 @@ class Receiver:
         return DescribeReply(hospital=call.hospital, policies=policies)
 
     async def _describe_release(self, request: DescribeReleaseRequest, _: Call) -> DescribeReleaseReply:
-        self._require_no_hold()
         policy_name = request.policy or self._default_policy_name()
-        versions = self._offered_versions(policy_name)
+        versions = self._policy_versions(policy_name)
         version = newest_ready(versions) if request.newest else newest_served(versions)
         if version is None:
             state = "served" if newest_ready(versions) else "Ready"
@@ -325,7 +324,7 @@ class Receiver:
             file.seek(request.offset)
             while block := await asyncio.to_thread(file.read, CHUNK_BYTES):
                 if version_name:
-                    self._require_ready(version_name)  # a withdrawal aborts a download in progress
+                    self._require_available(version_name)  # a withdrawal aborts a download in progress
                 await call.write(Chunk(data=block))
                 self.metrics.fetched_bytes.inc(len(block))
 
@@ -335,7 +334,7 @@ class Receiver:
             case "base_digest":
                 files = _base_files(await self._require_base(request.base_digest))
             case "visit":  # the name of a version whose weights are fetched for evaluation or retraining
-                weights = self.store.weights(self._require_ready(version_of(request.visit)).name)
+                weights = self.store.weights(self._require_available(version_of(request.visit)).name)
                 files = {weights.name: weights}
             case "release":
                 files = self._release_files(request.release)
@@ -348,17 +347,18 @@ class Receiver:
 
     def _release_files(self, version_name: str) -> dict[str, Path]:
         """Return the files of a Ready version's release, by relative path."""
-        folder = self.store.release(self._require_ready(version_name).name)
+        folder = self.store.release(self._require_available(version_name).name)
         paths = sorted(path for path in folder.rglob("*") if path.is_file() and not path.name.startswith("."))
         return {path.relative_to(folder).as_posix(): path for path in paths}
 
-    def _require_no_hold(self) -> None:
-        restore = RestoreState.read(self.store)
-        if restore.on_hold:
-            raise NotReady(hold_message(restore), remedy="try again later")
+    def _require_available(self, version_name: str) -> ModelVersion:
+        """Return a version whose weights and release may be given out. Raises NotReady for any other."""
+        version = self._require_ready(version_name)
+        if awaited := RestoreHold.read(self.store).awaited(version):
+            raise NotReady(describe_hold(awaited), remedy="try again later")
+        return version
 
     def _require_ready(self, version_name: str) -> ModelVersion:
-        self._require_no_hold()
         version = self.resources.by_name(ModelVersion).get(version_name)
         if version is None or version.status.phase is not Phase.READY:
             raise NotReady(
@@ -366,10 +366,7 @@ class Receiver:
             )
         return version
 
-    def _offered_versions(self, policy_name: str) -> list[ModelVersion]:
-        """Return a policy's versions, or none during the hold after a restore."""
-        if RestoreState.read(self.store).on_hold:
-            return []
+    def _policy_versions(self, policy_name: str) -> list[ModelVersion]:
         return [version for version in self.resources.versions() if version.spec.policy_ref == policy_name]
 
     def _default_policy_name(self) -> str:
@@ -437,10 +434,18 @@ class Receiver:
         results = self._evaluations.withdraw(call.hospital, request)
         if not request.preview:
             await self._stop_waiting_for(call.hospital, request)
-            self._restore_hold.confirm(call.hospital, call.written_at)
+            if request.only_sent:
+                self._record_replay(call, request)
             self._wake()
             call.add_log_fields(vectors=vectors, revoked=versions, reason=request.reason)
         return WithdrawReply(vectors=vectors, revoked_versions=versions, results=results, withdraws_results=True)
+
+    def _record_replay(self, call: Call, request: WithdrawRequest) -> None:
+        answered = {*request.base_digests, *(sent.base_digest for sent in request.sent)}
+        vectors = (vector for vector in self.resources.vectors() if vector.spec.hospital == call.hospital)
+        needed = {vector.spec.base_model_ref for vector in vectors if vector.has_consent}
+        with suppress(OSError):  # the withdrawal is saved, and the next poll asks again
+            record_replay(self.store, call.hospital, answered, needed, call.written_at)
 
     async def _stop_waiting_for(self, hospital: str, request: WithdrawRequest) -> None:
         """Tell the planner of a withdrawal, which no vector shows if the hospital only evaluates."""
@@ -467,24 +472,22 @@ class Receiver:
     async def _poll(self, request: PollRequest, call: Call) -> PollResponse:
         """Answer an agent's poll: revocations, withdrawals, a retraining request, and a version to evaluate."""
         hospital = call.hospital
-        # `held` names the caller's releases, and `only_looks` means that it will not retrain.
-        # After a restore, an agent's poll confirms that it has resent its withdrawals. The command `release fetch`
-        # polls too but resends none, so its poll must not count. It always sets both fields, as some older agents do.
+        # `held` names the caller's releases, and `only_looks` means that it will not retrain. The command
+        # `release fetch` always sets both, and its poll says nothing about the hospital's agent.
         may_be_release_fetch = not request.guest and request.only_looks and bool(request.held)
         is_agent = bool(hospital) and (request.repeats_withdrawals or not may_be_release_fetch)
-        if is_agent:
-            self._restore_hold.confirm(hospital, call.written_at)
 
         reply = PollResponse(
             poll_seconds=max(round(self.settings.limits.poll_seconds), 1),
             revoked=self.resources.revoked_among(request.held),
             withdrawn=Withdrawn(vectors=self.resources.withdrawn_vectors(hospital)) if hospital else None,
+            awaits_withdrawals=hospital in RestoreHold.read(self.store).marks,
         )
         if hospital:
             reply.evaluated.extend(sorted(ResultWithdrawals(self.store.root).versions_with_results(hospital)))
         with_work = deepcopy(reply)
         try:
-            if hospital and not RestoreState.read(self.store).on_hold:
+            if hospital:
                 await self._offer_work(with_work, call, request, is_agent=is_agent)
                 with_work.needed.CopyFrom(self._needed_vectors(hospital))
         except Exception as error:
@@ -499,7 +502,7 @@ class Receiver:
         needed: set[tuple[str, str]] = set()
         for policy in self.resources.policies():
             agents = UpdateRecords(self.store, policy.name).agents()
-            needed.update(needed_vectors(hospital, policy, self._offered_versions(policy.name), agents, utc_now()))
+            needed.update(needed_vectors(hospital, policy, self._policy_versions(policy.name), agents, utc_now()))
         return Needed(vectors=[SentVector(base_digest=base, sha256=sha256) for base, sha256 in sorted(needed)])
 
     async def _offer_work(self, reply: PollResponse, call: Call, request: PollRequest, *, is_agent: bool) -> None:
@@ -518,7 +521,7 @@ class Receiver:
         if request.guest:
             if state and not is_made_up:
                 self._save_agent(policy_name, hospital, status_after_guest_poll(hospital, state))
-            await self._offer_dp_query(reply, hospital, newest_ready(self._offered_versions(policy_name)), state)
+            await self._offer_dp_query(reply, hospital, newest_ready(self._policy_versions(policy_name)), state)
         elif state:
             reply.alone = hospital in state.policy.status.alone  # its vector waits for a cohort
             reply.next_update.CopyFrom(next_update(hospital, state, utc_now()))
@@ -580,7 +583,7 @@ class Receiver:
             self._guest_queries.add_query_parameters(version, reply)
 
     async def _offer_weights(self, reply: PollResponse, version: ModelVersion) -> bool:
-        """Add a version and its weights file to `reply`. Return False if it has no such file."""
+        """Add a version and its weights file to `reply`. Return False if there is none to give out."""
         weights = await self._describe_weights(version)
         if weights is None:
             return False
@@ -590,11 +593,13 @@ class Receiver:
         return True
 
     async def _describe_weights(self, version: ModelVersion) -> FileInfo | None:
-        """Describe a version's weights file. Return None if it has none.
+        """Describe a version's weights file. Return None if it has none, or is withheld after a restore.
 
         Raises:
             TryAgain: The version was retired since the caller chose it. Another poll gets its successor.
         """
+        if RestoreHold.read(self.store).awaited(version):
+            return None
         path = self.store.weights(version.name)
         with suppress(FileNotFoundError):
             return (await _describe_files({path.name: path}))[0]
@@ -647,7 +652,7 @@ class Receiver:
             receipt = self._evaluations.complete(call.hospital, version, base, report)
         policy_name = version.spec.policy_ref
         status = UpdateRecords(self.store, policy_name).agents().get(call.hospital)
-        if status and version is newest_ready(self._offered_versions(policy_name)):
+        if status and version is newest_ready(self._policy_versions(policy_name)):
             self._save_agent(policy_name, call.hospital, status_after_evaluation(status, version.name, report.refusal))
         call.add_log_fields(version=version.name, base=base.digest, refusal=report.refusal)
         # `said` is the reply text. The log field and the protobuf field are public, and cannot be renamed.

@@ -262,7 +262,7 @@ class PolicyStatus(FrozenModel):
         description="Ready: the policy is being reconciled. Stalled: its spec must be corrected. ModelAvailable: a "
         "version is served. Company: cohorts prevent versions from revealing a single hospital's vector. StoreHasRoom: "
         "the store has room for another vector. Described: the intended use is stated. Guarded: the deny list is "
-        "valid. ConsentConfirmed: every hospital has confirmed its consent since the last restore.",
+        "valid. ConsentConfirmed: every contributor's withdrawals have arrived since the last restore.",
     )
 
 

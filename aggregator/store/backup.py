@@ -56,7 +56,6 @@ from aggregator.store.erasure import RESOURCE_PATTERNS, Lineage, WithdrawnData
 from aggregator.store.files import (
     PRIVATE_FOLDERS,
     PUBLIC_FOLDERS,
-    RECOVERED_MARKER,
     RESTORED_MARKER,
     RESTORING_MARKER,
     STORE_MARKER,
@@ -456,7 +455,6 @@ class BackupRepository:
             lost_paths = self._download_all(root, files)
             discard_restored_copy(root)
             self._write_state(root, newest, prune_key=None)
-            (root / RECOVERED_MARKER).touch()
             (root / RESTORED_MARKER).touch()
             # The store marker comes last: without it, the folder is not a store yet.
             if VIEW_FILE in lost_paths or not self._download(root, STORE_MARKER, files[STORE_MARKER]):
@@ -771,5 +769,5 @@ def _report_restore(root: Path, manifest: BackupManifest, lost_paths: list[str])
     losses = f", except for {format_count(len(lost_paths), 'file')} that the backup has lost" if lost_paths else ""
     return (
         f"{root} is as it was at {format_backup_time(manifest.name)} (UTC){losses}. It has the withdrawals up to the "
-        "last backup; hospitals' agents repeat later ones when they connect"
+        "last backup. A model is served once its contributors' agents have connected, and repeated later ones"
     )

@@ -1,119 +1,97 @@
-"""The *hold*: a pause in serving and merging after the store is restored from a backup.
+"""The *hold*: after a restore, nobody gets a model until the withdrawals of each of its contributors have arrived.
 
-The backup lacks any later withdrawal. Hospitals' agents resend their withdrawals when they connect, and the hold gives
-them time to do so.
+A backup lacks later withdrawals, so the receiver asks each agent to repeat all of its own, even if there are none.
 
-    restored                  an empty file; during the hold, no model is served, downloaded or built
-    unconfirmed/<hospital>    an empty file for each hospital whose agent has not connected since the restore
+    restored                  an empty file, which stands for a mark for every hospital
+    unconfirmed/<hospital>    a hospital's mark; it lists the base models whose withdrawals have arrived
 
-`datavector restore` creates `restored`; after a manual restore, the administrator does. The receiver fills
-`unconfirmed/`, and ends the hold after it has accepted calls for `HOLD_DURATION`.
-
-A denied hospital cannot connect, and a withdrawal on its behalf begins with a denial. The hold therefore lasts while
-such a hospital is unconfirmed and has vectors in the store.
+`datavector restore` creates `restored`; after a manual restore, the administrator does. The receiver replaces it by
+marks. A hospital may run one agent for each base model, so its mark goes once all have answered. The administrator
+releases a hospital that cannot answer by removing its mark.
 
 Tests: tests/aggregator/embedded/test_restore.py.
 """
 
 from __future__ import annotations
 
-import asyncio
-import logging
-from collections.abc import Callable
+import os
+from collections.abc import Mapping, Set
 from contextlib import suppress
-from dataclasses import dataclass
-from datetime import timedelta
+from dataclasses import dataclass, field
 
-from aggregator.store.deny_list import DENIALS_FOLDER
+from aggregator.resources.version import ModelVersion
 from aggregator.store.files import RESTORED_MARKER, UNCONFIRMED_FOLDER, Store
-
-logger = logging.getLogger(__name__)
-
-HOLD_DURATION = timedelta(minutes=3)  # an idle agent polls once a minute, and retries after another minute
-POLL_SECONDS = 2
+from datavector.utils.fs import fsync
 
 
 @dataclass(frozen=True)
-class RestoreState:
-    """What is outstanding after a restore.
+class RestoreHold:
+    """The marks of a store. Read them before the withdrawals: the receiver writes those before it removes a mark.
 
     Attributes:
-        on_hold: True while hospitals get time to repeat their withdrawals, and while there are `denied` ones.
-        unconfirmed: The hospitals whose agents have not connected since the restore.
-        denied: Those of them that have vectors, and were on the deny list at the restore.
+        marks: By hospital, the digests of the base models whose withdrawals have arrived.
     """
 
-    on_hold: bool = False
-    unconfirmed: frozenset[str] = frozenset()
-    denied: frozenset[str] = frozenset()
+    marks: Mapping[str, Set[str]] = field(default_factory=dict)
 
     @classmethod
-    def read(cls, store: Store) -> RestoreState:
-        is_just_restored = store.is_on_hold()
-        unconfirmed = frozenset(path.name for path in (store.root / UNCONFIRMED_FOLDER).glob("*"))
-        denied = frozenset(hospital for hospital in unconfirmed if _may_have_lost_withdrawal(store, hospital))
-        return cls(is_just_restored or bool(denied), unconfirmed, denied)
+    def read(cls, store: Store) -> RestoreHold:
+        if (store.root / RESTORED_MARKER).exists():
+            return cls(dict.fromkeys(store.hospitals(), frozenset()))
+        marks = {}
+        for path in (store.root / UNCONFIRMED_FOLDER).glob("*"):
+            with suppress(FileNotFoundError):
+                marks[path.name] = frozenset(path.read_text(encoding="ascii", errors="replace").split())
+        return cls(marks)
+
+    def awaits(self, hospital: str, base_digest: str) -> bool:
+        return hospital in self.marks and base_digest not in self.marks[hospital]
+
+    def awaited(self, version: ModelVersion) -> frozenset[str]:
+        """Return the contributors for which a version is withheld; usually none."""
+        contributors = (source.hospital for source in version.sources)
+        return frozenset(name for name in contributors if self.awaits(name, version.spec.base_model_ref))
 
 
-def _may_have_lost_withdrawal(store: Store, hospital: str) -> bool:
-    """Whether an unconfirmed hospital has vectors and was denied by the end of the hold. A later denial starts none."""
-    with suppress(FileNotFoundError):
-        denied_at = (store.root / DENIALS_FOLDER / hospital).stat().st_mtime
-        restored_at = (store.root / UNCONFIRMED_FOLDER / hospital).stat().st_mtime
-        has_vectors = any((store.root / "blobs" / hospital).iterdir())
-        return has_vectors and denied_at <= restored_at + HOLD_DURATION.total_seconds()
-    return False
+def describe_hold(hospitals: Set[str]) -> str:
+    return (
+        f"after a restore, models are withheld until the withdrawals of these contributors have arrived: "
+        f"{', '.join(sorted(hospitals))}. Their agents must connect; or the aggregator's team asks whether they still "
+        f"consent, and removes {UNCONFIRMED_FOLDER}/HOSPITAL from the store"
+    )
 
 
-class RestoreHold:
-    """The receiver's side of the hold: tracks which hospitals have connected, and ends the hold.
+def mark_hospitals(store: Store) -> None:
+    """Replace the file `restored`, if there is one, by a mark for each hospital."""
+    if not (store.root / RESTORED_MARKER).exists():
+        return
+    folder = store.root / UNCONFIRMED_FOLDER
+    folder.mkdir(0o700, exist_ok=True)
+    for hospital in store.hospitals():
+        (folder / hospital).write_bytes(b"")
+    fsync(folder)
+    (store.root / RESTORED_MARKER).unlink()
+
+
+def record_replay(store: Store, hospital: str, answered: Set[str], needed: Set[str], written_at: int | None) -> None:
+    """Record that one of a hospital's agents has repeated all its withdrawals.
 
     Args:
-        wake: Wakes the reconciler. Called when the hold ends, and when an unconfirmed hospital connects.
+        answered: The base models for which that agent has uploaded, by digest.
+        needed: Those for which the hospital has a vector with consent.
+        written_at: The Unix time of a call in an offline bundle, or None for a live call. A call from before the
+            restore counts for nothing, since a withdrawal may have followed it.
     """
-
-    def __init__(self, store: Store, wake: Callable[[], None]) -> None:
-        self._store = store
-        self._wake = wake
-        self._has_marked_hospitals = False
-
-    def confirm(self, hospital: str, written_at: int | None) -> None:
-        """Record that a hospital's agent has connected, and thus repeats any withdrawal that the store lacks.
-
-        Args:
-            written_at: The Unix time of a call in an offline bundle, or None for a live call. A call written before
-                the hold began confirms nothing, since a withdrawal may have followed it.
-        """
-        with suppress(OSError):  # usually there is no marker
-            self._mark_hospitals_unconfirmed()
-            marker = self._store.root / UNCONFIRMED_FOLDER / hospital
-            if written_at is None or written_at > marker.stat().st_mtime:
-                marker.unlink()
-                logger.debug("%s has connected since the restore", hospital)
-                self._wake()
-
-    async def watch(self) -> None:
-        """End each hold after `HOLD_DURATION` of listening. Runs until cancelled."""
-        while True:
-            try:
-                if self._store.is_on_hold():
-                    self._mark_hospitals_unconfirmed()
-                    seconds = HOLD_DURATION.total_seconds()
-                    logger.warning("the store was restored: serving waits %d s for withdrawals", seconds)
-                    await asyncio.sleep(seconds)
-                    (self._store.root / RESTORED_MARKER).unlink(missing_ok=True)
-                    self._has_marked_hospitals = False
-                    self._wake()
-            except OSError as error:
-                logger.error("the hold after the restore cannot end yet: %s", error)
-            await asyncio.sleep(POLL_SECONDS)
-
-    def _mark_hospitals_unconfirmed(self) -> None:
-        """Create a marker for every hospital, once per hold."""
-        if self._has_marked_hospitals or not self._store.is_on_hold():
-            return
-        folder = self._store.root / UNCONFIRMED_FOLDER
-        folder.mkdir(0o700, exist_ok=True)
-        for hospital in self._store.hospitals():
-            (folder / hospital).touch()
-        self._has_marked_hospitals = True
+    mark_hospitals(store)
+    earlier = RestoreHold.read(store).marks.get(hospital)
+    if earlier is None:
+        return
+    mark = store.root / UNCONFIRMED_FOLDER / hospital
+    restored_at = mark.stat().st_mtime
+    if written_at is not None and written_at <= restored_at:
+        return
+    if needed <= answered | earlier:
+        mark.unlink()
+    else:
+        mark.write_text("\n".join(sorted(needed & (answered | earlier))), encoding="ascii")
+        os.utime(mark, (restored_at, restored_at))

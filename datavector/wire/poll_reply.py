@@ -74,7 +74,7 @@ class PollReply:
         revoked: the revoked or unknown versions among those that the poll named.
         withdrawn_vectors: base digest and SHA-256 of each withdrawn vector of the hospital. None if the reply
             does not say; an empty set means that the aggregator knows of no withdrawal.
-        needed_vectors: the same for its vectors that are in a model which is still in use. None if the reply does not say.
+        needed_vectors: the same for its vectors that are in a model which is still in use, or None.
         awaits_withdrawals: the aggregator was restored, and needs this hospital's withdrawals, even if there are none.
         poll_seconds: the time until the next poll.
         next_update: whether new images are wanted now.

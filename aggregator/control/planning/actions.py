@@ -62,7 +62,7 @@ class SaveUpdate(Action):
 
 @dataclass(frozen=True)
 class RecordReleases(Action):
-    """Add `versions` to the store's history of released models. Older software released them without recording it.
+    """Add `versions` to the store's history of released models. A restored backup may lack them.
 
     `anonymity_cohorts` needs the full history, to check that comparing released models reveals no hospital's vector.
     """

@@ -65,8 +65,7 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
         if status_changes:
             return {STATUS_SCOPE: status_changes}
 
-    # 3. Erase the evaluation results that hospitals have withdrawn. This step also runs while merging is paused after a
-    # restore from a backup, because the backup may have brought such results back.
+    # 3. Erase the evaluation results that hospitals have withdrawn. A restore may bring them back.
     erasures: dict[str, list[Action]] = {}
     for scope, action in _plan_result_erasures(snapshot, now):
         # Results withdrawn from two versions can both make the same model need manual approval. Plan that only once.
@@ -75,14 +74,10 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
     if erasures:
         return erasures
 
-    # A restored backup may lack the latest withdrawals of consent. While hospitals get time to resend those, leave
-    # `states` empty, so that nothing is merged (steps 4 and 6).
-    states = {} if snapshot.restore.on_hold else snapshot.policy_states
-
     # 4. Begin, advance or end each policy's update (its cycle of merging and retraining). This comes before the merges
     # of step 6, because the update's stage decides which uploads may be merged.
     updates = {}
-    for name, state in states.items():
+    for name, state in snapshot.policy_states.items():
         if update_scope(name) in failed_scopes:
             continue
         if actions := _plan_safely(plan_update, state, now):
@@ -98,7 +93,7 @@ def plan_round(snapshot: Snapshot, now: datetime, *, failed_scopes: Collection[s
     plan[ORPHANS_SCOPE] = abandon_versions(policyless_versions, now)
 
     # 6. For each policy, start the next merge if it is due, and serve or retire the models that are already merged.
-    plan |= {name: _plan_safely(plan_versions, state, now) for name, state in states.items()}
+    plan |= {name: _plan_safely(plan_versions, state, now) for name, state in snapshot.policy_states.items()}
     return {scope: actions for scope, actions in plan.items() if scope not in failed_scopes}
 
 

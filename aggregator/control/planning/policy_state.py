@@ -39,6 +39,7 @@ from aggregator.resources.common import UNIX_EPOCH, Metadata
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import QUARANTINED, DataVector
 from aggregator.resources.version import ModelVersion, Phase, StatisticsUpload, VersionSpec, newest_ready, newest_served
+from aggregator.store.restore_hold import RestoreHold
 from aggregator.store.updates import AdminChoices, AgentStatus, Update
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.training_recipe import CNN_RECIPE
@@ -66,7 +67,7 @@ class PolicyState:
         vectors: All vectors of that base model.
         versions: The policy's versions.
         released: The vectors that each past release of any policy added, as {backbone_id: {vector name: hospital}}.
-        replay_grace_until: No version is built before this time. After a restore or a long outage, that gives hospitals
+        replay_grace_until: No version is built before this time. After a long outage, that gives hospitals
             time to resend their withdrawals of consent.
         preceding_versions: Other policies' Pending versions of the same base model. The anonymity check treats them as
             released, because two simultaneous merges could together reveal a hospital's vector. Only policies whose
@@ -89,6 +90,7 @@ class PolicyState:
         troubles: (reason, message) for each Pending version whose job makes no progress.
         silent_hospitals: Hospitals that have connected but never uploaded anything.
         other_bases: The other base models in the store.
+        hold: Whose withdrawals have yet to arrive after a restore.
         without_weights: The Ready versions whose file of merged weights is missing.
         spec_error: Why the policy's spec is invalid; empty if it is valid.
         is_store_full: Whether the store lacks room for another vector and the version built from it.
@@ -120,6 +122,7 @@ class PolicyState:
     troubles: Mapping[str, tuple[str, str]] = field(default_factory=dict)
     silent_hospitals: tuple[str, ...] = ()
     other_bases: tuple[BaseModelFolder, ...] = ()
+    hold: RestoreHold = field(default_factory=RestoreHold)
     without_weights: frozenset[str] = frozenset()
     spec_error: str = ""
     is_store_full: bool = False
@@ -288,6 +291,13 @@ class PolicyState:
             last_generation(self.policy, self.base) if self.base else 0,
             self.marks,
         )
+
+    @cached_property
+    def awaited_after_restore(self) -> frozenset[str]:
+        """The hospitals for which a Ready version is withheld, or the next one will be."""
+        usable = (vector.spec for vector in self.vectors if vector.is_usable)
+        senders = frozenset(spec.hospital for spec in usable if self.hold.awaits(spec.hospital, spec.base_model_ref))
+        return senders.union(*map(self.hold.awaited, self.ready))
 
     @cached_property
     def training_plan(self) -> TrainingPlan:

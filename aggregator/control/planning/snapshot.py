@@ -18,7 +18,7 @@ from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase, served_by_policy
 from aggregator.store.files import find_bases
-from aggregator.store.restore_hold import RestoreState
+from aggregator.store.restore_hold import RestoreHold
 from datavector.artifacts.base_model import BaseModelFolder
 
 
@@ -40,9 +40,9 @@ class Snapshot:
             status has no `stored_at` time yet, or if its file has disappeared.
         released: The history of the models that were ever built and became Ready. For each model's backbone ID, it has
             the vectors that the model added to its parent, as {vector name: hospital}.
-        replay_grace_until: No version is built before this time. After a restore or a long outage, that gives hospitals
+        replay_grace_until: No version is built before this time. After a long outage, that gives hospitals
             time to resend their withdrawals of consent.
-        restore: After a restore from a backup: whether merging is paused, and which hospitals have yet to connect.
+        hold: Whose withdrawals have yet to arrive after a restore.
         unrecorded_releases: The versions that became Ready, but are missing from the store's copy of `released`.
         on_disk: The names of the versions with any files in the store.
         releases: The names of the versions whose files for clients are complete.
@@ -68,7 +68,7 @@ class Snapshot:
     file_sizes: Mapping[str, int | None] = field(default_factory=dict)
     released: Mapping[str, Cohort] = field(default_factory=dict)
     replay_grace_until: datetime = UNIX_EPOCH
-    restore: RestoreState = field(default_factory=RestoreState)
+    hold: RestoreHold = field(default_factory=RestoreHold)
     unrecorded_releases: tuple[ModelVersion, ...] = ()
     on_disk: Collection[str] = ()
     releases: Collection[str] = ()
@@ -94,7 +94,7 @@ class Snapshot:
     def served_version(self, policy: MergePolicy) -> ModelVersion | None:
         """Return the model version that a policy's clients can load now, or None if there is none."""
         served = served_by_policy(self.versions).get(policy.name)
-        return served if served and served.name in self.releases and not self.restore.on_hold else None
+        return served if served and served.name in self.releases and not self.hold.awaited(served) else None
 
     @cached_property
     def merged_in(self) -> Mapping[str, tuple[str, ...]]:

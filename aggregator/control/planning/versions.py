@@ -46,8 +46,8 @@ TRANSIENT_RETRY_DELAY = timedelta(seconds=30)
 
 def plan_versions(state: PolicyState, now: datetime) -> list[Action]:
     """Return the next actions that build, serve or retire a policy's versions (merged models), in execution order."""
-    # 1. After a restore from backup or a long outage, the aggregator may have missed withdrawals of consent. Do nothing
-    # until hospitals have had time to send them again.
+    # 1. During a long outage, the aggregator may have missed withdrawals of consent. Do nothing until hospitals have
+    # had time to send them again.
     if now < state.replay_grace_until:
         return [WakeAt(state.replay_grace_until)]
 
@@ -278,6 +278,8 @@ def _regression_reason(version: ModelVersion, state: PolicyState) -> str:
     served = newest_served(state.ready)
     if served and served.spec.generation > version.spec.generation and state.is_only_start_model(version):
         return f"it is only the parent model of generation {version.spec.generation + 1}"
+    if served and (awaited := state.hold.awaited(version) - state.hold.awaited(served)):
+        return f"since the restore, the withdrawals of {', '.join(sorted(awaited))} have not arrived"
     base = state.bases.get(version.spec.base_model_ref)
     return (
         unfinished_move_reason(version, served, state.policy, state.bases)

@@ -16,13 +16,12 @@ from aggregator.control.status.policy_status import (
     DESCRIBED,
     HOSPITALS_NOT_HEARD,
     NO_READY_VERSION,
-    RESTORED,
 )
 from aggregator.resources.policy import MergePolicy
 from aggregator.resources.update import StepName
 
 # False conditions that need no manual action, and so raise no alert.
-BENIGN_REASONS = (NO_READY_VERSION, AT_GATE, RESTORED)
+BENIGN_REASONS = (NO_READY_VERSION, AT_GATE)
 INFORMATIONAL_CONDITIONS = (COHORT_CONDITION, DESCRIBED)
 
 
@@ -117,8 +116,8 @@ class ReconcileMetrics:
 
     def _set_status_gauges(self, policy: MergePolicy) -> None:
         self._served.labels(policy.name).set(0 if policy.status.served_version is None else 1)
-        # Some hospitals have not connected since a restore. This matters for a suspended policy too, whose model is
-        # still served.
+        # Some hospitals have not answered since a restore. This matters for a suspended policy too, whose model is
+        # withheld.
         if policy.condition(CONSENT_CONFIRMED).reason == HOSPITALS_NOT_HEARD:
             self._policy_trouble.labels(policy.name, HOSPITALS_NOT_HEARD).set(1)
         if policy.spec.suspend:

@@ -39,7 +39,7 @@ from aggregator.resources.version import (
 )
 from aggregator.store.deny_list import unknown_names
 from aggregator.store.files import ambiguous_base_error, find_bases, object_name
-from aggregator.store.restore_hold import RestoreState
+from aggregator.store.restore_hold import describe_hold
 from datavector.errors import StoreMissing
 from datavector.evaluation.classification import format_with_margin
 from datavector.utils.console import format_count, format_list
@@ -54,7 +54,7 @@ CONSENT_CONFIRMED = "ConsentConfirmed"  # no withdrawal of consent can have been
 NO_READY_VERSION = "NoReadyVersion"
 AT_GATE = "AtGate"  # a version is Ready, but held back: see `release_gate`
 RESTORED = "Restored"
-HOSPITALS_NOT_HEARD = "HospitalsNotHeard"  # some have not connected since the restore
+HOSPITALS_NOT_HEARD = "HospitalsNotHeard"  # the withdrawals of some have not arrived since the restore
 
 # Reasons of the cohort condition of a policy that enforces cohorts.
 COHORTS_INTACT = "Kept"
@@ -63,13 +63,7 @@ HOSPITAL_ESTIMABLE = "Estimable"
 COHORT_ENFORCED_REASONS = (COHORTS_INTACT, HOSPITAL_REVEALED, HOSPITAL_ESTIMABLE)
 
 STORE_FULL_MESSAGE = "the store is full, without room for another vector and its merge: enlarge its volume"
-RESTORE_HOLD_MESSAGE = (
-    "the store was restored: no model is served or built for three minutes, while hospitals replay withdrawals"
-)
-# Hospitals can read `status.waitingFor`, so the next two messages must not say who is denied.
-EXTENDED_HOLD_MESSAGE = (
-    f"the store was restored: no model is served or built until an administrator has acted on {CONSENT_CONFIRMED}"
-)
+# Hospitals can read `status.waitingFor`, so this message must not say who is denied.
 INVALID_DENY_LIST_MESSAGE = f"the deny list must be fixed: see the condition {GUARDED}"
 
 
@@ -82,7 +76,7 @@ class WaitCause(Enum):
     NO_BASE = "bad", "the store lacks its base model"
     FAILED = "bad", "building the next one has failed"
     JOB_TROUBLE = "warn", "the next one could not be built yet"
-    RESTORED = "warn", "the store was just restored"
+    RESTORED = "warn", "the store was restored, and waits for hospitals"
     SUSPENDED = "warn", "the policy is suspended"
     AT_GATE = "warn", "the next one is held back"
     QUARANTINED = "warn", "a quarantined vector needs review"
@@ -126,8 +120,11 @@ def explain_wait(state: PolicyState, now: datetime) -> WaitReason:
     reason = reason._replace(message=_join(reason.message, *clauses, *describe_results(state)))
     if now < state.replay_grace_until and reason.cause in (WaitCause.DUE, WaitCause.PENDING):
         deadline = f"{state.replay_grace_until:%H:%M:%SZ}"
-        grace = f"after an outage or restore, hospitals have until {deadline} to replay withdrawals"
+        grace = f"after an outage, hospitals have until {deadline} to replay withdrawals"
         reason = reason._replace(message=f"{reason.message}; {grace}")
+    if state.awaited_after_restore:
+        cause = reason.cause if reason.cause.value[0] == "bad" else WaitCause.RESTORED
+        reason = WaitReason(cause, _join(describe_hold(state.awaited_after_restore), reason.message))
     if state.is_store_full:
         return WaitReason(WaitCause.STORE_FULL, f"{STORE_FULL_MESSAGE}; {reason.message}")
     return reason
@@ -305,7 +302,6 @@ def with_policy_status(
     state: PolicyState,
     now: datetime,
     deny_list: ConditionChanges = MappingProxyType({}),
-    restore: RestoreState | None = None,
 ) -> MergePolicy:
     """Return the policy with its current status.
 
@@ -313,15 +309,13 @@ def with_policy_status(
 
     Args:
         deny_list: The condition about the deny list; empty if there is no list.
-        restore: The remaining steps after a restore from a backup.
     """
-    restore = restore or RestoreState()
     latest = newest_ready(state.versions)
     served = newest_served(state.versions)
     waiting_for = explain_wait(state, now).message
-    if restore.on_hold:  # the backup may lack a withdrawal
+    is_withheld = served is not None and bool(state.hold.awaited(served))
+    if is_withheld:
         served = None
-        waiting_for = hold_message(restore)
     deny_list_condition = deny_list.get(GUARDED)
     is_deny_list_invalid = deny_list_condition is not None and deny_list_condition[0] == "False"
     if is_deny_list_invalid:
@@ -330,8 +324,8 @@ def with_policy_status(
     availability: tuple[ConditionStatus, str, str]
     if served:
         availability = ("True", "VersionReady", served.name)
-    elif restore.on_hold:  # A denied hospital cannot repeat a withdrawal, so the hold then does not end by itself.
-        availability = ("False", HOSPITALS_NOT_HEARD if restore.denied else RESTORED, waiting_for)
+    elif is_withheld:
+        availability = ("False", HOSPITALS_NOT_HEARD, waiting_for)
     elif state.base is None:
         availability = ("False", "BaseModelMissing", waiting_for)
     else:  # A Ready version that is not served is held at the gate.
@@ -345,7 +339,7 @@ def with_policy_status(
         if state.policy.has_purpose
         else ("False", "NoPurpose", NO_PURPOSE_MESSAGE),
         GUARDED: None,
-        **_consent_condition(state, restore),
+        **_consent_condition(state),
     }
     return state.policy.with_status(
         {**conditions, **deny_list},
@@ -360,11 +354,6 @@ def with_policy_status(
     )
 
 
-def hold_message(restore: RestoreState) -> str:
-    """Say why no model is served after a restore."""
-    return EXTENDED_HOLD_MESSAGE if restore.denied else RESTORE_HOLD_MESSAGE
-
-
 def _policy_readiness(state: PolicyState) -> ConditionChanges:
     if state.spec_error:
         return not_ready_conditions("InvalidMethod", state.spec_error, stalled=True)
@@ -372,28 +361,10 @@ def _policy_readiness(state: PolicyState) -> ConditionChanges:
     return ready_conditions("Reconciled", _join(warning, state.policy.ignored_fields_notice))
 
 
-def _consent_condition(state: PolicyState, restore: RestoreState) -> ConditionChanges:
+def _consent_condition(state: PolicyState) -> ConditionChanges:
     """Return a policy's condition about withdrawals that a restored backup may lack."""
-    if restore.denied:
-        message = (
-            f"denied, and so unable to repeat a withdrawal that the backup lacks: {format_list(sorted(restore.denied))}"
-            ". No model is served or built until you withdraw their vectors, or record their consent by removing "
-            "unconfirmed/HOSPITAL from the store"
-        )
-        return {CONSENT_CONFIRMED: ("False", RESTORED, message)}
-    if restore.on_hold:
-        return {CONSENT_CONFIRMED: ("False", RESTORED, RESTORE_HOLD_MESSAGE)}
-    if restore.unconfirmed:
-        contributors = {vector.spec.hospital for vector in state.vectors if vector.is_usable}
-        contributors |= {source.hospital for version in state.ready for source in version.sources}
-        names = sorted(contributors & restore.unconfirmed)
-        if names:
-            message = (
-                f"not heard from since the store was restored: {format_list(names, len(names))}. A withdrawal after "
-                "the last backup would be unknown: have them run their agents, or ask them and remove "
-                "unconfirmed/HOSPITAL from the store"
-            )
-            return {CONSENT_CONFIRMED: ("False", HOSPITALS_NOT_HEARD, message)}
+    if state.awaited_after_restore:
+        return {CONSENT_CONFIRMED: ("False", HOSPITALS_NOT_HEARD, describe_hold(state.awaited_after_restore))}
     return {CONSENT_CONFIRMED: ("True", "Confirmed", "")}
 
 

@@ -55,7 +55,7 @@ class ClusterAggregator:
     def run_documented_steps(self, operation: str, files: Path) -> None:
         """Run the documented command for `save` or `restore` locally instead of in a Pod.
 
-        The command that starts the three minutes' wait is left out; `embedded/test_restore.py` runs it.
+        The command that starts the wait for withdrawals is left out; `embedded/test_restore.py` runs it.
         """
         replacements = {
             "kubectl -n datavector exec deployment/aggregator-receiver -- tar -cf": "tar -cf",

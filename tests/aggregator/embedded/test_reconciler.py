@@ -553,11 +553,10 @@ def test_view_is_not_published_during_mass_deletion(store, tmp_path, deliver, sm
         reconciler.deletion_quiet_period = timedelta()
         reconciler.reconcile()
         assert {data_vector.name for data_vector in registry.vectors()} == {data_vector.name for data_vector in vectors}
-        assert store.recovered_at() > UNIX_EPOCH
 
 
 @pytest.mark.parametrize(("minutes", "waits"), [(19, False), (21, True)])
-def test_store_idle_for_over_20_minutes_is_treated_as_restored(store, registry, minutes, waits):
+def test_store_idle_for_over_20_minutes_delays_merges(store, registry, minutes, waits):
     Reconciler(store, registry, SubprocessJobRunner(store.root)).publish()
     last_heartbeat = time.time() - 60 * minutes
     os.utime(store.root / OVERVIEW_FILE, (last_heartbeat, last_heartbeat))

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 import shutil
 import subprocess
+from collections.abc import Iterator
 from contextlib import closing
-from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -18,18 +17,18 @@ from aggregator.embedded.main import open_registry, print_status, run
 from aggregator.embedded.registry import SqliteRegistry
 from aggregator.receiver.deny_list import DenyList
 from aggregator.receiver.resource_view import ResourceView
-from aggregator.resources.version import Phase
+from aggregator.resources.policy import MergePolicy
+from aggregator.resources.version import ModelVersion, Phase
 from aggregator.settings import AggregatorSettings, Signing, load_aggregator_settings
 from aggregator.store.backup import restore, save
 from aggregator.store.backup_target import TargetError
 from aggregator.store.deny_list import parse_deny_list, sync_deny_list
 from aggregator.store.files import Store
 from aggregator.store.inbox import View
-from aggregator.store.restore_hold import RestoreHold
 from datavector.errors import NotReady
 from datavector.release.verify import verify_release
-from datavector.wire.v1.exchange_pb2 import WithdrawRequest
-from tests.peers.serving import ROOT, InProcessJobRunner, make_settings, make_store, policy_for_base, serve
+from datavector.wire.v1.exchange_pb2 import FileInfo, SentVector, WithdrawReply, WithdrawRequest
+from tests.peers.serving import ROOT, InProcessJobRunner, Serving, make_settings, make_store, policy_for_base, serve
 
 
 @pytest.fixture
@@ -67,18 +66,6 @@ def lose_and_restore(store: Store) -> None:
     restore(str(store.root.with_name("target")), store.root, at=None, if_empty=True)
 
 
-def end_hold(store: Store, monkeypatch) -> None:
-    async def listen() -> None:
-        ended = asyncio.Event()
-        watching = asyncio.create_task(RestoreHold(store, ended.set).watch())
-        await ended.wait()
-        watching.cancel()
-
-    assert store.is_on_hold()
-    monkeypatch.setattr("aggregator.store.restore_hold.HOLD_DURATION", timedelta())
-    asyncio.run(listen())
-
-
 def run_documented_block(page: str, mentioning: str, folder: Path) -> None:
     """Run a shell block of a page as it is written."""
     blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "docs" / page).read_text(), re.DOTALL)
@@ -86,70 +73,120 @@ def run_documented_block(page: str, mentioning: str, folder: Path) -> None:
     subprocess.run(["sh", "-c", block], cwd=folder, check=True)
 
 
-def test_restore_pauses_serving_then_names_unconfirmed_hospitals(
-    store, small_base, authority, connect, monkeypatch, capsys
-):
+def replay(client, *bases, **fields) -> None:
+    """Repeat an agent's withdrawals: by default there are none."""
+    request = WithdrawRequest(base_digests=[base.digest for base in bases], **fields)
+    client.unary("RepeatWithdrawal", request, WithdrawReply)
+
+
+def awaited(serving: Serving) -> list[str]:
+    """Reconcile, and return the hospitals that the policy's status names."""
+    serving.reconcile()
+    condition = serving.registry.by_name(MergePolicy)["small"].condition("ConsentConfirmed")
+    return [name for name in ("north", "south", "west") if name in condition.message]
+
+
+@pytest.fixture
+def restored(store, small_base, authority) -> Iterator[Serving]:
     lose_and_restore(store)
-    (version,) = start(store, small_base)
-    assert not is_served(store)
+    start(store, small_base)
     with serve(store, make_settings(authority)) as serving:
-        south = connect(serving.address, "south")
-        with pytest.raises(NotReady):
-            south.describe_release("small")
-        assert not south.poll("small").version
-        connect(serving.address, "north").poll("small", [version], trains=False)  # `release fetch` is no agent
-        assert serving.registry.policies()[0].condition("ModelAvailable").reason == "Restored"
-        (store.root / "restored").unlink()  # three minutes later
-        serving.reconcile()
-        assert south.describe_release("small").version == version
-        assert is_served(store)
-        condition = serving.registry.policies()[0].condition("ConsentConfirmed")
-        assert (condition.status, condition.reason) == ("False", "HospitalsNotHeard")
-        assert ("north" in condition.message, "south" in condition.message) == (True, False)
-        print_status(store.root)
-        assert condition.message in capsys.readouterr().out
-        connect(serving.address, "north").withdraw()
-        serving.reconcile()
-        assert serving.registry.policies()[0].condition("ConsentConfirmed").status == "True"
-        assert not is_served(store)
+        yield serving
+
+
+def test_nobody_gets_a_model_until_every_contributor_has_repeated_its_withdrawals(
+    restored, small_base, connect, capsys, tmp_path
+):
+    north, south, west = (connect(restored.address, name) for name in ("north", "south", "west"))
+    (version,) = restored.registry.by_name(ModelVersion)
+    replay(south, small_base)
+    assert awaited(restored) == ["north"]
+    assert not is_served(restored.store)
+    (policy,) = restored.registry.policies()
+    assert (policy.condition("ModelAvailable").reason, policy.status.served_version) == ("HospitalsNotHeard", None)
+    print_status(restored.store.root)
+    assert re.search("arrived: north.*unconfirmed/HOSPITAL", capsys.readouterr().out, re.DOTALL)
+    for client in (south, west):
+        reply = client.poll("small", [version])
+        assert not (reply.version)
+        assert not (reply.network.version)
+        assert not (reply.revoked)
+        assert not (reply.awaits_withdrawals)
+        with pytest.raises(NotReady, match="north"):
+            client.describe_release("small", allow_none=True)
+        for name, source in (("weights.safetensors", "weights_of"), ("release.json", "release")):
+            with pytest.raises(NotReady, match="north"):
+                client.fetch(FileInfo(name=name, size=1), tmp_path / name, **{source: version})
+    assert south.poll("small").needed.vectors, "an open erasure keeps waiting for a successor"
+
+    replay(north, small_base)
+    assert awaited(restored) == []
+    assert is_served(restored.store)
+    assert south.describe_release("small").version == version
+    reply = south.poll("small")
+    assert reply.version == reply.network.version == version
+
+
+def test_only_a_replay_for_the_base_model_confirms_a_hospital(restored, small_base, connect):
+    north = connect(restored.address, "north")
+    other_base = f"sha256:{'0' * 64}"
+    assert north.poll("small", repeats_withdrawals=True).awaits_withdrawals
+    north.withdraw(preview=True)
+    north.preview_erasure([])
+    north.withdraw(other_base)
+    north.unary("RepeatWithdrawal", WithdrawRequest(base_digests=[other_base]), WithdrawReply)  # its other agent
+    assert awaited(restored) == ["north", "south"]
+    replay(north, small_base)
+    assert awaited(restored) == ["south"]
+    assert not north.poll("small").awaits_withdrawals
+
+
+def test_repeated_withdrawal_revokes_the_withheld_model(restored, small_base, connect):
+    sent = [SentVector(base_digest=small_base.digest, sha256=sha256) for _, sha256 in restored.store.blobs()]
+    replay(connect(restored.address, "south"), small_base)
+    replay(connect(restored.address, "north"), sent=sent)
+    assert awaited(restored) == []
+    assert [version.status.phase for version in restored.registry.versions()] == [Phase.REVOKED]
+    assert not is_served(restored.store)
 
 
 @pytest.mark.parametrize("decision", ["withdrawal", "consent"])
-def test_hold_lasts_until_the_administrator_decides_on_a_denied_hospital(
-    store, small_base, authority, connect, decision
+def test_team_decides_for_a_hospital_that_cannot_connect(restored, small_base, connect, decision):
+    replay(connect(restored.address, "north"), small_base)
+    assert awaited(restored) == ["south"]
+    if decision == "consent":
+        (restored.store.root / "unconfirmed" / "south").unlink()
+    else:
+        (vector,) = (vector for vector in restored.registry.vectors() if vector.spec.hospital == "south")
+        restored.registry.withdraw(vector)
+    assert awaited(restored) == []
+    assert is_served(restored.store) == (decision == "consent")
+
+
+def test_merge_goes_on_and_does_not_displace_a_model_whose_contributors_have_answered(
+    store, small_base, authority, connect, deliver
 ):
-    lose_and_restore(store)
-    sync_deny_list(store.root, parse_deny_list("south"))
-    start(store, small_base)
+    served = (store.root / "releases" / "small").resolve().name
+    with closing(open_registry(store.root)) as registry:
+        for hospital in ("east", "west"):
+            registry.add(deliver(store, small_base, hospital))
+    (store.root / "restored").touch()
     with serve(store, make_settings(authority)) as serving:
+        policy = policy_for_base(small_base, generations={"most": 0})
+        serving.registry.set_policies([policy])
+        for hospital in ("north", "south", "east"):
+            (store.root / "unconfirmed" / hospital).unlink()
         north = connect(serving.address, "north")
-        north.poll("small")
-        (store.root / "restored").unlink()  # three minutes later
+        assert awaited(serving) == ["west"]
+        newest = serving.release()
+        assert "west" in newest.hospitals
+        assert north.describe_release("small").version == served
+        assert is_served(store)
+        with pytest.raises(NotReady, match="west"):
+            north.describe_release("small", newest=True)
+        replay(connect(serving.address, "west"), small_base)
         serving.reconcile()
-        (policy,) = serving.registry.policies()
-        assert not is_served(store)
-        assert policy.condition("ModelAvailable").reason == "HospitalsNotHeard"
-        assert "south" in policy.condition("ConsentConfirmed").message
-        assert "south" not in policy.status.waiting_for, "hospitals can read it"
-        with pytest.raises(NotReady):
-            north.describe_release("small")
-        if decision == "consent":
-            (store.root / "unconfirmed" / "south").unlink()
-        else:
-            serving.registry.withdraw(
-                next(data_vector for data_vector in serving.registry.vectors() if data_vector.spec.hospital == "south")
-            )
-        serving.reconcile()
-        assert is_served(store) == (decision == "consent")
-        assert serving.registry.policies()[0].condition("ConsentConfirmed").status == "True"
-
-
-def test_agent_that_never_retrains_confirms_consent_after_restore(store, small_base, authority, connect):
-    lose_and_restore(store)
-    (version,) = start(store, small_base)
-    with serve(store, make_settings(authority)) as serving:
-        connect(serving.address, "north").poll("small", [version], trains=False, repeats_withdrawals=True)
-    assert [marker.name for marker in (store.root / "unconfirmed").iterdir()] == ["south"]
+        assert north.describe_release("small").version == newest.name
 
 
 def test_restore_keeps_denials_but_admits_nobody_by_an_outdated_list(store):
@@ -168,14 +205,6 @@ def test_restore_keeps_deny_list_of_standalone_aggregator(store):
     save(str(store.root.with_name("target")), store.root, keep_days=30)
     lose_and_restore(store)
     assert (store.root / "denied").read_text() == "west"
-
-
-def test_denial_long_after_restore_starts_no_hold(store, small_base):
-    (store.root / "unconfirmed").mkdir()
-    subprocess.run(["touch", "-d", "10 minutes ago", "unconfirmed/south"], cwd=store.root, check=True)
-    sync_deny_list(store.root, parse_deny_list("south"))
-    start(store, small_base)
-    assert is_served(store)
 
 
 @pytest.mark.parametrize("lost", ["1/model.onnx", "labels.txt", "release.json", ""])
@@ -197,20 +226,6 @@ def test_release_copied_during_update_is_signed_again(store, small_base, authori
     assert not verify_release(release, authority / "ca.crt").ok
     start(store, small_base)
     assert verify_release(release, authority / "ca.crt").ok
-
-
-def test_hold_ends_after_the_receiver_has_listened(store, small_base, monkeypatch):
-    lose_and_restore(store)
-    end_hold(store, monkeypatch)
-    start(store, small_base)
-    assert is_served(store)
-
-
-def test_hold_does_not_expire_while_aggregator_is_stopped(store, small_base):
-    lose_and_restore(store)
-    subprocess.run(["touch", "-d", "10 minutes ago", "restored", "came-back"], cwd=store.root, check=True)
-    start(store, small_base)
-    assert not is_served(store)
 
 
 @pytest.mark.parametrize("reconciled", [True, False], ids=["revoked", "stopped before the revocation"])

@@ -35,7 +35,7 @@ from aggregator.store.backup_target import FolderTarget
 from aggregator.store.deny_list import ParsedDenyList, sync_deny_list
 from aggregator.store.files import Store
 from aggregator.store.marks import save_mark
-from aggregator.store.restore_hold import RestoreHold
+from aggregator.store.restore_hold import RestoreHold, mark_hospitals
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.release import MODEL_FILE
 from datavector.release.checksums import compare_checksums
@@ -193,7 +193,7 @@ class Aggregator:
                 f"sha256:{sha256}"
                 for _, sha256 in needed_vectors(hospital, self.policy, view.versions(), {}, utc_now())
             }
-            is_unneeded = not self.store.is_on_hold() and needed.isdisjoint(erasure.digests)
+            is_unneeded = needed.isdisjoint(erasure.digests)
             if not (is_unneeded or is_overdue or erasure.is_withdrawn):
                 continue
             served = newest_served(view.versions())
@@ -230,8 +230,10 @@ class Aggregator:
         self.expected.withdrawn_on_behalf |= tags
 
     def _offered_version(self, view: ResourceView) -> ModelVersion | None:
-        version = None if self.store.is_on_hold() else newest_ready(view.versions())
-        return version if version and self.store.weights(version.name).is_file() else None
+        version = newest_ready(view.versions())
+        if version is None or RestoreHold.read(self.store).awaited(version):
+            return None
+        return version if self.store.weights(version.name).is_file() else None
 
     # --- The operator
 
@@ -339,15 +341,14 @@ class Aggregator:
         self.expected.withdrawn = self.expected.backed_up | self._withdrawn_in_registry()
         name = BackupRepository(str(self.target)).names()[-1 - loss.backups_ago :][0]
         restore(str(self.target), self.root, at=parse_backup_time(name), if_empty=True)
-        hold = RestoreHold(self.store, lambda: None)
-        for hospital in {"newcomer", *HOSPITALS} - self.expected.denied:
-            hold.confirm(hospital, None)
+        mark_hospitals(self.store)
         self._sync_deny_list()
         self.reconcile()
 
     def end_hold(self) -> None:
-        for marker in ("restored", "came-back"):
-            (self.root / marker).unlink(missing_ok=True)
+        """Let every hospital that can connect answer."""
+        for hospital in self.store.hospitals() - self.expected.denied:
+            (self.root / "unconfirmed" / hospital).unlink(missing_ok=True)
 
     def _sync_deny_list(self) -> None:
         sync_deny_list(self.root, ParsedDenyList(frozenset(self.expected.denied)))

@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 
 from aggregator.embedded.main import open_registry
-from aggregator.resources.common import UNIX_EPOCH
 from aggregator.resources.version import Phase
 from aggregator.store.backup import BackupRepository, last_backup_timestamp, open_target, restore, save
 from aggregator.store.backup_layout import format_backup_time
@@ -91,7 +90,7 @@ def test_restore_reproduces_file_contents_modes_and_times(store, backup_dir, tmp
     assert contents(tmp_path / "again") == contents(store.root)
     assert (tmp_path / "again" / "blobs").stat().st_mode & 0o777 == 0o700
     restored = Store(tmp_path / "again", read_only=True)
-    assert restored.recovered_at() > UNIX_EPOCH, "hospitals get time to withdraw again"
+    assert (restored.root / "restored").exists(), "models wait for withdrawals"
     registry = open_registry(restored.root)
     assert [data_vector.name for data_vector in registry.vectors()] == [
         data_vector.name for data_vector in View.read(store.root).vectors
@@ -341,7 +340,7 @@ def test_restore_if_empty_replaces_store_with_only_a_base_model(store, backup_di
     if is_backed_up:
         save(str(tmp_path / "mistyped"), other.root, keep_days=30)
         restore(str(tmp_path / "mistyped"), other.root, at=None, if_empty=True)
-        assert not other.is_on_hold(), "its own backup does not replace it"
+        assert not (other.root / "restored").exists(), "its own backup does not replace it"
     restore(backup_dir, other.root, at=None, if_empty=True)
     assert other.blobs() == store.blobs()
     assert [base.digest for base in other.bases()] == [small_base.digest]

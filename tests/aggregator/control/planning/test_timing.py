@@ -108,18 +108,6 @@ def test_retraining_waits_the_stated_time_for_an_expected_member_that_never_come
     assert status(consortium).endswith("is Ready; asked to retrain for generation 1: a, b; missing members: c, d")
 
 
-def test_old_agents_train_no_more_than_current_ones_although_their_top_ups_come_late():
-    def trainings(has_old_agents):
-        consortium = Consortium({"a": 90, "b": 200, "c": 170, "d": 90}, expectedMembers=[*"abc"])
-        consortium.aggregator.has_old_agents = has_old_agents
-        for arrivals in ("abc", "d"):
-            consortium.send_new_data(*arrivals)
-            consortium.run(timedelta(days=2))
-        return consortium.trainings
-
-    assert trainings(True) == trainings(False)
-
-
 def founded(*hospitals: str) -> Consortium:
     consortium = Consortium(UNEQUAL)
     consortium.send_new_data(*hospitals)

@@ -74,10 +74,10 @@ def test_cohort_condition_names_revealed_and_indispensable_hospitals():
     assert message.endswith("until others have sent new vectors: north, south"), "without east the first one is left"
 
 
-def test_nothing_is_merged_during_grace_period_after_outage_or_restore():
+def test_nothing_is_merged_during_grace_period_after_outage():
     no_version = PolicyState(policy(quiet=0), BASE, (NORTH, SOUTH), replay_grace_until=at(200))
     pending_version = replace(no_version, versions=(version(policy(quiet=0), NORTH, SOUTH),))
-    expected_message = "after an outage or restore, hospitals have until 00:03:20Z to replay withdrawals"
+    expected_message = "after an outage, hospitals have until 00:03:20Z to replay withdrawals"
     for state in (no_version, pending_version):
         assert plan_versions(state, at(100)) == [WakeAt(at(200))]
         assert explain_wait(state, at(100)).message.endswith(expected_message)
