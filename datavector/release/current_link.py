@@ -16,8 +16,8 @@ def find_release(path: Path) -> Path:
         return path
     if not (folder / CURRENT_LINK).exists():
         raise ReleaseError(
-            f"{folder} has no model: none has arrived yet, or it was revoked",
-            remedy="let the agent, or `release fetch --watch`, bring the next one",
+            f"{folder} has no model: none has arrived yet, or it was revoked, or this hospital has rejected it",
+            remedy="see the log of the agent, or of `release fetch --watch`, which brings the next one",
         )
     return folder / CURRENT_LINK
 
