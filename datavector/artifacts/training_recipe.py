@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any
 
@@ -35,7 +35,6 @@ INITIAL_HEAD_DIMENSIONS = 16  # of `Mode.LOW_RANK_HEAD`
 # prior head's logits there. (The prior is the head that the fit is shrunk towards.) The reason is that the reference
 # set may come from other cameras than the hospitals' images, and so have another mean.
 BIAS_RETENTION = 0.5
-BASIC_FIELDS = ("epochs", "learning_rate", "method")  # the only fields of formats 6 and older
 # What `base.json` means by a field that it omits. Released base models depend on these values: never change them.
 IMPLIED_FIELDS: Mapping[str, Any] = {
     "epochs": 8,
@@ -251,15 +250,6 @@ class Recipe:
         ranges = Augmentation(**{**IMPLIED_AUGMENTATION, **augmentation})
         return cls(**{**IMPLIED_FIELDS, **content, "augmentation": ranges, "mode": Mode(content["mode"])})
 
-    def dump(self) -> dict[str, Any]:
-        """Return the fields for `base.json`, without those that the oldest suitable format implies."""
-        content = asdict(self)
-        if self.is_basic:
-            return {name: content[name] for name in BASIC_FIELDS}
-        if self.rules.is_full_fine_tuning and not self.trains_on_validation:  # formats 7 and 8
-            del content["mode"], content["trains_on_validation"]
-        return content
-
     def describe(self, mirror: str) -> str:
         """Describe the training for a methods section. `mirror` names the flips that keep an image's label."""
         layers = "the last blocks and the head" if self.mode is Mode.LAST_BLOCKS else "all blocks and the head"
@@ -289,12 +279,6 @@ class Recipe:
         """Estimate the optimiser steps of a hospital with this many training images or cases, and default settings."""
         batch_size = DEFAULT_BATCH_SIZE // min(max_case_images, MAX_CASE_SLOTS)
         return count_steps(samples, batch_size, self.epochs, self.min_steps)
-
-    @property
-    def is_basic(self) -> bool:
-        """True if formats 6 and older can store it. This decides the file format, and nothing about training."""
-        basic = Recipe.parse({name: getattr(self, name) for name in (*BASIC_FIELDS, "mode")})
-        return self == basic and not self.rules.is_full_fine_tuning
 
 
 # --- The recipe of a new base model ------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from typing import Unpack
 
 import torch
 
-from datavector.artifacts.base_formats import WRITTEN_FORMATS
+from datavector.artifacts.base_formats import FIRST_FORMAT, READABLE_FORMATS
 from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, BaseModelFolder
 from datavector.backbones.factory import build_model
 from datavector.base_creation.create_base import NetworkOptions, create_base
@@ -79,15 +79,15 @@ def create_and_warm_start(
 
 
 def _require_overwritable(output: Path) -> None:
-    """Reject a folder whose `base.json` has an older or unknown format.
+    """Reject a folder whose `base.json` is damaged, unknown, or of the first format, which had no `graph.onnx`.
 
-    A finished base model of a current format passes this check. Callers detect one by its `graph.onnx`.
+    Any other finished base model passes this check. Callers detect one by its `graph.onnx`.
     """
     description = output / BASE_DESCRIPTION_FILE
     if not description.is_file():
         return
     text = description.read_text(encoding="utf-8", errors="replace")
-    if not any(file_format in text for file_format in WRITTEN_FORMATS):
+    if not any(f'"{name}"' in text for name in READABLE_FORMATS if name != FIRST_FORMAT):
         raise UsageError(f"{output} holds an older base model, or a damaged one", remedy="give another folder")
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import numpy as np
@@ -19,8 +19,9 @@ from datavector.artifacts.base_model import (
     is_batchnorm_statistic,
     save_base,
 )
-from datavector.artifacts.training_recipe import CNN_RECIPE, LAST_BLOCKS_RECIPE, full_fine_tuning_recipe
+from datavector.artifacts.training_recipe import CNN_RECIPE, LAST_BLOCKS_RECIPE, Recipe, full_fine_tuning_recipe
 from datavector.errors import BaseModelError, UsageError
+from datavector.labels import Classes
 from datavector.release.graph.ood import OodOptions
 from datavector.utils.fs import canonical_json, sha256_file
 
@@ -66,16 +67,15 @@ def test_base_model_save_load_round_trip(base):
 
 
 def test_legacy_base_without_training_fields_loads_with_default_recipe(base):
-    rewrite_description(base.path, origin=None, trained=None, recipe=None)
+    rewrite_description(base.path, format="datavector-base/3", origin=None, trained=None, recipe=None)
     legacy = BaseModelFolder.load(base.path)
     assert (legacy.origin, legacy.trained, legacy.recipe) == (Origin(), (), CNN_RECIPE)
     assert legacy.vector_layout.tensors == legacy.layout.tensors
 
 
-def test_partially_trainable_base_is_saved_in_format_4_and_keeps_its_recipe(tmp_path):
+def test_partially_trainable_base_keeps_its_recipe(tmp_path):
     recipe = replace(LAST_BLOCKS_RECIPE, epochs=4, learning_rate=1e-4)
     base = save_tiny_base(tmp_path / "part", trained=("head",), recipe=recipe)
-    assert json.loads((base.path / BASE_DESCRIPTION_FILE).read_text())["format"] == "datavector-base/4"
     assert (list(base.trainable_layout.by_name), base.recipe.epochs) == (["head.weight"], 4)
     changed = base.with_weights(tmp_path / "changed", {"head.weight": np.ones((2, 3), np.float32)})
     assert (changed.trained, changed.recipe) == (base.trained, base.recipe)
@@ -168,10 +168,10 @@ def test_load_rejects_base_json_with_valid_digest_but_invalid_fields(base, chang
 
 def test_format_1_base_loads_with_its_digest_and_legacy_preprocessing(base):
     preprocessing = {"size": 32, "mean": [0.5, 0.4, 0.3], "std": [0.2] * 3}
-    rewrite_description(base.path, format="datavector-base/1", input=preprocessing, taught=None)
+    rewrite_description(base.path, format="datavector-base/1", input=preprocessing, taught=None, recipe=None)
     digest = json.loads((base.path / BASE_DESCRIPTION_FILE).read_text())["digest"]
     loaded = BaseModelFolder.load(base.path, digest=digest)
-    assert loaded.input == replace(INPUT, values="colour", fit="stretch", mirror="both")
+    assert loaded.input == replace(INPUT, values="colour", fit="stretch", mirror="both", orient_dicom=False)
     assert (loaded.classes, loaded.reference_summary) == (base.classes, {})
 
 
@@ -179,8 +179,8 @@ def test_format_1_base_loads_with_its_digest_and_legacy_preprocessing(base):
     ("changes", "expected_message"),
     [
         (
-            {"format": "datavector-base/11"},
-            "datavector-base/11, .* reads datavector-base/10 at most; .*a newer DataVector",
+            {"format": "datavector-base/12", "needs": None},
+            "datavector-base/12, .* reads datavector-base/11 at most; .*a newer DataVector",
         ),
         ({"format": "datavector-base/12", "needs": "7.1"}, "it is intact, and needs DataVector 7.1 or newer"),
         ({"format": "datavector-base/2"}, "has the format 'datavector-base/2', and this software reads"),
@@ -248,19 +248,20 @@ def test_is_batchnorm_statistic_matches_only_running_mean_and_var():
 def test_unknown_recipe_field_error_advises_upgrade(tmp_path, unknown):
     recipe = full_fine_tuning_recipe(any_orientation=False)
     base = save_tiny_base(tmp_path / "base", recipe=recipe)
-    rewrite_description(base.path, recipe=recipe.dump() | unknown)
+    rewrite_description(base.path, recipe=asdict(recipe) | unknown)
     with pytest.raises(BaseModelError) as caught:
         BaseModelFolder.load(base.path)
     assert caught.value.remedy.startswith("upgrade")
 
 
-def test_format_7_is_written_and_read_without_the_newer_recipe_fields(tmp_path):
-    recipe = replace(full_fine_tuning_recipe(any_orientation=False), trains_on_validation=False)
-    base = save_tiny_base(tmp_path / "base", recipe=recipe)
-    description = json.loads((base.path / "base.json").read_bytes())
-    assert description["format"] == "datavector-base/7"
-    assert not {"mode", "trains_on_validation"} & description["recipe"].keys()
-    assert base.recipe == recipe
+def test_every_base_model_has_one_format_with_every_field(base, tmp_path):
+    other = save_tiny_base(tmp_path / "other", classes=Classes("ab", max_images=4), recipe=Recipe(), fast_bfloat16=True)
+    descriptions = [json.loads((folder.path / "base.json").read_bytes()) for folder in (base, other)]
+    assert descriptions[0].keys() == descriptions[1].keys()
+    for description in descriptions:
+        assert (description["format"], description["needs"]) == ("datavector-base/11", "0.23.0")
+        assert description["recipe"].keys() == Recipe.__dataclass_fields__.keys()
+        assert description["input"]["orient_dicom"] is True
 
 
 def test_gradient_clipping_does_not_change_the_training_mode(tmp_path):

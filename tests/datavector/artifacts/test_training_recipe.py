@@ -1,6 +1,7 @@
 """Serialization and validation of the training recipe in base.json."""
 
 import json
+from dataclasses import asdict
 
 import pytest
 
@@ -20,7 +21,7 @@ FULL = full_fine_tuning_recipe(any_orientation=True)
 
 @pytest.mark.parametrize("recipe", [CNN_RECIPE, LAST_BLOCKS_RECIPE, FULL])
 def test_recipe_json_round_trip(recipe):
-    assert Recipe.parse(json.loads(json.dumps({"mode": recipe.mode, **recipe.dump()}))) == recipe
+    assert Recipe.parse(json.loads(json.dumps(asdict(recipe)))) == recipe
 
 
 @pytest.mark.parametrize(("images", "dinov2_steps", "timm_steps"), [(48, 156, 150), (200, 204, 200), (2560, 1920, 800)])
@@ -31,10 +32,6 @@ def test_default_training_lengths(images, dinov2_steps, timm_steps):
 
 def test_every_mode_has_rules():
     assert RULES.keys() == {*Mode}
-
-
-def test_last_blocks_recipe_dumps_only_legacy_fields():
-    assert LAST_BLOCKS_RECIPE.dump() == {"epochs": 8, "learning_rate": 2e-4, "method": "mean"}
 
 
 @pytest.mark.parametrize(
@@ -52,4 +49,4 @@ def test_last_blocks_recipe_dumps_only_legacy_fields():
 )
 def test_recipe_parse_rejects_out_of_range_values(changes):
     with pytest.raises(UsageError):
-        Recipe.parse({"mode": FULL.mode} | FULL.dump() | changes)
+        Recipe.parse(asdict(FULL) | changes)

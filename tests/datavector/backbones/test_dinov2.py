@@ -1,6 +1,5 @@
 """The DINOv2 backbone: parity with a reference implementation, trainable layers and weight loading."""
 
-import json
 import math
 
 import pytest
@@ -141,24 +140,19 @@ def test_default_recipe_freezes_only_embeddings_and_layer_scale(tmp_path):
     frozen = base.layout.by_name.keys() - base.trainable_layout.by_name.keys()
     scales = {f"encoder.layers.encoder_layer_{block}.scale_{branch}" for block in range(3) for branch in (1, 2)}
     assert frozen == {"class_token", "conv_proj.weight", "conv_proj.bias", "encoder.pos_embedding", *scales}
-    description = json.loads((tmp_path / "base.json").read_text())
-    assert (description["format"], description["needs"]) == ("datavector-base/9", "0.15.0")
 
 
 @pytest.mark.parametrize(
-    ("changes", "format_number"),
+    "changes",
     [
-        ({"blocks": 3}, 4),
-        ({"blocks": 2, "classes": multilabel_classes(("a", "b"))}, 5),
-        ({"blocks": 2, "classes": Classes("ab", max_images=4)}, 6),
+        {"blocks": 3},
+        {"blocks": 2, "classes": multilabel_classes(("a", "b"))},
+        {"blocks": 2, "classes": Classes("ab", max_images=4)},
     ],
     ids=["blocks", "multi-label", "multi-image"],
 )
-def test_last_blocks_bases_keep_formats_and_recipe_fields_of_older_agents(tmp_path, changes, format_number):
+def test_last_blocks_bases_cache_activations(tmp_path, changes):
     assert create_tiny_base(tmp_path, weights="random", **changes).caches_activations
-    description = json.loads((tmp_path / "base.json").read_text())
-    assert description["format"] == f"datavector-base/{format_number}"
-    assert description["recipe"].keys() == {"epochs", "learning_rate", "method"}
 
 
 @pytest.mark.parametrize(("mirror", "degrees"), [("none", 12), ("left-right", 12), ("both", 180)])

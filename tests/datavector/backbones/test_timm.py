@@ -170,7 +170,7 @@ def test_invalid_timm_options_raise_usage_error(tmp_path, name, options, expecte
 
 def test_timm_base_records_format_and_required_versions(vit):
     description = json.loads((vit.path / "base.json").read_text())
-    assert (description["format"], description["needs"]) == ("datavector-base/9", "0.15.0")
+    assert (description["format"], description["needs"]) == ("datavector-base/11", "0.23.0")
     assert description["timm"]["version"] == timm.__version__
 
 

@@ -75,10 +75,10 @@ def test_predict_reports_decisive_image_of_case(release: Path, tmp_path: Path) -
 
 def test_case_level_formats_declare_minimum_version(release: Path) -> None:
     description = json.loads((release / DESCRIPTION_FILE).read_text(encoding="utf-8"))
-    assert (description["format"], description["needs"]) == ("datavector-release/6", "0.8.0")
+    assert (description["format"], description["needs"]) == ("datavector-release/7", "0.23.0")
     assert description["pictures"] == 5
     base = json.loads((release.with_name("base") / "base.json").read_text())
-    assert (base["format"], base["needs"]) == ("datavector-base/6", "0.8.0")
+    assert (base["format"], base["needs"]) == ("datavector-base/11", "0.23.0")
 
 
 def test_report_counts_cases_and_states_max_images_per_case(release: Path) -> None:

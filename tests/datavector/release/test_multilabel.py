@@ -105,7 +105,7 @@ def test_predict_lists_findings_with_probability_of_at_least_half(
 
 def test_multilabel_release_declares_minimum_version(release: Path) -> None:
     description = json.loads((release / DESCRIPTION_FILE).read_text(encoding="utf-8"))
-    assert (description["format"], description["needs"]) == ("datavector-release/5", "0.3.0")
+    assert (description["format"], description["needs"]) == ("datavector-release/7", "0.23.0")
     assert description["several"] is True
     assert description["classes"] == list(FINDINGS)
 

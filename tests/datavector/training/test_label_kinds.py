@@ -52,7 +52,7 @@ def logits_of(base, weights, images):
 def test_every_kind_of_label_gets_the_same_recipe_in_format_9(make_base, classes):
     base = make_base(classes)
     description = json.loads((base.path / "base.json").read_bytes())
-    assert (description["format"], description["needs"]) == ("datavector-base/9", "0.15.0")
+    assert (description["format"], description["needs"]) == ("datavector-base/11", "0.23.0")
     loaded = BaseModelFolder.load(base.path)
     assert loaded.recipe == RECIPE
     assert vars(loaded.classes) == vars(Classes(classes))

@@ -33,7 +33,7 @@ def create(tmp_path, monkeypatch):
 def test_default_base_model_with_reference_set_has_format_10(create):
     base = create()
     description = json.loads((base.path / "base.json").read_text())
-    assert (description["format"], description["needs"]) == ("datavector-base/10", "0.16.0")
+    assert (description["format"], description["needs"]) == ("datavector-base/11", "0.23.0")
     assert base.recipe.mode is DEFAULT_RECIPE.mode is Mode.LOW_RANK_HEAD
     assert base.has_local_layers
 
