@@ -66,7 +66,7 @@ PngImagePlugin.MAX_TEXT_CHUNK = 32 << 20  # also limits colour profiles; those o
 
 
 def decode(path: Path, input: Input, frame: int = 0) -> NDArray[Any]:
-    """Decode one image and apply its EXIF orientation.
+    """Decode one image and apply its EXIF orientation, or the DICOM orientation if `input` asks for it.
 
     Args:
         input: the base model's input specification.
@@ -136,12 +136,8 @@ def _open_frame_reader(
             yield lambda frame: _convert_frame(path, read_frame(frame), input)
     elif is_multi_frame and dicom.is_dicom(path):
         with dicom.open_dicom(path) as opened:
-            if is_measured:
-                yield lambda frame: dicom.read_values(path, frame, _with_size_limit(reserve), opened)
-            else:
-                yield lambda frame: _convert_mode(
-                    dicom.read_8bit_image(path, frame, _with_size_limit(reserve), opened), input
-                )
+            read_dicom = _read_dicom_values if is_measured else _read_dicom_image
+            yield lambda frame: read_dicom(path, input, frame, reserve, opened)
     elif is_multi_frame:
         with Image.open(path, formats=PILLOW_FORMATS) as file:
             needs_rotation = file.getexif().get(ExifTags.Base.Orientation, 1) != 1  # rotating mutates the open file
@@ -205,7 +201,7 @@ def stored_size(path: Path, frame: int = 0) -> tuple[int, int]:
         if suffix in (*VOLUME_EXTENSIONS, *VIDEO_EXTENSIONS):
             return slice_size(path) if suffix in VOLUME_EXTENSIONS else frame_size(path)
         if dicom.is_dicom(path):
-            return dicom.read_dicom_info(path).size
+            return dicom.read_frame_size(path)
         with Image.open(path, formats=PILLOW_FORMATS) as file:
             file.seek(max(frame, 1) - 1)
             return file.size
@@ -223,7 +219,7 @@ def read_8bit_image(
     """
     with _translate_errors(path):
         if dicom.is_dicom(path):
-            return _convert_mode(dicom.read_8bit_image(path, frame, _with_size_limit(reserve)), input)
+            return _read_dicom_image(path, input, frame, reserve)
         return _to_8bit_image(path, _open_and_load(path, input, frame, reserve, min_side), input)
 
 
@@ -235,8 +231,21 @@ def read_values(path: Path, input: Input, frame: int = 0, *, reserve: ReserveMem
     """
     with _translate_errors(path):
         if dicom.is_dicom(path):
-            return dicom.read_values(path, frame, _with_size_limit(reserve))
+            return _read_dicom_values(path, input, frame, reserve)
         return _to_measured_values(path, _open_and_load(path, input, frame, reserve), input)
+
+
+def _read_dicom_image(
+    path: Path, input: Input, frame: int, reserve: ReserveMemory, opened: dicom.OpenDicom | None = None
+) -> Image.Image:
+    image = dicom.read_8bit_image(path, frame, _with_size_limit(reserve), opened, orient=input.orient_dicom)
+    return _convert_mode(image, input)
+
+
+def _read_dicom_values(
+    path: Path, input: Input, frame: int, reserve: ReserveMemory, opened: dicom.OpenDicom | None = None
+) -> FloatArray:
+    return dicom.read_values(path, frame, _with_size_limit(reserve), opened, orient=input.orient_dicom)
 
 
 def digest_decoded_dicom(path: Path) -> str:

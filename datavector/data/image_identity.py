@@ -41,7 +41,7 @@ BATCH_FILES = 64  # a stop signal takes effect between batches
 SAVE_SECONDS = 60  # how much hashing a killed process loses
 RENDERING_LENGTH = 8  # hexadecimal digits; only the versions of one image must differ in them
 MAX_EXPORTS = 5  # an image that more patients share is a blank or a placeholder, and nobody's copy
-ANY_INPUT = Input(32, (0.5,) * 3, (0.5,) * 3)  # stored pixels depend on no base model
+ANY_INPUT = Input(32, (0.5,) * 3, (0.5,) * 3, orient_dicom=False)  # stored pixels depend on no base model
 
 
 class _Stamp(NamedTuple):
@@ -64,7 +64,7 @@ class _Record(BaseModel):
         version: of the DataVector that has parsed the headers. Another may find more in them.
     """
 
-    format: Literal["datavector-files/1"] = "datavector-files/1"
+    format: Literal["datavector-files/1", "datavector-files/2"] = "datavector-files/2"
     version: str = ""
     digests: dict[str, tuple[_Stamp, FileDigest]] = {}
     headers: dict[str, tuple[_Stamp, DicomInfo]] = {}
@@ -97,6 +97,9 @@ class KnownFiles:
             record = _Record.model_validate_json(path.read_bytes())
         except (OSError, ValidationError):
             record = _Record()
+        if record.format == "datavector-files/1":
+            digests = {key: (stamp, file._replace(orientation=None)) for key, (stamp, file) in record.digests.items()}
+            record = _Record(digests=digests)
         version = metadata.version("datavector")
         if record.version != version:
             record = _Record(version=version, digests=record.digests)
@@ -115,7 +118,8 @@ class KnownFiles:
         files = dict[Path, tuple[_Stamp | None, FileDigest | None]]()
         for path, key in keys.items():
             known = self._record.digests.get(key)
-            if known and _try_stamp(path) == known[0]:
+            is_complete = known and not (input.orient_dicom and known[1].orientation is None)
+            if known and is_complete and _try_stamp(path) == known[0]:
                 files[path] = known
         pending = [path for path in keys if path not in files]
         self._identified = {key: path for path, key in keys.items()}
@@ -277,7 +281,9 @@ def _image_id(stamp: _Stamp | None, file: FileDigest | None, frame: int, input: 
         return ImageId()
     pixels = short_digest(file.pixels, str(frame)) if frame > 1 else file.pixels
     window = "" if input.values == "measured" else file.window
-    return ImageId(pixels, short_digest(file.rendering, window, str(frame))[:RENDERING_LENGTH], stamp)
+    # Only an image that may be turned gets another key, so the cache cannot give one base model another's pixels.
+    turns = [str(file.orientation)] if input.orient_dicom and file.orientation != "" else []
+    return ImageId(pixels, short_digest(file.rendering, window, str(frame), *turns)[:RENDERING_LENGTH], stamp)
 
 
 def path_digest(path: Path) -> str:

@@ -50,3 +50,10 @@ def write_dicom(path: Path, pixels: NDArray[np.integer], **elements: object) -> 
     path.parent.mkdir(parents=True, exist_ok=True)
     header.save_as(path, enforce_file_format=True)
     return path
+
+
+def item(**elements: object) -> Dataset:
+    """Return an item of a sequence, from DICOM elements by keyword."""
+    dataset = Dataset()
+    dataset.update(elements)
+    return dataset

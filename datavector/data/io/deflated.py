@@ -17,7 +17,7 @@ from datavector.data.io.nifti import MAX_COMPRESSED_VOLUME_BYTES
 DEFLATED_UID = b"1.2.840.10008.1.2.1.99"
 PIECE_BYTES = 1 << 20  # inflated at a time
 INPUT_BYTES = 1 << 14  # read from the file at a time
-CACHED_PIECES = 4  # pydicom reads the header again for each frame
+CACHED_PIECES = 4  # each frame is sought from the start of the pixel data
 # Replaces the file's start: a preamble, the transfer syntax Explicit VR Little Endian, and an empty element. That
 # element ends the file meta information, so that the inflated data cannot declare themselves deflated again.
 UNCOMPRESSED_START = bytes(128) + b"DICM" + b"\2\0\x10\0UI\x14\x001.2.840.10008.1.2.1\0" + b"\4\0\0\0UL\0\0"

@@ -15,12 +15,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, cached_property
 from io import BytesIO
 from math import isfinite, prod
 from pathlib import Path
 from sys import intern
-from typing import Any, BinaryIO, NamedTuple
+from typing import Any, BinaryIO, Literal, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -31,6 +31,7 @@ from datavector.data.input_errors import REQUEST_MEASURED_MODEL, check_frame_num
 from datavector.data.io.deflated import DEFLATED_UID, InflatingReader, as_uncompressed
 from datavector.data.io.dicom_lut import LookupTable, parse_lookup_table
 from datavector.data.io.nifti import MAX_COMPRESSED_VOLUME_BYTES
+from datavector.data.io.orientation import Turn
 from datavector.data.io.resize import BILINEAR, apply_window, fill_non_finite, size_for_square_pixels
 from datavector.errors import DataErrorCode, UnreadableData
 from datavector.utils.extras import install_remedy
@@ -44,6 +45,9 @@ INFO_TAGS = [
     "StudyDate", "Manufacturer", "ImageLaterality", "Laterality", "SeriesNumber", "SpecificCharacterSet",
 ]  # fmt: skip
 PLANE_TAGS = ("ImagePositionPatient", "ImageOrientationPatient")
+# The functional groups of an enhanced file that have a frame's rescale, window and spacing, and those with its plane.
+RENDERING_GROUPS = ("PixelValueTransformationSequence", "FrameVOILUTSequence", "PixelMeasuresSequence")
+PLANE_GROUPS = ("PlanePositionSequence", "PlaneOrientationSequence")
 PIXEL_TAGS = ("PixelData", "FloatPixelData", "DoubleFloatPixelData")
 PLACEHOLDER_PATIENT_ID = re.compile(  # a PatientID that anonymisers write into all files
     r"(?:anonym[a-z]*|anon|(?:anonym[a-z]* )?patient|patient ?id|de-?identified|unknown|unnamed|no ?name|none|null|nil|"
@@ -80,12 +84,19 @@ ENCAPSULATED_ITEM_TAG = b"\xfe\xff\x00\xe0"  # compressed pixel data starts with
 EXPLICIT_PIXEL_VR = re.compile(rb"(O[BWFD]|UN)\0\0")  # follows the tag, where implicit VR has the length
 
 
-class OpenDicom(NamedTuple):
+@dataclass(frozen=True)
+class OpenDicom:
     """A file's header, the open file from which its frames are read, and the offset of the pixel data's tag."""
 
     header: Any
     file: BinaryIO
     pixels_offset: int
+
+    @cached_property
+    def dataset(self) -> Any:
+        """The whole file, with its pixel data."""
+        self.file.seek(0)
+        return _pydicom().dcmread(self.file, force=True)
 
 
 class Plane(NamedTuple):
@@ -220,7 +231,7 @@ def read_dicom_info(path: Path) -> DicomInfo:
         series=series_hash,
         accession=accession_hash,
         frames=frames,
-        size=(int(header.get("Columns") or 0), int(header.get("Rows") or 0)),
+        size=_frame_size(header),
         kind=_classify_object(text, frames),
         birth_sex_hash=hash_identifier(f"{birth} {sex}") if birth and sex else "",
         description=intern(text["SeriesDescription"].strip()),
@@ -235,6 +246,15 @@ def read_dicom_info(path: Path) -> DicomInfo:
         series_number=intern(text["SeriesNumber"].strip()),
         image_type=intern(text["ImageType"].upper()),
     )
+
+
+def read_frame_size(path: Path) -> tuple[int, int]:
+    """Return `DicomInfo.size` alone, without reading the plane of each frame."""
+    return _frame_size(_read_info_tags(path))
+
+
+def _frame_size(header: Any) -> tuple[int, int]:
+    return int(header.get("Columns") or 0), int(header.get("Rows") or 0)
 
 
 def _read_info_tags(path: Path) -> Any:
@@ -292,16 +312,8 @@ def _frame_planes(path: Path) -> tuple[Plane | None, ...]:
     with suppress(Exception):  # without geometry, the frames stay in stored order
         name = "FunctionalGroupsSequence"
         header = read_header(path, [*PLANE_TAGS, f"Shared{name}", f"PerFrame{name}"])
-        planes = []
-        for groups in header[f"PerFrame{name}"].value:
-            frame = _pydicom().Dataset()
-            frame.update(header)
-            for part in (*(header.get(f"Shared{name}") or [])[:1], groups):
-                for sequence in ("PlanePositionSequence", "PlaneOrientationSequence"):
-                    for item in part.get(sequence) or []:
-                        frame.update(item)
-            planes.append(_parse_plane(frame))
-        return tuple(planes)
+        frames = range(len(header[f"PerFrame{name}"].value))
+        return tuple(_parse_plane(frame_header(header, index, PLANE_GROUPS)) for index in frames)
     return ()
 
 
@@ -373,7 +385,25 @@ def image_type_words(modality: str, image_type: str) -> list[str]:
     return words
 
 
-def read_values(path: Path, frame: int, reserve: Callable[[int], None], opened: OpenDicom | None = None) -> FloatArray:
+def find_turn(header: Any, index: int) -> Turn:
+    """Return what brings a frame into the radiological orientation. An X-ray or a photograph stays as it is shown."""
+    with suppress(Exception):  # a damaged orientation counts as missing
+        if header.get("Modality") not in PROJECTION_MODALITIES:
+            frame = frame_header(header, index, PLANE_GROUPS)
+            return Turn.from_cosines(_element_numbers(frame, "ImageOrientationPatient"))
+    return Turn()
+
+
+def describe_turns(header: Any) -> str:
+    """Return a text that differs if a frame's turn does; "" if no frame is turned."""
+    frames = range(len(header.get("PerFrameFunctionalGroupsSequence") or [None]))
+    turns = [tuple(find_turn(header, index)) for index in frames]
+    return repr(turns) if any(map(any, turns)) else ""
+
+
+def read_values(
+    path: Path, frame: int, reserve: Callable[[int], None], opened: OpenDicom | None = None, *, orient: bool = False
+) -> FloatArray:
     """Decode a frame's values after the modality LUT (C.11.1): float32, shape (height, width).
 
     Padding pixels get the frame's lowest value (C.7.5.1.1.2).
@@ -385,6 +415,7 @@ def read_values(path: Path, frame: int, reserve: Callable[[int], None], opened: 
         frame: the frame number, starting at 1; 0 requires a single-frame file.
         reserve: called with the pixel count before decoding, to reserve memory.
         opened: the result of `open_dicom`, so that the file is not parsed or inflated again for each frame.
+        orient: apply the frame's `find_turn`.
     """
     header, stored = _read_frame(path, frame, reserve, opened)
     if stored.ndim == 3 or header.PhotometricInterpretation == PALETTE:
@@ -399,19 +430,15 @@ def read_values(path: Path, frame: int, reserve: Callable[[int], None], opened: 
         values *= -1
         values += np.float32(_value_range(header).sum())
     fill_non_finite(values)
-    size = _size_with_square_pixels(header)
-    return values if size is None else np.array(Image.fromarray(values).resize(size, BILINEAR))
+    return _arrange(values, header, frame, orient=orient)
 
 
 def read_8bit_image(
-    path: Path, frame: int, reserve: Callable[[int], None], opened: OpenDicom | None = None
+    path: Path, frame: int, reserve: Callable[[int], None], opened: OpenDicom | None = None, *, orient: bool = False
 ) -> Image.Image:
     """Render a frame as a viewer does, with the file's VOI window: 8 bits, mode L or RGB.
 
-    Args:
-        frame: the frame number, starting at 1; 0 requires a single-frame file.
-        reserve: called with the pixel count before decoding, to reserve memory.
-        opened: the result of `open_dicom`, so that the file is not parsed or inflated again for each frame.
+    The arguments are those of `read_values`.
     """
     header, stored = _read_frame(path, frame, reserve, opened)
     if stored.ndim == 3 or header.PhotometricInterpretation == PALETTE:
@@ -420,13 +447,20 @@ def read_8bit_image(
     else:
         greys = np.rint(_apply_voi_window(path, header, _apply_modality_lut(header, stored)))
         pixels = np.nan_to_num(255 - greys if header.PhotometricInterpretation == "MONOCHROME1" else greys)
-    image = Image.fromarray(np.ascontiguousarray(pixels, dtype=np.uint8))
-    size = _size_with_square_pixels(header)
-    return image if size is None else image.resize(size, BILINEAR)
+    return Image.fromarray(_arrange(pixels.astype(np.uint8), header, frame, orient=orient))
+
+
+def _arrange(pixels: NDArray[Any], header: Any, frame: int, *, orient: bool) -> NDArray[Any]:
+    """Turn a frame, and then make its pixels square. Volumes have the same order, and so the same rounding."""
+    turn = find_turn(header, max(frame, 1) - 1) if orient else Turn()
+    pixels = turn.apply(pixels)
+    if (size := _size_with_square_pixels(header)) is None:
+        return pixels
+    return np.array(Image.fromarray(pixels).resize(size[::-1] if turn.transposes else size, BILINEAR))
 
 
 def digest_frames(path: Path, reserve: Callable[[int], None]) -> str:
-    """Hash all decoded frames with their display windows. Lossless transcoding does not change the result."""
+    """Hash all decoded frames with their display windows and turns. Lossless transcoding does not change the result."""
     digest = hashlib.sha256()
     with open_dicom(path) as opened:
         header = opened.header
@@ -440,6 +474,7 @@ def digest_frames(path: Path, reserve: Callable[[int], None]) -> str:
                 with suppress(ValueError, TypeError):  # a malformed window, which a model of raw intensities ignores
                     _, window = describe_rendering(frame_header(header, index))
                     digest.update(repr((str(header.PhotometricInterpretation), window)).encode())
+        digest.update(describe_turns(header).encode())
     return digest.hexdigest()[:32]
 
 
@@ -500,7 +535,7 @@ def _read_frame(
     if opened is None:
         with open_dicom(path) as opened:
             return _read_frame(path, frame, reserve, opened)
-    header, file, _ = opened
+    header = opened.header
     if not (frames := _frame_count(header)):
         raise file_error(
             path,
@@ -509,7 +544,7 @@ def _read_frame(
             remedy="remove it, or its row in the manifest",
         )
     raise_file_problems(path, check_frame_number(frames, frame))
-    if isinstance(file, InflatingReader) and _pixel_data_bytes(header) > MAX_COMPRESSED_VOLUME_BYTES:
+    if isinstance(opened.file, InflatingReader) and _pixel_data_bytes(header) > MAX_COMPRESSED_VOLUME_BYTES:
         raise file_error(
             path,
             DataErrorCode.VOLUME_TOO_LARGE,
@@ -519,18 +554,22 @@ def _read_frame(
     index = max(frame, 1) - 1
     header = frame_header(header, index)
     reserve(int(header.Rows) * int(header.Columns))
-    from pydicom.pixels.utils import pixel_array
+    from pydicom.pixels import as_pixel_options, get_decoder, pixel_array
 
     # Of a well-formed multi-frame file, only the wanted frame is read. Any other file is parsed completely, because
     # pydicom then tolerates more encoding errors.
-    can_seek_frame = frames > 1 and header.preamble and _seek_finds_frame(opened, index)
-    file.seek(0)
-    source = file if can_seek_frame else _ensure_transfer_syntax(path, _pydicom().dcmread(file, force=True))
+    is_well_formed = header.preamble and header.file_meta.get("TransferSyntaxUID")
+    element = _seek_pixel_data(opened, index) if frames > 1 and is_well_formed else None
+    if element is None:
+        _ensure_transfer_syntax(path, opened.dataset)
     try:
-        return header, pixel_array(source, index=index)
+        if element is None:
+            return header, pixel_array(opened.dataset, index=index)
+        # Given the file, `pixel_array` would parse its header again, with the functional groups of all frames.
+        decoder = get_decoder(header.file_meta.TransferSyntaxUID)
+        return header, decoder.as_array(opened.file, index=index, **as_pixel_options(opened.header, **element))[0]
     except (NotImplementedError, RuntimeError) as error:  # no decoder is installed, or all have failed
-        file.seek(0)
-        if (stored := _decode_12bit_jpeg(header, source, index)) is not None:
+        if (stored := _decode_12bit_jpeg(opened, index)) is not None:
             return header, stored
         raise file_error(
             path,
@@ -540,25 +579,36 @@ def _read_frame(
         ) from error
 
 
-def _seek_finds_frame(opened: OpenDicom, index: int) -> bool:
-    """Return whether the pixel data has the declared VR encoding, and includes a frame. A seek checks neither."""
+def _seek_pixel_data(opened: OpenDicom, index: int) -> dict[str, str] | None:
+    """Seek to the pixel data's value, and return the decoder's options that describe the element.
+
+    None unless it has the declared VR encoding, and includes the frame. A decoder that seeks checks neither.
+    """
+    from pydicom.datadict import keyword_for_tag
     from pydicom.pixels.utils import get_expected_length
 
-    header, file, offset = opened
-    file.seek(offset + 4)  # behind the tag
-    is_explicit = bool(EXPLICIT_PIXEL_VR.match(after_tag := file.read(4)))
-    length = int.from_bytes(file.read(4) if is_explicit else after_tag, "big" if _is_big_endian(header) else "little")
+    header, file = opened.header, opened.file
+    order: Literal["big", "little"] = "big" if _is_big_endian(header) else "little"
+    file.seek(opened.pixels_offset)
+    group, element = (int.from_bytes(file.read(2), order) for _ in range(2))
+    keyword = keyword_for_tag(group << 16 | element)
+    explicit_vr = EXPLICIT_PIXEL_VR.match(after_tag := file.read(4))
+    length = int.from_bytes(file.read(4) if explicit_vr else after_tag, order)
     frame_end = get_expected_length(header) * (index + 1) // _frame_count(header)
+    has_frame = keyword in PIXEL_TAGS and length >= min(frame_end, 0xFFFFFFFF)  # stated by compressed data
     is_declared_implicit, _ = header.original_encoding
-    return is_explicit != is_declared_implicit and length >= min(frame_end, 0xFFFFFFFF)  # stated by compressed data
+    if not has_frame or bool(explicit_vr) == is_declared_implicit:
+        return None
+    return {"pixel_keyword": keyword} | ({"pixel_vr": explicit_vr[1].decode()} if explicit_vr else {})
 
 
-def _decode_12bit_jpeg(header: Any, source: Any, index: int) -> NDArray[Any] | None:
+def _decode_12bit_jpeg(opened: OpenDicom, index: int) -> NDArray[Any] | None:
     """Decode a 12-bit greyscale JPEG, which pydicom never passes to GDCM; None for any other image.
 
     GDCM is a DICOM codec library. It is told the bit depth, because it writes to standard error if it has to detect it.
     """
     pydicom = _pydicom()
+    header = opened.header
     syntax = header.file_meta.TransferSyntaxUID
     bits = int(header.BitsStored)
     is_greyscale = int(header.get("SamplesPerPixel") or 1) == 1 and int(header.BitsAllocated) == 16
@@ -568,8 +618,7 @@ def _decode_12bit_jpeg(header: Any, source: Any, index: int) -> NDArray[Any] | N
         import gdcm
     except ImportError:
         return None
-    dataset = source if isinstance(source, pydicom.Dataset) else pydicom.dcmread(source, force=True)
-    content = pydicom.encaps.get_frame(dataset.PixelData, index, number_of_frames=_frame_count(header))
+    content = pydicom.encaps.get_frame(opened.dataset.PixelData, index, number_of_frames=_frame_count(header))
     compressed, pixels = (gdcm.DataElement(gdcm.Tag(0x7FE0, 0x0010)) for _ in range(2))  # the PixelData tag
     compressed.SetByteStringValue(content)
     codec = gdcm.JPEGCodec()
@@ -592,7 +641,7 @@ def _decode_12bit_jpeg(header: Any, source: Any, index: int) -> NDArray[Any] | N
     return stored.reshape(int(header.Rows), int(header.Columns))
 
 
-def _ensure_transfer_syntax(path: Path, dataset: Any) -> Any:
+def _ensure_transfer_syntax(path: Path, dataset: Any) -> None:
     """Check that a parsed file has pixel data, and infer its transfer syntax if that is missing."""
     if not any(name in dataset for name in PIXEL_TAGS):
         raise file_error(
@@ -612,20 +661,19 @@ def _ensure_transfer_syntax(path: Path, dataset: Any) -> Any:
         implicit, little_endian = dataset.original_encoding
         name = f"{'Implicit' if implicit else 'Explicit'}VR{'Little' if implicit or little_endian else 'Big'}Endian"
         dataset.file_meta.TransferSyntaxUID = getattr(_pydicom().uid, name)
-    return dataset
 
 
-def frame_header(header: Any, index: int) -> Any:
-    """Return a copy with a frame's rescale, window and spacing at the top level, where single-frame files have them."""
-    elements = header._dict
-    header = copy(header)
-    header._dict = dict(elements)
+def frame_header(header: Any, index: int, groups: Iterable[str] = RENDERING_GROUPS) -> Any:
+    """Return a copy with a frame's functional groups at the top level, where single-frame files have their content."""
+    # These come from the original, which then keeps them parsed for the next frame.
     shared, per_frame = (header.get(f"{kind}FunctionalGroupsSequence") or [] for kind in ("Shared", "PerFrame"))
-    for groups in (*shared[:1], *per_frame[index : index + 1]):
-        for name in ("PixelValueTransformationSequence", "FrameVOILUTSequence", "PixelMeasuresSequence"):
-            for item in groups.get(name) or []:
-                header.update(item)
-    return header
+    frame = copy(header)
+    frame._dict = dict(header._dict)
+    for part in (*shared[:1], *per_frame[index : index + 1]):
+        for name in groups:
+            for item in part.get(name) or []:
+                frame.update(item)
+    return frame
 
 
 @cache

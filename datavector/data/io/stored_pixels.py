@@ -50,12 +50,14 @@ class FileDigest(NamedTuple):
         rendering: of the metadata that change the decoded image, such as the EXIF orientation or a DICOM rescale.
         window: of a DICOM file's display window, which a model of raw intensities ignores.
         is_malformed: whether the pixels are incomplete or cannot be found. A decoder may still accept the file.
+        orientation: of the turns of a DICOM file's frames; "" if none is turned, and None if that is unknown.
     """
 
     pixels: str
     rendering: str = ""
     window: str = ""
     is_malformed: bool = False
+    orientation: str | None = ""
 
 
 def digest_file(path: Path) -> FileDigest:
@@ -81,14 +83,16 @@ def _digest_dicom(file: BinaryIO) -> FileDigest:
     shape = [int(header.get(name) or 1) for name in ("NumberOfFrames", "Rows", "Columns", "SamplesPerPixel")]
     pixels = _hash(shape, _read_pixel_data(header, file))
     frames = range(len(header.get("PerFrameFunctionalGroupsSequence") or [None]))
+    turns = dicom.describe_turns(header)
+    orientation = turns and _hash(turns)
     try:
         values, windows = zip(
             *(dicom.describe_rendering(dicom.frame_header(header, index)) for index in frames), strict=True
         )
     except (ValueError, TypeError):  # a malformed number, which the decoder may not need
         elements = (element for element in header.values() if element.tag.group == DICOM_IMAGE_GROUP)
-        return FileDigest(pixels, _hash([str(element.value) for element in elements]))
-    return FileDigest(pixels, _hash(values), _hash(windows))
+        return FileDigest(pixels, _hash([str(element.value) for element in elements]), orientation=orientation)
+    return FileDigest(pixels, _hash(values), _hash(windows), orientation=orientation)
 
 
 def _read_pixel_data(header: Any, file: BinaryIO) -> Iterator[bytes]:

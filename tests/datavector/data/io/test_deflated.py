@@ -134,7 +134,7 @@ def test_frames_are_right_whichever_vr_encoding_is_declared(tmp_path, syntax, is
     path.write_bytes(bytes(128) + b"DICM" + start.getvalue() + content)
     assert np.array_equal([*read_images([(path, 1), (path, 2), (path, 3)], GREY)], CLIP[:3])
     with dicom.open_dicom(path) as opened:
-        assert dicom._seek_finds_frame(opened, 2) == (is_implicit == syntax.is_implicit_VR)
+        assert bool(dicom._seek_pixel_data(opened, 2)) == (is_implicit == syntax.is_implicit_VR)
 
 
 def test_clip_without_pixel_data_is_reported_as_such(tmp_path):
