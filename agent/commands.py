@@ -39,6 +39,7 @@ from datavector.commands.groups import (
     resolve_trust,
     with_legacy_flags,
 )
+from datavector.commands.table_options import EncodingOption, IgnoreColumnOption, IgnoreSheetOption, table_settings
 from datavector.errors import DataError, UsageError
 from datavector.utils.choices import (
     STORED_PIXEL_TYPES,
@@ -62,6 +63,7 @@ patient_app = typer.Typer(help="Answer a patient's request for access or erasure
 app.add_typer(patient_app, name="patient", rich_help_panel=HOSPITAL_PANEL)
 
 StateOption = Annotated[Path | None, typer.Option("--state", help="The agent's persistent state folder.")]
+YesOption = Annotated[bool, typer.Option("--yes", help="Skip the confirmation; needed without a terminal.")]
 BaseOption = Annotated[str, typer.Option("--base", help="Digest of a base model; apply only to that base model.")]
 
 
@@ -97,6 +99,9 @@ def check_images(
         bool, typer.Option("--show-filenames", help="Print file names, which may contain patient names.")
     ] = False,
     device: DeviceOption = None,
+    encoding: EncodingOption = None,
+    ignore_column: IgnoreColumnOption = None,
+    ignore_sheet: IgnoreSheetOption = None,
     assignments: SetOption = None,
 ) -> None:
     """Open every image and report whether the dataset is fit for training. Needs no certificate and no network."""
@@ -112,6 +117,7 @@ def check_images(
     from agent.settings import PLACEHOLDER_CONNECTION
 
     given = {name: value for name, value in overrides.items() if value}
+    given |= table_settings(encoding, ignore_column, ignore_sheet)
     settings = _settings(config, PLACEHOLDER_CONNECTION | given | parse_settings(assignments))
     data_settings = settings.require_data()
     from datavector.data import require_manifest_size
@@ -164,12 +170,18 @@ def evaluate_release(
     signer: SignerOption = None,
     unsigned: UnsignedOption = False,
     device: DeviceOption = None,
+    encoding: EncodingOption = None,
+    ignore_column: IgnoreColumnOption = None,
+    ignore_sheet: IgnoreSheetOption = None,
+    assignments: SetOption = None,
 ) -> None:
     """Evaluate a release on this hospital's images and compare it with your own model. Nothing is sent."""
     from agent.settings import PLACEHOLDER_CONNECTION
 
     overrides = {"data.path": data, "training.device": device}
-    settings = _settings(config, PLACEHOLDER_CONNECTION | {name: value for name, value in overrides.items() if value})
+    given = {name: value for name, value in overrides.items() if value}
+    given |= table_settings(encoding, ignore_column, ignore_sheet)
+    settings = _settings(config, PLACEHOLDER_CONNECTION | given | parse_settings(assignments))
     from agent.evaluation.evaluate import evaluate
     from agent.state_folder import StateFolder
     from datavector.config import read_tls_path
@@ -274,7 +286,7 @@ def patient_erase(
     unknown_id: Annotated[
         bool, typer.Option("--accept-unknown-id", help="Go on if the agent cannot tell whether it has seen an ID.")
     ] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation; needed without a terminal.")] = False,
+    yes: YesOption = False,
 ) -> None:
     """Erase patients who are out of the data from merged models: replace the uploads, and then withdraw them."""
     from agent.patient.erase import OTHER_PERSON, UNKNOWN_ID, Order, erase_patients
@@ -282,9 +294,7 @@ def patient_erase(
 
     def is_confirmed(consequences: str) -> bool:
         typer.echo(consequences)
-        if not (yes or sys.stdin.isatty()):
-            raise UsageError("nothing was recorded, as there is no terminal to confirm on", remedy="give --yes")
-        return yes or typer.confirm("Erase?")
+        return yes or _ask("Erase?")
 
     options = [OTHER_PERSON] * other_person + [UNKNOWN_ID] * unknown_id
     ids = [patient for argument in patients for patient in read_ids(argument)]
@@ -306,16 +316,14 @@ def withdraw_vectors(
     base: BaseOption = "",
     reason: Annotated[str, typer.Option(help="Reason, which is passed on to the aggregator.")] = "",
     preview: Annotated[bool, typer.Option("--preview", help="Only show what would be withdrawn and revoked.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation, as happens without a terminal.")] = False,
+    yes: YesOption = False,
 ) -> None:
     """Permanently withdraw this hospital's vectors. Models that contain them are revoked immediately."""
     from agent.withdrawal import withdraw
 
     def confirm(consequences: str) -> bool:
         typer.echo(consequences)
-        if preview:
-            return False
-        return yes or not sys.stdin.isatty() or typer.confirm("Withdraw?")  # a script needs no --yes
+        return not preview and (yes or _ask("Withdraw?"))
 
     withdraw(_settings(config, parse_settings(assignments)), base_digest=base, reason=reason, confirm=confirm)
 
@@ -382,6 +390,12 @@ def release_fetch(
         watch_releases(settings, output, verify, newest=newest, triton=triton, triton_header=triton_header)
     else:
         fetch_release(settings, output, partial(verify, report=typer.echo), newest=newest)
+
+
+def _ask(question: str) -> bool:
+    if not sys.stdin.isatty():
+        raise UsageError("nothing was recorded, as there is no terminal to confirm on", remedy="give --yes")
+    return typer.confirm(question)
 
 
 def _settings(config: Path | None, flags: dict[str, Any]) -> Any:
