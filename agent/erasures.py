@@ -97,17 +97,20 @@ def begin_withdrawal(state: StateFolder, request: ErasureRequest) -> None:
 
 def repeat_withdrawals(agent: Agent) -> None:
     """Send all withdrawals if that is due, as the aggregator may lack them. Log a changed outcome."""
+    ledger = agent.state.ledger
     pending = _unconfirmed(agent.state)  # before the call: `patient erase` may add to the ledger meanwhile
     agent.withdrawal_replay.schedule_for({request.name for request in pending})
+    has_withdrawn = ledger.vectors(withdrawn=True) or ledger.withdrawn_results() or pending
+    subject = "this hospital's withdrawal" if has_withdrawn else "the statement that nothing is withdrawn"
     try:
         if reply := agent.withdrawal_replay.replay_if_due(agent.client):
-            agent.status.update("withdrawal", "the aggregator has confirmed this hospital's withdrawal")
+            agent.status.update("withdrawal", f"the aggregator has confirmed {subject}")
             for request in pending:
                 obstacle = confirm(agent, request, reply)
                 message = obstacle or f"{request}: the aggregator has withdrawn its uploads"
                 agent.status.update(str(request), message, logging.ERROR if obstacle else logging.INFO)
     except (*RETRYABLE_ERRORS, OSError) as error:
-        message = f"the aggregator did not accept this hospital's withdrawal, which will be sent again: {error}"
+        message = f"the aggregator did not accept {subject}, which will be sent again: {error}"
         agent.status.update("withdrawal", message, logging.WARNING)
 
 
@@ -121,8 +124,6 @@ def confirm(agent: Agent, request: ErasureRequest, reply: WithdrawReply) -> str:
     if has_other_name(state, agent.client.hospital, request, reply):
         return f"{request}: some listed uploads were sent under another name of this hospital, so {remedy}"
     record_withdrawn(state, agent.client.hospital, reply.vectors)
-    if request.results and not (reply.withdraws_results or reply.results):
-        return f"{request}: the aggregator may be too old to withdraw listed evaluation results, so {remedy}"
     request.record_confirmation(state.ledger, reply.revoked_versions)
     return ""
 

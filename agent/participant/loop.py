@@ -242,6 +242,8 @@ class Loop:
                 check_held_models(self._agent)
                 if isinstance(error, AlreadyWithdrawn):
                     self._replace_withdrawn_model()
+                elif isinstance(error, DataError) and activity not in UNREPORTED:
+                    self._poll_despite(activity, retry)
                 raise error
             case Reaction.START_OVER:
                 self._retries = {Activity.CONTRIBUTION: retry}
@@ -285,6 +287,14 @@ class Loop:
         if isinstance(error, ConsentUnknown):
             message += "; until then consent cannot be checked, so nothing is sent"
         self._agent.status.update(activity.name, message, level)
+
+    def _poll_despite(self, activity: Activity, retry: Retry) -> None:
+        """Poll before a member exits for its data. An erasure, or an aggregator that was restored, may wait for it."""
+        self._retries[activity] = retry
+        with suppress(DataVectorError, OSError), self._agent.client.single_attempts():
+            if has_ever_delivered(self._agent.state):
+                self._poll()
+                self._erase()
 
     def _replace_withdrawn_model(self) -> None:
         """Install the shared released model, because the hospital's withdrawal has erased its personalised model.

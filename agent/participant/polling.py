@@ -69,7 +69,8 @@ def poll_aggregator(
         unconfirmed = set(ledger.vectors(withdrawn=True)) - poll.withdrawn_vectors
         unconfirmed -= Identity.read(agent.state).former_vectors
         has_withdrawn_results = not poll.evaluated.isdisjoint(ledger.withdrawn_results())
-        agent.withdrawal_replay.update(is_missing=bool(unconfirmed) or has_withdrawn_results)
+        is_missing = bool(unconfirmed) or has_withdrawn_results
+        agent.withdrawal_replay.update(is_missing=is_missing, is_requested=poll.awaits_withdrawals)
     if is_online and PersonalisedFolder(agent.state.personalised).releases():
         with suppress(DiskFull, OSError):
             write_confirmation(agent.state.personalised)

@@ -115,7 +115,7 @@ class Participant:
         if poll and not isinstance(self.phase, Participating):
             yield from self.personalisation()
         if isinstance(self.phase, Preparing | TrainingDue | Uploading):
-            yield Task(Activity.CONTRIBUTION, partial(self._contribute, has_polled=poll is not None))
+            yield Task(Activity.CONTRIBUTION, self._contribute)
         elif poll:
             yield from self._requested_tasks(poll)
 
@@ -235,7 +235,7 @@ class Participant:
 
     # --- Training from the base model
 
-    def _contribute(self, *, has_polled: bool) -> None:
+    def _contribute(self) -> None:
         """Train a vector from the base model, and upload it. If a step fails, the next call resumes at that step."""
         # 1. Run the preflight checks, download the base model, and choose the images.
         if isinstance(self.phase, Preparing):
@@ -248,10 +248,6 @@ class Participant:
             self.phase = Uploading(phase.inputs, vector, permit)
         # 3. Check the patients' consent again, and upload the vector.
         if isinstance(phase := self.phase, Uploading):
-            if has_polled:
-                # An earlier poll reply may have asked for a top-up: the previous training, repeated with a new seed.
-                # This vector is not a top-up. Call `describe`, because it also makes the aggregator stop expecting one.
-                self.agent.client.describe()
             with self._guard(phase).sending(self.agent.client, phase.permit):
                 deliver_first_vector(self.agent, phase.vector)
             self.take_part(phase.inputs, phase.vector)

@@ -208,7 +208,7 @@ def _require_same_uploads(client: Client, settings: AgentSettings, state: StateF
         raise Refused("some uploads were sent under another name of this hospital", remedy=USE_WITHDRAW)
     unknown = {*reply.vectors} - {vector_name(client.hospital, *vector) for vector in ledger.vectors()}
     if unknown and not settings.offline_dir:  # the preview names withdrawn vectors too
-        # A poll that names no version would count as the agent's, and so confirm a restored store.
+        # A poll that names no version would count as the agent's.
         poll = PollReply.from_message(client.poll(policy_name(settings), ["none"], trains=False))
         unknown -= {vector_name(client.hospital, *vector) for vector in poll.withdrawn_vectors or ()}
     unknown |= {*reply.results} - {*ledger.active_results(), *ledger.withdrawn_results()}

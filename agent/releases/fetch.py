@@ -13,7 +13,7 @@ from agent.releases.fetched import register_release, versions_in
 from agent.releases.revocation import ask_what_has_ended
 from agent.runtime import open_agent
 from agent.settings import AgentSettings
-from datavector.errors import NotFound, ReleaseError, UsageError
+from datavector.errors import ReleaseError, UsageError
 from datavector.release import DESCRIPTION_FILE
 from datavector.release.checksums import compare_checksums
 from datavector.utils.console import print_line
@@ -37,8 +37,7 @@ def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newe
     _require_replaceable(output)
     with open_agent(settings, patience_seconds=FETCH_RETRY_SECONDS, reading=True) as agent:
         installed = [*versions_in([output]).values()]
-        with suppress(NotFound):  # raised by old aggregators, whose polls report no revocations
-            ask_what_has_ended(agent, installed, output)
+        ask_what_has_ended(agent, installed, output)
         describe = partial(describe_release, agent, installed, newest=newest)
         download = download_release(agent, describe(), describe, lambda _: output, verify)
         download.replace_folder()

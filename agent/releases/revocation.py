@@ -139,8 +139,8 @@ def held_versions(state: StateFolder) -> set[str]:
 def versions_for_poll(state: StateFolder, *, trains: bool) -> set[str]:
     """Return the versions to name in a poll that also asks for work.
 
-    In a bundle, and at older aggregators, a poll that names versions without `trains` passes for `release fetch`, which
-    confirms no restore. The agent's page alone is not worth that.
+    In a bundle, a poll that names versions without `trains` passes for `release fetch`, so the aggregator does not
+    count it as the agent's. The agent's page alone is not worth that.
     """
     return held_versions(state) if trains or _held_releases(state) else set()
 

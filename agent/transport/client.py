@@ -19,12 +19,11 @@ import grpc
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
-from agent.compat.peers import require_withdraw_flags
 from agent.transport.connection import CertificateFiles, Connection, ConnectionOptions
 from agent.transport.disclosure_ledger import WITHDRAWALS, Disclosure, EntryKind, EntryState, Ledger
 from agent.transport.erasure_request import unconfirmed_erasures
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.errors import ArtifactError, OtherVersion, ProtocolError
+from datavector.errors import ArtifactError, ProtocolError
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import atomic_write, fsync, sha256_file, translate_disk_full
 from datavector.wire.names import (
@@ -233,10 +232,7 @@ class Client(Connection):
                 for chunk in call:
                     file.write(chunk.data)
 
-        try:
-            self.with_retries(attempt)
-        except OtherVersion as error:
-            raise OtherVersion("the aggregator is too old for offline bundles", remedy="ask it to upgrade") from error
+        self.with_retries(attempt)
 
     # --- Calls that are recorded in the ledger
 
@@ -244,7 +240,7 @@ class Client(Connection):
         """Permanently withdraw this hospital's vectors of one base model, or of all.
 
         Args:
-            preview: only ask what would be revoked. Fails, and withdraws nothing, if the aggregator is too old.
+            preview: only ask what would be revoked.
         """
         sent = self._require_ledger(EntryKind.WITHDRAWAL).vectors()
         request = WithdrawRequest(base_digest=base_digest, reason=reason, sent=_to_messages(sent), preview=preview)
@@ -257,43 +253,26 @@ class Client(Connection):
         request = WithdrawRequest(sent=_to_messages(vectors), only_sent=True, preview=True)
         return self._withdraw(EntryKind.WITHDRAWAL_PREVIEW, "PreviewWithdrawal", request)
 
-    def replay_withdrawals(self) -> WithdrawReply | None:
+    def replay_withdrawals(self, *, even_if_empty: bool = False) -> WithdrawReply | None:
         """Send earlier withdrawals again, which an aggregator loses if it is restored from an older backup.
 
         Returns:
-            The aggregator's reply; None if there were none.
-        Raises:
-            OtherVersion: the aggregator is so old that it would also withdraw later vectors. Nothing was withdrawn.
+            The aggregator's reply; None if there were none, and so no call was made.
         """
         ledger = self._require_ledger(EntryKind.WITHDRAWAL)
         vectors = _to_messages(ledger.vectors(withdrawn=True))
         # An erasure's results stay in the replay until it is confirmed, even if a version was evaluated again.
         pending = (request.results for request in unconfirmed_erasures(ledger) if request.withdrawn)
         results = sorted({*ledger.withdrawn_results()}.union(*pending))
-        if not (vectors or results):
+        if not (vectors or results or even_if_empty):
             return None
-        request = WithdrawRequest(sent=vectors, results=results, only_sent=True)
+        bases = sorted({base for base, _ in ledger.vectors()})
+        request = WithdrawRequest(sent=vectors, results=results, only_sent=True, base_digests=bases)
         return self._withdraw(EntryKind.WITHDRAWAL_REPLAY, "RepeatWithdrawal", request)
 
     def _withdraw(self, what: str, method: str, request: WithdrawRequest) -> WithdrawReply:
-        """Send a withdrawal, a preview or a replay.
-
-        No aggregator may mistake a preview or a replay for a new withdrawal:
-
-        - A current aggregator has a separate RPC for each.
-        - A somewhat older aggregator lacks these RPCs, but honours `preview` and `only_sent` in Withdraw.
-        - Still older aggregators ignore these fields and would withdraw everything, so the call is not made.
-        """
-
-        def attempt() -> WithdrawReply:
-            try:
-                return self.unary(method, request, WithdrawReply)
-            except OtherVersion:
-                require_withdraw_flags(self)
-                return self.unary("Withdraw", request, WithdrawReply)
-
         with self._sending(what, request, base=request.base_digest):
-            return self.with_retries(attempt)
+            return self.with_retries(lambda: self.unary(method, request, WithdrawReply))
 
     def submit_evaluation(self, report: EvaluationReport, base: BaseModelFolder) -> EvaluationReceipt:
         """Send the report on a release: evaluation results, or the reason for declining."""

@@ -90,7 +90,11 @@ class Entry:
 
     @classmethod
     def from_json(cls, line: builtins.bytes) -> Entry | None:
-        """Parse a stored line, ignoring unknown keys. Return None if the line is damaged."""
+        """Parse a line that any version has stored; None if it is damaged.
+
+        Lines are never rewritten, so this is the ledger's only adapter. Absent keys get their defaults, and unknown
+        keys are ignored.
+        """
         try:
             stored = json.loads(line)
             values = {name: value for name, value in stored.items() if name in _PLAIN_KEYS}
@@ -211,7 +215,7 @@ class Ledger:
     def vectors(self, *, withdrawn: bool = False) -> list[tuple[str, str]]:
         """Return base digest and SHA-256 of every vector and DP report that may have reached the aggregator.
 
-        Every vector is announced first, but old ledgers lack the announcement's payload, so uploads count too.
+        Uploads count too, since the payload of their announcement may be missing.
 
         Args:
             withdrawn: return only those that were withdrawn since.

@@ -1,9 +1,7 @@
 """A request to erase patients, as the ledger has it. `agent.patient.erase` records it, and `agent.erasures` acts on it.
 
-    ERASURE  -->  ERASURE_WITHDRAWAL  -->  ERASURE_CONFIRMATION
-     (open)       (its uploads count as withdrawn, and are in each replay of withdrawals)
-
-Older agents ignore these entries, and so would forget the deadline.
+ERASURE  -->  ERASURE_WITHDRAWAL  -->  ERASURE_CONFIRMATION
+ (open)       (its uploads count as withdrawn, and are in each replay of withdrawals)
 """
 
 from __future__ import annotations

@@ -59,8 +59,8 @@ class PrivacyBudget:
 def last_guest_decision(entries: Sequence[Entry]) -> Entry | None:
     """Return the entry that last began or ended the hospital's guest status, if any.
 
-    The budget protects the same patients under every base model, so only a rejoin for all of them ends it. Up to
-    0.14.0 a rejoin for one did too, and it still does if the hospital has sent a vector since.
+    The budget protects the same patients under every base model, so only a rejoin for all of them ends it, or any
+    rejoin after which the hospital has sent a vector.
     """
     has_sent_vector = False
     for entry in reversed(entries):

@@ -20,7 +20,7 @@ DAY = 86_400.0
 class WithdrawalReplay:
     """Schedules the replay of withdrawals: daily, and a minute after a failed attempt.
 
-    If the aggregator rejects the replay, as an old version does, the next attempt is an hour later.
+    If the aggregator rejects the replay, the next attempt is an hour later.
 
     Args:
         due: time (`time.monotonic`) of the first replay.
@@ -31,14 +31,15 @@ class WithdrawalReplay:
         self._backoff_until = 0.0
         self._backoff_seconds = MINUTE
         self._erasures: Set[str] = set()
+        self._is_requested = False
 
     def replay_if_due(self, client: Client) -> WithdrawReply | None:
-        """Replay the withdrawals if that is due. Return the aggregator's reply, if there were any."""
+        """Replay the withdrawals if that is due. Return the aggregator's reply, if a call was made."""
         if time.monotonic() < self._due:
             return None
         self._due = time.monotonic() + MINUTE
         try:
-            reply = client.replay_withdrawals()
+            reply = client.replay_withdrawals(even_if_empty=self._is_requested)
         except Refused:
             self._due = time.monotonic() + HOUR
             raise
@@ -55,12 +56,13 @@ class WithdrawalReplay:
             self.schedule_now()
         self._erasures = erasures
 
-    def update(self, *, is_missing: bool) -> None:
-        """Record whether the aggregator lacks one of this hospital's withdrawals.
+    def update(self, *, is_missing: bool, is_requested: bool = False) -> None:
+        """Record whether the aggregator lacks one of this hospital's withdrawals, or asks for all, even if none.
 
-        If it does, the replay becomes due, with exponential backoff of up to an hour. If not, the backoff is reset.
+        If so, the replay becomes due, with exponential backoff of up to an hour. If not, the backoff is reset.
         """
-        if not is_missing:
+        self._is_requested = is_requested
+        if not (is_missing or is_requested):
             self._backoff_until = 0.0
             self._backoff_seconds = MINUTE
         elif time.monotonic() >= self._backoff_until:

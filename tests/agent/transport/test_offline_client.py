@@ -27,7 +27,6 @@ from datavector.errors import (
     Denied,
     DiskFull,
     NotReady,
-    OtherVersion,
     ProtocolError,
     Replaced,
     UsageError,
@@ -37,7 +36,6 @@ from datavector.release.checksums import hash_files
 from datavector.release.signature import read_signature
 from datavector.wire.names import PollRequest
 from tests.agent.transport.offline_hospital import OfflineHospital, consents, queue_withdrawal
-from tests.agent.transport.old_aggregator import OldAggregator
 from tests.peers.serving import Serving, announce, make_base, write_random_vector
 
 
@@ -523,15 +521,6 @@ def test_full_medium_keeps_previous_bundle_and_queued_vector(south, small_base, 
     assert south.ledger_states("vector") == ["sending", "written"]
 
 
-def test_relay_to_aggregator_without_offline_support_asks_for_upgrade(south: OfflineHospital, authority: Path, connect):
-    south.sync()
-    old = OldAggregator(authority, reads_fields=True)
-    south.relay_client = connect(old.address, "serving", reading=True)
-    with pytest.raises(OtherVersion, match="too old for offline bundles; ask it to upgrade"):
-        south.relay()
-    old.server.stop(None)
-
-
 def test_oversized_bundle_is_rejected(south: OfflineHospital, monkeypatch):
     south.sync()
     monkeypatch.setattr("aggregator.receiver.offline.MAX_BUNDLE_BYTES", 100)
@@ -550,9 +539,14 @@ def test_malformed_bundle_is_rejected_and_not_stored(south: OfflineHospital, rec
 
 
 def test_only_bundle_written_after_restore_confirms_consent(south: OfflineHospital, receiver: Serving, monkeypatch):
+    def spool_replay():
+        with south.open_client() as client, suppress(NotReady):
+            client.replay_withdrawals(even_if_empty=True)
+
     south.sync()
     unsealed = Path(shutil.copy(south.bundle, south.medium.with_name("unsealed")))
     south.round_trip()
+    spool_replay()
     restored_at = int(time.time()) + 100
     marker = receiver.store.root / "unconfirmed" / "south"
     marker.parent.mkdir()
@@ -562,7 +556,7 @@ def test_only_bundle_written_after_restore_confirms_consent(south: OfflineHospit
         south.relay(bundle)
         assert marker.exists(), bundle
     monkeypatch.setattr("agent.transport.offline_spool.next_sequence_number", lambda last: max(last, restored_at) + 1)
-    south.sync()
+    spool_replay()
     (receiver.store.root / "post" / "key.pem").unlink()
     south.round_trip()
     assert marker.exists(), "the aggregator could not decrypt that bundle"
