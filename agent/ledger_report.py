@@ -104,7 +104,7 @@ def _describe_entry(entry: Entry, state: StateFolder) -> Iterator[str]:
         yield "The content is in the preceding line with the state `sending`."
         return
     if entry.what != EntryKind.VECTOR and entry.payload is None:
-        yield "An older version wrote this line, and did not record the content."
+        yield "The content was not recorded."
         return
     if entry.what not in (EntryKind.ANNOUNCEMENT, EntryKind.VECTOR, EntryKind.EVALUATION):
         yield from _format_payload(entry)
@@ -130,7 +130,7 @@ def _format_payload(entry: Entry) -> list[str]:
 def _describe_announcement(info: VectorInfo, base: BaseModelFolder) -> Iterator[str]:
     samples = format_count(info.sample_count, base.classes.unit)
     yield f"It announces vector {info.sha256[:16]}, trained on {samples}:"
-    if info.class_counts:  # older agents sent no class counts
+    if info.class_counts:
         yield from _format_class_counts(info.class_counts, base.classes)
     yield f"Sequence number {info.sequence}, {info.size:,} bytes, for base model {info.base_digest[:19]}."
     if info.start:

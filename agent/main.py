@@ -11,6 +11,7 @@ from functools import partial
 
 from agent.consent.mounts import remember_mounts
 from agent.erasures import expect_next_run, repeat_withdrawals, withdraw_due_erasures
+from agent.migrations import migrate
 from agent.participant import Loop, Participant
 from agent.participant.preparation import check_this_machine, prepare, preview_images
 from agent.releases.revocation import check_held_models, end_models, held_versions
@@ -49,6 +50,7 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
             require_connection(settings, "with `offline_dir` the agent needs --once")
         check_this_machine(settings, preflight.log_check)
         with lock_state_folder(StateFolder(settings.state)), open_agent(settings) as agent:
+            migrate(agent.state)
             loop = Loop(Participant(agent, trains=trains, scans=not once), once=once)
             if settings.metrics_port:
                 serve_metrics(agent.metrics.registry, settings.metrics_port, is_ready=loop.is_ready)

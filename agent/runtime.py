@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import cached_property, partial
 from types import FrameType
-from typing import TYPE_CHECKING
 
 from google.protobuf.json_format import Parse, ParseError
 
@@ -31,9 +30,6 @@ from datavector.errors import TryAgain, UsageError
 from datavector.utils.fs import locked, remove_temporary_files
 from datavector.wire.names import PollRequest
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
-
-if TYPE_CHECKING:
-    from datavector.data import ImageDataset
 
 logger = logging.getLogger(__name__)
 
@@ -67,7 +63,7 @@ class Agent:
         stop: set by SIGTERM or SIGINT.
         revoked: the downloaded releases that were revoked because a hospital withdrew its data, as last logged.
         withdrawal_replay: schedules the resending of this hospital's own withdrawals.
-        checked_images: the images that were last searched for duplicates.
+        checked_images: a hash of the images that last passed the check of the data.
         next_run_within: with --once, how long it may take until the agent runs again.
     """
 
@@ -78,7 +74,7 @@ class Agent:
     revoked: set[str] = field(default_factory=set)
     withdrawal_replay: WithdrawalReplay = field(default_factory=WithdrawalReplay)
     status: StatusLog = field(default_factory=StatusLog)
-    checked_images: ImageDataset | None = None
+    checked_images: int = 0
     next_run_within: timedelta = timedelta(0)
 
     @cached_property

@@ -28,13 +28,14 @@ personalised.json       what it was fitted from
 signer.key              signs it
 post/                   an air-gapped hospital's pending requests and replies: see agent.transport.offline_spool
 lock                    held by the running agent
-.datavector-agent       marks the folder as an agent's
+.datavector-agent       marks the folder as an agent's, and names its format: see agent.migrations
 """
 
 from __future__ import annotations
 
 import json
 import logging
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TypeVar
 
@@ -42,6 +43,7 @@ from google.protobuf.json_format import Parse, ParseError
 
 from agent.transport.disclosure_ledger import Ledger
 from datavector.errors import UsageError
+from datavector.labels import Classes
 from datavector.release import CURRENT_LINK
 from datavector.release.personalised import PERSONALISED_FOLDER, SIGNER_FILE, is_personalised
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
@@ -59,7 +61,7 @@ BACKUP_FILES = (
     "uses-manifest",
     "answers.json",
     "patients.json",
-    f".datavector-{AGENT}",  # without it, older agents reject a restored folder for the files that they do not know
+    f".datavector-{AGENT}",  # says whether a restored folder must be migrated
 )
 UNCLAIMED_FILES = (*BACKUP_FILES, PERSONALISED_FOLDER)  # may precede the first start; a server may have begun earlier
 
@@ -137,6 +139,11 @@ class StateFolder:
                 f"the state folder {self.root.absolute()} is no folder",
                 remedy="give the agent's own with --state or --config; if it is lost, make an empty one",
             )
+
+
+def announced_counts(announcement: VectorInfo, classes: Classes) -> Sequence[int]:
+    """Return the training images per class, as announced with a vector; all 0 if there is no vector, or no counts."""
+    return announcement.class_counts or [0] * len(classes)
 
 
 def read_stored(path: Path, message: Stored) -> Stored | None:

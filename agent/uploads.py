@@ -78,7 +78,7 @@ def _identify(entry: Entry) -> tuple[str, str]:
     """Return the kind and the SHA-256 of the upload that an entry begins; empty texts if it begins none."""
     if entry.what == EntryKind.ANNOUNCEMENT and entry.payload:
         return "vector", entry.payload["sha256"]
-    if entry.what == EntryKind.VECTOR and entry.sha256:  # old ledgers lack the announcement's payload
+    if entry.what == EntryKind.VECTOR and entry.sha256:
         return "vector", entry.sha256
     if noise_scales([entry]):
         return "guest statistics", entry.sha256

@@ -10,6 +10,7 @@ from contextlib import suppress
 
 from agent.erasures import confirm_all
 from agent.identity import RENAMING_GUIDE, Identity, SentVector, find_unlisted, record_withdrawn
+from agent.migrations import erase_local_heads
 from agent.releases.revocation import end_models
 from agent.runtime import connect, open_agent, policy_name
 from agent.settings import AgentSettings
@@ -50,6 +51,7 @@ def withdraw(
         return
     state.ledger.decide(EntryKind.WITHDRAWAL, base_digest)
     end_models(state)
+    erase_local_heads(state)  # the agent may never start again
     scope = f" for {base_digest}" if base_digest else ""
     nothing_leaves = f"nothing{scope} leaves from here any more"
     try:
@@ -74,12 +76,7 @@ def withdraw(
         with suppress(DiskFull):  # the agent confirms them then
             confirm_all(agent, reply)
     print_line(f"withdrawn: {_describe_uploads(reply) or 'nothing was there'}")
-    none_revoked = "no model contained it"
-    if PrivacyBudget.from_ledger(state.ledger.entries()):  # the hospital sends only differentially private statistics
-        none_revoked += (
-            "; an aggregator that was rolled back to before 0.9.0 cannot tell, and revokes after its upgrade"
-        )
-    print_line(f"revoked: {', '.join(reply.revoked_versions) or none_revoked}")
+    print_line(f"revoked: {', '.join(reply.revoked_versions) or 'no model contained it'}")
     if reply.revoked_versions:
         print_line("hospitals that have fetched one of these models are told at their next contact to stop using it")
     print_line(f"{nothing_leaves}; to take part again, run `datavector rejoin`")

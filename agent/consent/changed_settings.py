@@ -15,7 +15,7 @@ from datavector.data.image_identity import KnownFiles
 from datavector.labels import Classes
 from datavector.utils.console import format_count, format_list
 
-ROW_SETTINGS = ("consent", "select", "filter", "columns", "labels")
+ROW_SETTINGS = ("consent", "select", "columns", "labels")
 
 
 def describe_changed_settings(settings: AgentSettings, classes: Classes) -> str:

@@ -32,7 +32,7 @@ from dataclasses import dataclass, replace
 from google.protobuf.message import Message
 from pydantic import ValidationError
 
-from agent.compat.roster import has_cached_only
+from agent import migrations
 from agent.consent.answers import Answers
 from agent.consent.erasure import erase_reports, erase_trainings
 from agent.consent.errors import ConsentUnknown, RosterOutdated, StaleMount, WorkOutdated
@@ -51,7 +51,7 @@ from agent.transport.disclosure_ledger import EntryKind
 from agent.transport.erasure_request import read_erasures
 from agent.transport.offline_spool import discard_spooled_work
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.data import ImageDataset, OverrideWarning, WarningNote, is_image_folder
+from datavector.data import ImageDataset, WarningNote, is_image_folder
 from datavector.data.image_identity import short_digest
 from datavector.errors import DataError, DataVectorError, ImagesChanged, Interrupted
 from datavector.training.settings import TrainSettings
@@ -63,9 +63,6 @@ logger = logging.getLogger(__name__)
 EARLIER_UPLOADS = (
     "earlier uploads still contain the excluded patients, and so do the models built from them: `datavector lineage` "
     "lists these, and `datavector patient erase` replaces them"
-)
-UPLOADS_AFTER_OVERRIDE = (
-    "earlier uploads still contain the excluded images; only if their patients have refused, see docs/erasure.md"
 )
 MODEL_IN_USE = (
     "the personalised model stays in use. Later thresholds and detectors read no excluded image, but this hospital's "
@@ -301,6 +298,7 @@ class ConsentGuard:
     def _look(self, stored: Roster, *, read_only: bool = False) -> Review:
         settings = self._settings
         state = self._state
+        migrations.require_moved_filter(stored.data, self._data)
         roster = stored.model_copy(update={"data": _describe(self._data), "is_guest": settings.privacy.as_guest})
         review = review_images(
             state,
@@ -401,8 +399,7 @@ class ConsentGuard:
         # Warn that earlier uploads were computed from the now excluded images. Skip the warning if a `datavector
         # patient erase` request is still open, because that request already replaces the earlier uploads.
         if has_uploads and all(request.replaced for request in read_erasures(ledger)):
-            may_be_a_selection = any(isinstance(note, OverrideWarning) for note in review.current.notes)
-            logger.warning(UPLOADS_AFTER_OVERRIDE if may_be_a_selection else EARLIER_UPLOADS)
+            logger.warning(EARLIER_UPLOADS)
         if self._state.serves_personalised_model:
             logger.warning(MODEL_IN_USE)
 
@@ -418,7 +415,7 @@ class ConsentGuard:
         records = review.current.records
         if not state.ledger.entries() or review.history.last_samples(records):
             return
-        if not review.history.images and has_cached_only(records, self._base.input, state.images):
+        if not review.history.images and migrations.has_cached_only(records, self._base.input, state.images):
             return
         logger.info("some earlier images may be gone, so the local report is erased, and no earlier result is repeated")
         self._stop_repeats()

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
 
-from agent.compat.roster import count_known_damage, upgrade_samples, with_legacy_filter
+from agent import migrations
 from agent.consent.errors import ConsentUnknown
 from agent.consent.mounts import require_current_mounts
 from agent.consent.roster import TRAINING_SPLITS, Roster
@@ -35,7 +35,6 @@ from datavector.data import (
     ImageDataset,
     ImageRecord,
     ImageRef,
-    OverrideWarning,
     WarningNote,
     is_image_folder,
 )
@@ -201,37 +200,14 @@ def review_images(
         ConsentUnknown: the agent cannot tell which images it may still use. For example, the manifest is unreadable or
             gone, or a missing image may be in a file that cannot be read.
     """
-    history = TrainingHistory.read(state)
     files = KnownFiles.load(state.known_files, read_only=read_only)
     require_current_mounts(data)
     with files.serving_headers():
         digest_files = partial(files.digest_files, input=base.input, on_batch=on_batch)
         current = read_index(state, data, base.classes, is_guest=roster.is_guest, digest_files=digest_files)
     current = current.identified(base.input, files, on_batch)
-    review = _compare(roster, history, current, files, data, update)
-    if roster.legacy_samples and review.excluded:
-        _require_no_override(state, roster, data, base, review)
-    return review
-
-
-def _require_no_override(state: StateFolder, roster: Roster, data: Data, base: BaseModelFolder, review: Review) -> None:
-    """Raise ConsentUnknown if images would be excluded only because an upgrade changed what `data.filter` means.
-
-    DataVector 0.19 ignored a manifest row that failed the filter. Now such a row excludes its images, even if other
-    rows list them too. Only the hospital knows whether the row is a patient's objection. An exclusion erases work for
-    good, so the agent stops and asks.
-    """
-    warning = next((note for note in review.current.notes if isinstance(note, OverrideWarning)), None)
-    if warning is None:
-        return
-    files = KnownFiles.load(state.known_files, read_only=True)
-    images = read_index(state, with_legacy_filter(data), base.classes, is_guest=roster.is_guest)
-    as_before = _match(roster, _list_existing(images.identified(base.input, files), files))
-    if len(as_before.missing) < len(review.excluded):
-        raise ConsentUnknown(
-            f"data.filter would exclude images that version 0.19.0 has used ({warning})",
-            remedy="nothing is erased or sent until you have moved the column, or corrected these rows",
-        )
+    history = migrations.read_history(state, current.records, data.folder)
+    return _compare(roster, history, current, files, data, update)
 
 
 def _compare(
@@ -239,24 +215,21 @@ def _compare(
 ) -> Review:
     # 1. Match each sample of `roster` (the stored list of images in use) to an entry of the current data.
     listings = _list_existing(current, files) if roster.base else []
-    matching = _match(roster, listings)
+    roster = roster.model_copy(update=migrations.upgrade_samples(roster.samples, listings, files))
+    matching = match_samples(roster.samples, listings)
     read_error = find_read_error(matching, files, data.max_corrupt)
     # An unreadable file that was rewritten may hold another image now, so its earlier image may have to count as
     # missing. With a `read_error`, there is no need to decide that yet, because nothing is uploaded.
     if not read_error:
-        matching = without_doubtful_stand_ins(matching, files, roster)
+        matching = without_doubtful_stand_ins(matching, files, roster.unknown_files)
     stray_files = find_stray_files(matching, files)
     # `stray_files` are unreadable files that match no known image. A missing image may just have been renamed to one of
     # these files, so do not assume too early that it has lost consent.
-    if stray_files and matching.missing:
-        if roster.legacy_samples:
-            known_count = count_known_damage(roster.legacy_samples, matching, stray_files)
-            require_certain_exclusions(matching, stray_files, known_count)
-        elif matching.is_new_export or not any(matching.listings):
-            require_certain_exclusions(matching, stray_files, roster.stray_file_count)
+    if stray_files and matching.missing and (matching.is_new_export or not any(matching.listings)):
+        require_certain_exclusions(matching, stray_files, roster.stray_file_count)
 
     # 2. Give each sample its current paths and patient ID, and keep patients who were trained on out of the test split.
-    history, recognition = history.follow(current.records, data.folder)
+    history, recognition = history.follow(current.records)
     trained_patients = {short_digest(record.group) for record in recognition.records(Role.TRAINED)}
     pairs = _follow_samples(matching, trained_patients, roster.unread)
     if files.unknown:
@@ -269,7 +242,6 @@ def _compare(
     changes = {
         "state": after_check(roster.state, update, has_lost_training_image=has_lost_training_image),
         "samples": tuple(pair.after for pair in pairs),
-        "legacy_samples": (),
         "unknown_files": frozenset(files.unknown.values()),
         "stray_file_count": len(stray_files),
     }
@@ -289,11 +261,6 @@ def _warn_of_kept_copies(current: ImageDataset, excluded: Sequence[Sample]) -> I
         "If the patient has objected, exclude those too. `datavector check --write-manifest` lists their files."
     )
     return replace(current, notes=[*current.notes, WarningNote(text)]) if names else current
-
-
-def _match(roster: Roster, listings: Sequence[Listing]) -> Matching:
-    samples = upgrade_samples(roster.legacy_samples, listings) if roster.legacy_samples else roster.samples
-    return match_samples(samples, listings)
 
 
 def _with_stand_ins(current: ImageDataset, on_roster: Sequence[ImageRecord]) -> ImageDataset:

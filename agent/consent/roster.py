@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Set
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
-from agent.compat.roster import LegacySample, upgrade_fields
+from agent import migrations
 from agent.consent.roster_state import Outdated, RosterState, Trained, TrainingBegun, Untrained
 from agent.consent.samples import Sample
 from agent.state_folder import StateFolder
@@ -34,7 +34,6 @@ class Roster(BaseModel):
     Attributes:
         samples: one entry per image, or per case if the model reads several images together. They are in training
             order, because a checkpoint can be resumed only with the same order.
-        legacy_samples: the samples as agent version 0.19 stored them. The next consent check moves them to `samples`.
         base: the digest of the base model; "" if no list has been saved yet.
         settings: a digest of the settings that affect the trained vector.
         data, is_guest: the settings `data` and `privacy.as_guest` when the agent last read its images. They are saved
@@ -52,10 +51,9 @@ class Roster(BaseModel):
     format: Literal["datavector-roster/2"] = "datavector-roster/2"
     state: RosterState = Field(default=Untrained(), discriminator="name")
     samples: tuple[Sample, ...] = ()
-    legacy_samples: tuple[LegacySample, ...] = ()
     base: str = ""
     settings: str = ""
-    data: dict[str, Any] = {}
+    data: Annotated[dict[str, Any], AfterValidator(migrations.upgrade_settings)] = {}
     is_guest: bool = False
     training_size: int = 0
     training_classes: tuple[str, ...] = ()
@@ -68,13 +66,10 @@ class Roster(BaseModel):
         """Read the list of the images in use from `roster.json`.
 
         Return an empty roster if the file is missing, damaged or out of date. It is out of date if its `vector` is set,
-        but is not the hospital's latest vector from the base model (`announced`). That happens if an older agent has
-        trained after a downgrade, because older agents do not write this file.
+        but is not the hospital's latest vector from the base model (`announced`).
         """
         try:
-            content = state.roster.read_bytes()
-            upgraded = upgrade_fields(content)
-            roster = cls.model_validate(upgraded) if upgraded else cls.model_validate_json(content)
+            roster = cls.model_validate_json(migrations.upgrade_roster(state.roster.read_bytes()))
         except FileNotFoundError:
             return cls()
         except ValueError:

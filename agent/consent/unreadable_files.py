@@ -14,7 +14,6 @@ from collections.abc import Iterator, Set
 from pathlib import Path
 
 from agent.consent.errors import ConsentUnknown
-from agent.consent.roster import Roster
 from agent.consent.samples import Matching
 from datavector.data.image_identity import KnownFiles
 from datavector.errors import DataErrorCode
@@ -35,7 +34,7 @@ def find_read_error(matching: Matching, files: KnownFiles, max_corrupt: float) -
     return _error(problem, paths[0])
 
 
-def without_doubtful_stand_ins(matching: Matching, files: KnownFiles, roster: Roster) -> Matching:
+def without_doubtful_stand_ins(matching: Matching, files: KnownFiles, known_damage: Set[str]) -> Matching:
     """Return `matching`, with an image marked as missing if its file is unreadable and may now hold another image.
 
     `matching` pairs the images in use with the hospital's current files. For an unreadable, rewritten file it relies on
@@ -45,8 +44,11 @@ def without_doubtful_stand_ins(matching: Matching, files: KnownFiles, roster: Ro
     Perhaps B was removed. Or perhaps A was removed, and B was renumbered to `1.dcm`. So A counts as missing too.
 
     `matching` is returned unchanged if no image is missing, or if the missing images' files are still intact on disk.
+
+    Args:
+        known_damage: `Roster.unknown_files`, the files that the last check could not read either.
     """
-    newly_unknown = {path for path, version in files.unknown.items() if version not in roster.unknown_files}
+    newly_unknown = {path for path, version in files.unknown.items() if version not in known_damage}
     stand_ins = {position for position, _ in _once_read(matching, newly_unknown)}
     if stand_ins and not files.are_untouched({file for sample in matching.missing for file in sample.files}):
         return matching.without(stand_ins)

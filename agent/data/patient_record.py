@@ -1,7 +1,7 @@
 """Keeps track of whose images were used for each upload, and for each model personalised to this hospital.
 
 `ConsentGuard` writes this to `patients.json` before the upload or the personalisation begins. `datavector patient show`
-reads it. Uploads by an older agent may be missing from the file, so their patients are unknown.
+reads it. The patients of an upload that the file lacks are unknown.
 
 Tests: tests/agent/participant/test_patient_show.py, tests/agent/participant/test_erasure.py.
 """

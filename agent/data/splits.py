@@ -75,8 +75,6 @@ def split_for_training(
     moved = {record.group or record for record in images.subset("test") if was_trained_on(record)}
     moved -= {record.group for record in images.subset("train", "val")}
     usable = replace(images, records=[record for record in images if (record.group or record) not in moved])
-    # Keep patients who share an identical image in one split. `joins_patients` is False if the hospital first trained
-    # before DataVector 0.21, which lacked this rule. Such a hospital's existing split must not change.
     joined = join_patients(usable) if history.joins_patients else usable
     assigned = joined.with_splits(
         validation=data.validation,
@@ -113,8 +111,8 @@ def choose_test_fraction(images: ImageDataset, data: Data, recipe: Recipe | None
     Do not go below the fraction that the hospital held out at its first training, or test patients would move into
     training. If `recipe.trains_on_validation` is False, use all of `data.test`.
 
-    Return 0 if the hospital first trained with an older DataVector that had no test split. Holding patients out now
-    would force that hospital to train again.
+    Return 0 if the hospital has trained, but has recorded no test split. Holding patients out now would force it to
+    train again.
     """
     first_fraction = 0.0
     if state is not None and state.has_trained:
@@ -122,7 +120,7 @@ def choose_test_fraction(images: ImageDataset, data: Data, recipe: Recipe | None
             first_fraction = float(state.test_split_marker.read_bytes())
         except FileNotFoundError:
             return 0.0
-        except ValueError:  # older agents wrote an empty file, without the fraction
+        except ValueError:  # the fraction is not known
             return data.test
     if recipe is not None and not recipe.trains_on_validation:
         return data.test

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from pathlib import Path
 from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, ValidationError, field_serializer
 
-from agent.compat.history import LegacyDigests
-from agent.compat.peers import names_last_vector
-from agent.data.patient_recognition import Recognition, Role, Use, group_by_patient, uses_of
+from agent.data.file_digests import FileDigests
+from agent.data.patient_recognition import Recognition, Role, Use, uses_of
 from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import EntryKind
+from datavector.artifacts.base_model import BaseModelFolder
+from datavector.artifacts.safetensors_io import FloatArray
+from datavector.artifacts.vector import vector_sha256
 from datavector.data import ImageDataset, ImageRecord, ImageRef
 from datavector.data.image_identity import short_digest
 from datavector.utils.fs import write_json
@@ -26,9 +28,6 @@ logger = logging.getLogger(__name__)
 # such a conversion if more than this fraction of its earlier training images seems to be gone.
 MAX_VANISHED_FRACTION = 0.2
 USE_SEPARATOR = ":"
-# A placeholder for pixel digests that cannot be computed, because an older agent trained on images that were deleted
-# before the upgrade. It matches no image, so `has_removed_images` reports those images as removed.
-REMOVED_EARLIER = "removed"
 
 
 class TrainingHistory(BaseModel):
@@ -38,14 +37,12 @@ class TrainingHistory(BaseModel):
     `follow`, which returns a copy with the current IDs. Every `ImageRecord` passed in must have its pixel digests.
 
     Attributes:
-        images: each training or validation image, as "<pixel digest>:<patient ID digest>". The set also holds digests
-            in the format of older agents (see `compat.history`). Both formats share this field, because after a
-            downgrade, the older agent would drop any field that it does not know.
+        images: each training or validation image, as "<pixel digest>:<patient ID digest>". The set also holds their
+            `FileDigests`.
         held_out: the images of the test split, in the same form.
         unrevoked_pixels: the pixel digests of the images trained on since the hospital last withdrew all its vectors.
-            None if an older agent wrote the file.
+            None until the first training is recorded by its pixels.
         labelled_pixels: one digest per record of the latest training, in any split, made from its pixels and labels.
-        unrevoked, samples: `unrevoked_pixels` and `labelled_pixels` in the format of older agents.
         whole: False if the hospital may have trained on patients whom this history cannot identify, for example because
             the file was damaged.
         trained: SHA-256 of the newest vector.
@@ -53,8 +50,8 @@ class TrainingHistory(BaseModel):
         delivered: SHA-256 of the newest vector that the aggregator accepted.
         seed: an offset that is added to `training.seed`. It changes when an uploaded vector must be replaced, for
             example because the images have changed.
-        joins_patients: whether patients who share an image are kept in one split. False if the history began before
-            version 0.21, so that the existing splits do not change.
+        joins_patients: whether patients who share an image are kept in one split. Once False, it stays so,
+            since the existing splits must not change.
     """
 
     model_config = ConfigDict(frozen=True)
@@ -62,12 +59,10 @@ class TrainingHistory(BaseModel):
     format: Literal["datavector-taught/1"]
     images: frozenset[str] = frozenset()
     held_out: frozenset[str] = frozenset()
-    unrevoked: frozenset[str] | None = None
     unrevoked_pixels: frozenset[str] | None = None
     labelled_pixels: frozenset[str] = frozenset()
     whole: bool = True
     trained: str = ""
-    samples: frozenset[str] = frozenset()
     replaced: str = ""
     delivered: str = ""
     seed: int = 0
@@ -87,32 +82,29 @@ class TrainingHistory(BaseModel):
             logger.warning("%s cannot be read and is recreated", state.training_history)
             return EMPTY.model_copy(update={"whole": False})
 
-    @field_serializer("images", "held_out", "unrevoked", "unrevoked_pixels", "labelled_pixels", "samples")
+    @field_serializer("images", "held_out", "unrevoked_pixels", "labelled_pixels")
     def _sorted(self, digests: frozenset[str] | None) -> list[str] | None:
         return digests if digests is None else sorted(digests)
 
     def write(self, state: StateFolder) -> None:
         write_json(state.training_history, self.model_dump(mode="json"), mode=0o600)
 
-    def follow(self, records: Sequence[ImageRecord], folder: Path) -> tuple[TrainingHistory, Recognition]:
+    def follow(self, records: Sequence[ImageRecord]) -> tuple[TrainingHistory, Recognition]:
         """Recognise the patients of earlier trainings in `records`, the hospital's entire current data.
 
-        Args:
-            folder: the dataset's root.
         Returns:
             A copy of the history with the patients' current IDs, and a `Recognition` that says which patients were
             trained on and which were held out for testing.
         """
-        history = self._with_pixels(records, folder) if self.unrevoked_pixels is None and self.images else self
-        recognition = Recognition(_read_uses(history.images), _read_uses(history.held_out), records)
+        recognition = Recognition(_read_uses(self.images), _read_uses(self.held_out), records)
         has_unknown_patients = any(record.pixels for record in recognition.records(Role.UNKNOWN))
         may_be_transcoded = recognition.vanished_fraction > MAX_VANISHED_FRACTION and has_unknown_patients
         changes = {
-            "images": _replace_uses(history.images, recognition.trained),
-            "held_out": _replace_uses(history.held_out, recognition.held_out),
-            "whole": history.whole and not may_be_transcoded,
+            "images": _replace_uses(self.images, recognition.trained),
+            "held_out": _replace_uses(self.held_out, recognition.held_out),
+            "whole": self.whole and not may_be_transcoded,
         }
-        return history.model_copy(update=changes), recognition
+        return self.model_copy(update=changes), recognition
 
     def find_splits(self, records: Sequence[ImageRecord], folder: Path) -> tuple[set[ImageRef], set[ImageRef]]:
         """Return the records whose patients may have been trained on, and those whose patients were held out.
@@ -121,8 +113,8 @@ class TrainingHistory(BaseModel):
         """
         if not self.images:
             return set(), set()
-        _, recognition = self.follow(records, folder)
-        trained, held_out = LegacyDigests(folder).find(recognition.patients[Role.UNKNOWN], self.images, self.held_out)
+        _, recognition = self.follow(records)
+        trained, held_out = FileDigests(folder).find(recognition.patients[Role.UNKNOWN], self.images, self.held_out)
         trained += recognition.records(Role.TRAINED, Role.TWIN)
         held_out += recognition.records(Role.HELD_OUT)
         return {record.image_refs[0] for record in trained}, {record.image_refs[0] for record in held_out}
@@ -130,7 +122,7 @@ class TrainingHistory(BaseModel):
     def trained_patients(self) -> set[str]:
         """Return the digests of the IDs of all patients who were trained on. `history_digests` hashes IDs for a lookup.
 
-        The set may also contain file digests that older agents use. These match no patient, so they do no harm.
+        The set also contains digests of files. These match no patient, so they do no harm.
         """
         return {digest.rpartition(USE_SEPARATOR)[2] for digest in self.images}
 
@@ -140,7 +132,7 @@ class TrainingHistory(BaseModel):
         If any record from that time has since been removed or relabelled, that dataset cannot be rebuilt, so return an
         empty list.
         """
-        digests = _label_pixels(records)
+        digests = label_pixels(records)
         is_complete = self.labelled_pixels <= digests.keys()
         return [record for digest, record in digests.items() if digest in self.labelled_pixels] if is_complete else []
 
@@ -159,7 +151,7 @@ class TrainingHistory(BaseModel):
             previous: SHA-256 of the vector that the agent had before; "" if it had none.
         """
         history = self
-        # If this history does not know the `previous` vector, an older agent trained it without keeping a history.
+        # If this history does not know the `previous` vector, that training was not recorded, or its record is lost.
         if previous not in ("", self.trained, self.replaced):
             announcements = state.ledger.announcements(vector.base_digest)
             # The images of the earlier vectors were not recorded. If each of those vectors had as many samples as
@@ -179,55 +171,37 @@ class TrainingHistory(BaseModel):
         """Return the history with one more training, which used `images` and produced the vector `sha256`."""
         training = images.subset("train", "val").records
         test = images.subset("test").records
+        history = self.with_images(training, test)
+        changes = {"labelled_pixels": frozenset(label_pixels(images)), "trained": sha256}
+        files = FileDigests(folder)
+        for field, records in (("images", training), ("held_out", test)):
+            stored = getattr(history, field)
+            # Each start of the agent gets here, and must not open every image for nothing.
+            if sha256 != self.trained or not stored.issuperset(files.names_and_ids(records)):
+                changes[field] = stored | files.of(records)
+        return history.model_copy(update=changes)
+
+    def with_images(self, training: Sequence[ImageRecord], test: Sequence[ImageRecord]) -> TrainingHistory:
+        """Return a copy that also has the pixel digests of these images, and of their patients' IDs."""
         pixels = _pixels(training)
         held_out = {use for use in _read_uses(self.held_out) if use.pixels not in pixels} | uses_of(test)
-        legacy = LegacyDigests(folder)
         changes = {
             "images": _replace_uses(self.images, _read_uses(self.images) | uses_of(training)),
             "held_out": _replace_uses(self.held_out, held_out),
             "unrevoked_pixels": (self.unrevoked_pixels or frozenset()) | pixels,
-            "labelled_pixels": frozenset(_label_pixels(images)),
-            "samples": frozenset(map(legacy.sample, images)),
         }
-        # Also store digests in the format of older agents, in case the agent is downgraded. Computing them opens every
-        # image, so skip this if they are already stored and nothing has changed.
-        if sha256 != self.trained or changes["samples"] != self.samples or not self.unrevoked:
-            changes["images"] |= legacy.of(training)
-            changes["held_out"] |= legacy.of(test)
-            changes["unrevoked"] = (self.unrevoked or frozenset()) | legacy.files(training)
-        return self.model_copy(update={**changes, "trained": sha256})
+        return self.model_copy(update=changes)
 
     def after_withdrawal(self) -> TrainingHistory:
         """Return a copy that lists no training image as still in use, because the hospital withdrew all its vectors."""
-        return self.model_copy(update={"unrevoked": frozenset(), "unrevoked_pixels": frozenset()})
-
-    def _with_pixels(self, records: Sequence[ImageRecord], folder: Path) -> TrainingHistory:
-        """Convert a history that an older agent wrote, by adding the pixel digests of the images that it refers to."""
-        legacy = LegacyDigests(folder)
-        trained, held_out = legacy.find(group_by_patient(records), self.images, self.held_out)
-        last = [record for record in records if legacy.sample(record) in self.samples]
-        unrevoked = _pixels(trained)
-        if legacy.lack_any(records, self.unrevoked, self.images):
-            unrevoked |= {REMOVED_EARLIER}
-        recognised = len(trained) + len(held_out)
-        may_be_transcoded = recognised < min(len(records), (1 - MAX_VANISHED_FRACTION) * len(self.samples))
-        changes = {
-            "images": _replace_uses(self.images, _read_uses(self.images) | uses_of(trained)),
-            "held_out": _replace_uses(
-                self.held_out, (_read_uses(self.held_out) - uses_of(trained)) | uses_of(held_out)
-            ),
-            "unrevoked_pixels": unrevoked,
-            "labelled_pixels": frozenset(_label_pixels(last) if len(last) == len(self.samples) else ()),
-            "whole": self.whole and not may_be_transcoded,
-        }
-        return self.model_copy(update=changes)
+        return self.model_copy(update={"unrevoked_pixels": frozenset()})
 
 
 EMPTY = TrainingHistory(format="datavector-taught/1", joins_patients=True)
 
 
 def history_digests(patients: Set[str]) -> set[str]:
-    """Return the digests under which the history may store these patient IDs, in the current and the older format."""
+    """Return the digests under which the history may store these patient IDs: with pixels, and as `FileDigests`."""
     return {digest for patient in patients for digest in (short_digest(patient), short_digest("patient", patient))}
 
 
@@ -237,6 +211,16 @@ def delivered_vectors(state: StateFolder) -> set[str]:
     sent = {entry.sha256 for entry in entries if (entry.what, entry.state) == (EntryKind.VECTOR, "sent")}
     # If the reply to an upload was lost, the upload log has no "sent" entry. `TrainingHistory.delivered` covers that.
     return {*sent, TrainingHistory.read(state).delivered} - {""}
+
+
+def was_sent_whole(state: StateFolder, base: BaseModelFolder, tuned: Mapping[str, FloatArray]) -> bool:
+    """Whether the weights `tuned` were uploaded together with their local layers, which must then stay in the vector.
+
+    With another SHA-256, the aggregator would count the vector as new. It might then release a model with only one
+    truly new vector, and the change in the model would reveal that vector.
+    """
+    sent = state.ledger.vectors()
+    return base.has_local_layers and bool(sent) and (base.digest, vector_sha256(base, tuned)) in sent
 
 
 def has_ever_delivered(state: StateFolder) -> bool:
@@ -256,9 +240,14 @@ def has_complete_history(state: StateFolder, policy: PolicyInfo, vector: VectorI
     return TrainingHistory.read(state).whole and not is_lost
 
 
+def names_last_vector(policy: PolicyInfo) -> bool:
+    """Whether `policy.last_vector` is reliable. The copy in `policy.json` lacks that field, and `next_update` too."""
+    return policy.HasField("next_update")
+
+
 def has_foreign_vector(state: StateFolder, policy: PolicyInfo) -> bool:
     """Whether the aggregator has a vector from this hospital that this agent has no record of."""
-    if not names_last_vector(policy):  # an older aggregator does not say which vector it has, only whether it has any
+    if not names_last_vector(policy):
         return bool(policy.last_sequence) and not (state.training_history.is_file() or state.announcement.is_file())
     if not policy.HasField("last_vector"):
         return False
@@ -272,15 +261,15 @@ def _read_uses(digests: Set[str]) -> set[Use]:
 
 
 def _replace_uses(digests: Set[str], uses: Set[Use]) -> frozenset[str]:
-    legacy = (digest for digest in digests if USE_SEPARATOR not in digest)
-    return frozenset((*legacy, *map(USE_SEPARATOR.join, uses)))
+    file_digests = (digest for digest in digests if USE_SEPARATOR not in digest)
+    return frozenset((*file_digests, *map(USE_SEPARATOR.join, uses)))
 
 
 def _pixels(records: Iterable[ImageRecord]) -> frozenset[str]:
     return frozenset(pixels for record in records for pixels in record.pixels)
 
 
-def _label_pixels(records: Iterable[ImageRecord]) -> dict[str, ImageRecord]:
+def label_pixels(records: Iterable[ImageRecord]) -> dict[str, ImageRecord]:
     """Map a digest of each record's pixels and labels to the record.
 
     Identical records are numbered before hashing, so that the loss of one of them changes the set of digests.

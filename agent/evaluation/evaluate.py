@@ -17,8 +17,8 @@ from numpy.typing import NDArray
 from rich.table import Table
 from rich.text import Text
 
+from agent import migrations
 from agent.data.splits import assign_splits, identify_for_history, is_test_split_independent
-from agent.data.training_history import TrainingHistory
 from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import MODEL_KEYS, table_paths, write_tables
 from agent.evaluation.model_comparison import Comparison, Counterpart
@@ -30,7 +30,7 @@ from agent.settings import AgentSettings
 from agent.state_folder import StateFolder, read_stored
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.data import DecodedImages, ImageDataset
+from datavector.data import DecodedImages, ImageDataset, WarningNote
 from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.errors import BaseModelError, DataError, UsageError
 from datavector.evaluation.classification import format_with_margin
@@ -84,6 +84,9 @@ def evaluate(
     model = Model.open(release, ca, use_gpu=settings.training.device != "cpu")
     classes = model.classes
     dataset = ImageDataset.read(data.path, replace(data.manifest_options(classes), subgroup_columns=by))
+    for note in dataset.notes:
+        if isinstance(note, WarningNote):
+            print_line(f"warning: {note}")
     base = _find_base_model(state, model)
     selected, caveats = _select_images(
         identify_for_history(dataset, model.input, state), settings, base, use_all=use_all
@@ -188,7 +191,7 @@ def _select_images(
     with_splits = assign_splits(images, settings, base.recipe if base else None)
     unit = images.classes.unit
     folder = settings.require_data().folder
-    history, _ = TrainingHistory.read(StateFolder(settings.state)).follow(images.records, folder)
+    history, _ = migrations.read_history(StateFolder(settings.state), images.records, folder).follow(images.records)
     if use_all:
         overlap = len(images.subset("train", "val"))
         caveats = [f"{format_count(overlap, unit)} of these are for training, as the data say."] if overlap else []
@@ -200,7 +203,7 @@ def _select_images(
         print_line(f"evaluating on the test split, {len(test)} of {len(images)} {unit}s (--all takes every {unit})")
         if history.whole:  # every earlier training is recorded
             return test, []
-        return test, ["Some of them may have been used to train an older vector of this hospital."]
+        return test, ["Some of them may have been used to train an earlier vector of this hospital."]
     validation = with_splits.subset("val")
     if validation and StateFolder(settings.state).training.is_dir():
         return validation, [f"These {unit}s have chosen the epoch of this hospital's own model."]

@@ -11,7 +11,6 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from agent.compat.peers import announced_counts
 from agent.consent.answers import Answers
 from agent.consent.guard import ConsentGuard
 from agent.consent.roster import ALL_SPLITS
@@ -19,6 +18,7 @@ from agent.data.training_history import has_complete_history
 from agent.identity import Identity
 from agent.participant.phases import Participating
 from agent.runtime import Agent
+from agent.state_folder import announced_counts
 from agent.training.finetune import TrainingInputs, load_images, report_progress
 from agent.transport.privacy_budget import PrivacyBudget
 from datavector.release.card_fields import read_about
@@ -95,7 +95,7 @@ def create_evaluator(
         state=agent.state,
         base=inputs.base,
         vector=agent.state.vector if vector_info.sha256 else None,
-        announced=announced_counts(vector_info, inputs.base),
+        announced=announced_counts(vector_info, inputs.base.classes),
         load_images=lambda split: load_images(agent, inputs, (split,))[0],
         held_out="test" if len(inputs.images.subset("test")) else "val",
         records=inputs.images.records,

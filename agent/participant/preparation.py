@@ -11,7 +11,8 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
-from agent.compat.peers import storable_policy
+from google.protobuf.json_format import MessageToDict
+
 from agent.consent.changed_settings import describe_changed_settings
 from agent.consent.guard import ConsentGuard, log_warnings
 from agent.consent.mounts import warn_of_network_mount
@@ -93,7 +94,7 @@ def prepare(
         if settings.privacy.as_guest or preflight.was_guest(ledger, policy):
             checks.check("guarantee", partial(preflight.check_guarantee, settings.privacy, ledger, policy))
     if policy is not None and checks.check("disk", partial(preflight.check_disk, settings, policy)):
-        write_json(agent.state.policy, storable_policy(policy))
+        write_json(agent.state.policy, _storable_policy(policy))
         base = checks.check_and_get("base model", partial(preflight.check_base_model, settings, agent.client, policy))
     if policy is not None and base is not None:
         if has_foreign_vector(agent.state, policy):
@@ -103,6 +104,11 @@ def prepare(
     assert inputs is not None  # noqa: S101  a failed check has raised above
     log_warnings(inputs.images)
     return inputs
+
+
+def _storable_policy(policy: PolicyInfo) -> dict[str, object]:
+    """Convert the policy for `policy.json`, without the fields that soon go out of date."""
+    return {key: value for key, value in MessageToDict(policy).items() if key not in ("nextUpdate", "lastVector")}
 
 
 def preview_images(agent: Agent, base: BaseModelFolder, policy: PolicyInfo) -> tuple[TrainingInputs, str]:

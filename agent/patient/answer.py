@@ -135,7 +135,7 @@ class PatientLookup:
             record.add_gap(Gap.LOST_UPLOADS)
         self._doubts += [GAPS[gap] for gap in record.gaps]
         if self._unrecorded:
-            self._doubts.append("an older DataVector did not record the patients of some work, or its record is lost")
+            self._doubts.append("the patients of some work were not recorded, or the record is lost")
         if not self._history.whole:
             self._doubts.append("the record of earlier trainings is incomplete, or their images cannot be recognised")
         self._trained_earlier = self._history.trained_patients() if self._unrecorded or record.gaps else set()

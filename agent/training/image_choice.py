@@ -13,12 +13,11 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from agent.compat.peers import names_last_vector
 from agent.consent.guard import log_warnings, vector_settings_digest
 from agent.consent.review import Review, find_loss
 from agent.consent.roster_state import Abandoned, Outdated, Trained, TrainingBegun, Untrained
 from agent.data.splits import all_for_testing, assign_splits, choose_test_fraction, is_evaluation_only
-from agent.data.training_history import TrainingHistory, delivered_vectors, has_foreign_vector
+from agent.data.training_history import TrainingHistory, delivered_vectors, has_foreign_vector, names_last_vector
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder, read_stored
 from agent.training.finetune import TrainingInputs
@@ -274,9 +273,8 @@ def _require_no_data_loss(state: StateFolder, base: BaseModelFolder, policy: Pol
         return
     if (last.base_digest, last.sha256) in state.ledger.vectors(withdrawn=True):
         return
-    # Compare the last vector's image counts with the training split, unless an older agent trained that vector. Older
-    # agents held out no test images, so then compare with all images. They also did not record their vectors in the
-    # training history, which therefore names a different vector than `last`.
+    # A vector that the training history does not name may have been trained without a test split. So compare its image
+    # counts with all images.
     is_in_history = is_foreign or TrainingHistory.read(state).trained in ("", last.sha256)
     training = images.subset("train") if is_in_history else images
     current_counts = training.class_counts

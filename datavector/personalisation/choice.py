@@ -66,7 +66,7 @@ class HeldOut:
 
     @property
     def own_classes(self) -> Mask:
-        """Per class, whether the own model may predict it. Older agents have announced no counts, so then all."""
+        """Per class, whether the own model may predict it. Without announced counts, it may predict all."""
         return self.is_trained if self.is_trained.any() else np.ones_like(self.is_trained)
 
     @property

@@ -28,7 +28,7 @@ def test_test_patients_stay_out_of_training_when_patients_come_and_go(tmp_path, 
             for number, name in zip(numbers, names, strict=True)
         ]
         images = split_for_training(ImageDataset(records, Classes("ab")), Data(path=tmp_path), 0, None, state)
-        history, _ = TrainingHistory.read(state).follow(records, tmp_path)
+        history, _ = TrainingHistory.read(state).follow(records)
         history.after_training(images, tmp_path, "0").write(state)
         return {int(record.pixels[0]) for record in images.subset("test")}
 

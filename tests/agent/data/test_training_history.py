@@ -10,15 +10,19 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from agent.data.file_digests import FileDigests, file_tails
 from agent.data.patient_recognition import Role
 from agent.data.splits import assign_splits, choose_test_fraction
 from agent.data.training_history import EMPTY, TrainingHistory
+from agent.migrations import read_history
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import Input
 from datavector.artifacts.training_recipe import CNN_RECIPE, full_fine_tuning_recipe
 from datavector.data import ImageDataset, ImageId, ImageRecord
+from datavector.data.image_identity import short_digest
 from datavector.labels import Classes
+from datavector.utils.fs import write_json
 from tests.agent.conftest import DAMAGED_JSON, make_agent_settings
 
 CLASSES = Classes("abc")
@@ -118,7 +122,7 @@ def test_running_numbers_that_move_up_at_the_end_keep_the_test_split() -> None:
 
 
 def test_history_keeps_a_new_pseudonym_after_the_image_is_gone() -> None:
-    history, _ = history_of("A:a B:b").follow(patients("E:a F:b"), Path())
+    history, _ = history_of("A:a B:b").follow(patients("E:a F:b"))
     assert history.find_splits(patients("E:n"), Path())[0] == {(Path("En.png"), 0)}
 
 
@@ -137,7 +141,7 @@ def test_history_keeps_a_new_pseudonym_after_the_image_is_gone() -> None:
     ],
 )
 def test_history_is_incomplete_if_over_a_fifth_vanish_and_unknown_patients_appear(current: str, is_whole: bool) -> None:
-    history, _ = history_of("A:abc B:d C:e").follow(patients(current), Path())
+    history, _ = history_of("A:abc B:d C:e").follow(patients(current))
     assert history.whole == is_whole
 
 
@@ -146,10 +150,10 @@ def test_rolling_export_keeps_the_history_complete_but_mends_no_incomplete_one()
     history = EMPTY
     for first in range(7):
         export = " ".join(months[first : first + 4])
-        history = history_of(export, history=history.follow(patients(export), Path())[0])
+        history = history_of(export, history=history.follow(patients(export))[0])
     assert history.whole
     assert history.find_splits(patients("A:z J:j N:n"), Path())[0] == {(Path("Az.png"), 0), (Path("Jj.png"), 0)}
-    assert not history.model_copy(update={"whole": False}).follow(patients(export), Path())[0].whole
+    assert not history.model_copy(update={"whole": False}).follow(patients(export))[0].whole
 
 
 def test_removed_images_are_reported_until_withdrawal() -> None:
@@ -170,11 +174,18 @@ def test_older_history_gains_the_pixels_of_renamed_files(tmp_path: Path) -> None
             Image.fromarray(np.random.default_rng(number).integers(0, 255, (8, 8, 3), np.uint8)).save(record.path)
         return ImageDataset(records)
 
-    old = EMPTY.after_training(write("12", ["train", "test"]), tmp_path, "0").model_copy(
-        update={"unrevoked_pixels": None}
-    )
+    state = StateFolder(tmp_path)
+    trained, tested = write("12", ["train", "test"]).records
+    files = FileDigests(tmp_path)
+    old = {
+        "format": "datavector-taught/1",
+        "images": [*files.of([trained])],
+        "held_out": [*files.of([tested])],
+        "unrevoked": [f"{short_digest('file', '1.png')}={tail}" for tail in file_tails([trained])],
+    }
+    write_json(state.training_history, old)
     records = write("213", 3 * [""]).identified(Input(8, (0.5,) * 3, (0.5,) * 3)).records
-    history, recognition = old.follow(records, tmp_path)
+    history, recognition = read_history(state, records, tmp_path).follow(records)
     assert [recognition.records(role) for role in (Role.TRAINED, Role.HELD_OUT)] == [records[:1], records[1:2]]
     assert (history.has_removed_images(records), history.has_removed_images(records[1:])) == (False, True)
 

@@ -157,8 +157,7 @@ class Archive:
             self._delete(scan)
         self.add(len(dropped))
 
-    def judge_by_patient(self):
-        self.is_by_patient = True
+    def _judge_by_patient(self):
         objectors = {scan.patient for scan in self.scans if "no" in (*scan.answers, *scan.side_answers)}
         for scan in self.consenting:
             scan.is_of_objector = scan.patient in objectors
@@ -280,7 +279,7 @@ class Archive:
 
     def _write_manifest(self):
         if self.is_by_patient:
-            self.judge_by_patient()
+            self._judge_by_patient()
         rows = [
             f"{scan.path.relative_to(self.folder)},{scan.path.parent.name},{self._pseudonym(scan)},{view},{answer}"
             for scan in self.scans

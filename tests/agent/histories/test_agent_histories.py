@@ -54,8 +54,8 @@ class History:
         self.archive = Archive(folder / "images", self.random, has_manifest=has_manifest, is_dicom=is_dicom)
         self.archive.keeps_pseudonyms = self.theme == "rolling"
         self.archive.is_guest = self.mode == "guest"
-        self.has_filter = self.theme == "patients" or (has_manifest and self.random.random() < 0.6)
-        self.moves_to_consent = self.has_filter and self.theme != "images" and self.random.random() < 0.5
+        self.reads_consent = self.theme == "patients" or (has_manifest and self.random.random() < 0.6)
+        self.archive.is_by_patient = self.reads_consent
         self.aggregator = serving.receiver
         self.relay = relay
         self.events_left = EVENTS
@@ -68,7 +68,7 @@ class History:
             tls={"certificate": authority / "north.crt", "key": authority / "north.key", "ca": authority / "ca.crt"},
             data={
                 "path": self.archive.manifest if self.mode == "guest" else self.archive.folder,
-                "filter": {"consent": "yes"} if self.has_filter else {},
+                "consent": {"consent": "yes"} if self.reads_consent else {},
                 "select": {"view": "front"} if self.theme == "patients" else {},
                 "watch": self.mode == "watching",
             },
@@ -130,13 +130,10 @@ class History:
                 archive.add_unselected_row(scan, "yes" if event == "unselected row" else "no")
             case "deselection":
                 archive.deselect(scan.patient)
-            case "data.consent":
-                self.moves_to_consent = True
-                self.writes_until_kill = 1  # settings change with a restart
             case "next month":
                 archive.roll(4)
             case "objection":
-                rows = self._choose((), ("no",), ("yes", "no"), ("no", "yes")) if self.has_filter else ()
+                rows = self._choose((), ("no",), ("yes", "no"), ("no", "yes")) if self.reads_consent else ()
                 archive.exclude(scan.patient, rows)
             case "renumbering":
                 archive.exclude_and_renumber(scan)
@@ -160,10 +157,10 @@ class History:
         archive = self.archive
         if self.theme != "patients":
             return 4 * ["next month"] if self.theme == "rolling" else []
-        events = ["unselected row"] if archive.is_by_patient else ["unselected row", "data.consent", "data.consent"]
+        events = ["unselected row"]
         if archive.objections < MAX_OBJECTIONS:
             events += 2 * ["one row refuses", "refused copy"] + ["deselection"]
-            events += ["unselected refusal"] * archive.is_by_patient
+            events += ["unselected refusal"]
         return events
 
     def _request(self):
@@ -189,8 +186,8 @@ class History:
             self.writes_until_kill = self.random.randint(1, 12)
             return
         if trouble == "archive away":
-            # Without a filter, an agent that has never worked with the archive cannot miss a part of it.
-            if self.archive.is_away or self.archive.pending or not (self.has_filter or self.witness.images_by_work):
+            # Without data.consent, an agent that has never worked with the archive cannot miss a part of it.
+            if self.archive.is_away or self.archive.pending or not (self.reads_consent or self.witness.images_by_work):
                 return
             self.archive.go_away()
         if trouble == "read errors":
@@ -221,10 +218,6 @@ class History:
         """Run one process of the agent to its end. `sleep` returns whether it is stopped."""
         once = self.mode in ("once", "offline")
         print("the agent starts")
-        if self.moves_to_consent and not self.archive.is_by_patient:
-            data = self.settings.data.model_copy(update={"filter": {}, "consent": {"consent": "yes"}})
-            self.settings = self.settings.model_copy(update={"data": data})
-            self.archive.judge_by_patient()
         self._agent_thread = threading.current_thread()
         try:
             with (
@@ -273,7 +266,7 @@ class History:
             assert has_contributed or calm_polls <= CALM_POLLS, "the agent does not contribute again"
             return has_contributed
 
-        if self.has_filter and self.random.random() < 0.3:  # the first export is late
+        if self.reads_consent and self.random.random() < 0.3:  # the first export is late
             self.archive.go_away()
             self.troubles["archive away"] = 3
         while not has_ended():

@@ -152,7 +152,7 @@ class ErasureHistory(History):
             scans = [scan for scan in archive.consenting if scan.patient not in unfit and scan.colour != BLANK]
             patient = self.random.choice([scan for scan in scans if scan in self.witness.used] or scans).patient
             self.asking[patient] = {scan for scan in archive.consenting_of(patient) if scan.colour != BLANK}
-            archive.exclude(patient, ("no",) if self.has_filter else ())
+            archive.exclude(patient, ("no",) if self.reads_consent else ())
         else:
             patient = self.random.choice(sorted(self.asking))
         can_wait = self.trains and self.mode != "offline"

@@ -144,12 +144,12 @@ def trainings(monkeypatch):
 
 @pytest.fixture
 def consenting(hospital):
-    """A factory for hospitals with a manifest, and a filter on its column `consent`."""
+    """A factory for hospitals whose manifest has the column `consent`."""
 
     def make(name, **options):
         member = hospital(name, **{"watch": False, **options})
         member.write_manifest()
-        member.restart(filter={"consent": "yes"})
+        member.restart(consent={"consent": "yes"})
         return member
 
     return make

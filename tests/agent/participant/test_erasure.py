@@ -301,7 +301,7 @@ def test_patient_of_no_upload_costs_no_withdrawal(members, receiver):
 def test_personalised_model_ends_although_no_upload_holds_the_patient(members, hospital, pass_days, monkeypatch, fails):
     west = hospital("west")
     west.write_manifest()
-    west.restart(filter={"consent": "yes"})
+    west.restart(consent={"consent": "yes"})
     settings = west.agent.settings
     west.configure(
         personalised_model=True,
@@ -384,24 +384,6 @@ def test_hospital_that_only_evaluates_must_withdraw_at_once(evaluator):
     assert answer(west, patient).erasures[0].is_complete
 
 
-def test_results_are_never_confirmed_by_an_aggregator_that_cannot_withdraw_them(members, monkeypatch):
-    north, _ = members
-    replay = Client.replay_withdrawals
-
-    def as_before_0_19(client):
-        reply = replay(client)
-        reply.ClearField("results")
-        reply.ClearField("withdraws_results")
-        return reply
-
-    monkeypatch.setattr(Client, "replay_withdrawals", as_before_0_19)
-    patient = exclude(north)
-    with pytest.raises(DataVectorError, match="too old"):
-        erase(north, patient, days=0)
-    north.run(2)
-    assert not answer(north, patient).erasures[0].confirmed
-
-
 @pytest.mark.parametrize(("days", "is_withdrawn"), [(9, False), (7, True)])
 def test_single_run_withdraws_if_the_next_may_come_too_late(members, days, is_withdrawn, caplog):
     north, _ = members
@@ -426,7 +408,7 @@ def test_command_reads_standard_input_and_needs_yes_without_a_terminal(alone, tm
     settings = north.agent.settings
     values = {"aggregator": settings.aggregator, "state": settings.state, "data.path": north.folder}
     values |= {f"tls.{name}": getattr(settings.tls, name) for name in ("certificate", "key", "ca")}
-    options = [f"--set={name}={value}" for name, value in {**values, "data.filter.consent": "yes"}.items()]
+    options = [f"--set={name}={value}" for name, value in {**values, "data.consent.consent": "yes"}.items()]
 
     def run(*arguments):
         return CliRunner().invoke(command_line(), ["patient", *arguments, *options], input=f"{patient}\n")

@@ -101,7 +101,8 @@ def test_agent_that_cannot_tell_sends_and_discards_nothing(north, trouble, caplo
     else:
         north.write_manifest(*north.files[::3])
     north.run()
-    assert (state_files(north), north.status.failure) == (before, Cause.IMAGES)
+    changed = {name for name, _ in state_files(north).items() ^ before.items()}
+    assert (changed - {"files.json"}, north.status.failure) == (set(), Cause.IMAGES)  # that is a cache of digests
     assert "consent cannot be checked" in caplog.text
     with pytest.raises(ConsentUnknown):
         north.run_once()
@@ -265,18 +266,10 @@ def test_objection_between_updates_replaces_the_vector_in_the_next_one(consentin
     assert north.first_vectors == 2
 
 
-def test_overriding_row_of_a_filter_brings_no_advice_to_withdraw(north, trainings, caplog):
-    with (north.folder / "manifest.csv").open("a") as manifest:
-        manifest.write(f"\n{trainings[0][0]},,,no")
-    north.run()
-    assert ("data.select" in caplog.text, "earlier uploads" in caplog.text) == (True, True)
-    assert "datavector withdraw" not in caplog.text
-
-
 def test_refusal_of_a_placeholder_id_erases_nothing(north):
     north.patients |= {file.read_bytes(): "unknown" for file in north.files[::4]}
     north.write_manifest(north.files[0])
-    north.restart(filter={}, consent={"consent": "yes"}, allow_fewer_images=True)
+    north.restart(allow_fewer_images=True)
     roster = north.agent.state.roster.read_bytes()
     with pytest.raises(ConsentUnknown, match=r"row 2: .*over a fifth"):
         north.run_once()

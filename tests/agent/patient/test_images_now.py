@@ -76,8 +76,6 @@ CASES = {  # the columns, the rows of P-007, the settings, and the beginning of 
                        {"1": OBJECTION, "2": OBJECTION}),
     "no answer": ("file,patient,answer,label", ["P-007-1.dcm,P-007,yes", "P-007-2.dcm,P-007,"], CONSENT,
                   {"1": IN_USE, "2": "left out: row 3 fails data.consent on 'answer', with ''"}),
-    "filter": ("file,patient,answer,label", ["P-007-1.dcm,P-007,yes", "P-007-2.dcm,P-007,no"],
-               {"filter": {"answer": "yes"}}, {"1": IN_USE, "2": "left out: row 3 fails data.filter"}),
     "selection": ("file,patient,view,label", ["P-007-1.dcm,P-007,side", "P-007-2.dcm,P-007,front"],
                   {"select": {"view": "front"}}, {"1": "left out: row 2 fails data.select on 'view'", "2": IN_USE}),
     "examinations": ("patient,date,view,label", ["P-007,20260101,front", "P-007,20260102,side"],

@@ -1,8 +1,7 @@
-"""The digests by which agents up to version 0.19 identify an image in the training history, `taught.json`.
+"""The digests by which the training history recognises a patient whose pixels have changed.
 
-Those agents did not hash pixels. They hashed an image's file name, its patient ID, and the last bytes of its file (the
-*tail*). Today's agent still writes these digests, so that an older agent can use the history after a rollback. It reads
-them only for images that it cannot recognise by their pixels.
+An export with another compression changes every pixel digest. So `taught.json` also has digests of each image's file
+name, of its patient ID, and of the last bytes of its file (the *tail*).
 """
 
 from __future__ import annotations
@@ -22,12 +21,11 @@ from datavector.data.image_identity import short_digest
 TAIL_BYTES = 1 << 14
 # A tail with fewer distinct byte values than this is treated as padding, and is not used to identify its file.
 MIN_DISTINCT_BYTES = 16
-SEPARATOR = "="  # a stored entry is "<digest of the file's name>=<digest of its last bytes>"
 
 
 @dataclass(frozen=True)
-class LegacyDigests:
-    """Computes and looks up the digests that agents up to version 0.19 keep in the training history.
+class FileDigests:
+    """Computes and looks up these digests.
 
     File names are hashed relative to `folder`, the dataset's root, so that the dataset can be moved.
     """
@@ -35,21 +33,19 @@ class LegacyDigests:
     folder: Path
 
     def of(self, records: Sequence[ImageRecord]) -> set[str]:
-        return {*self._names(records), *_patients(records), *_tails(records)}
+        """Return all digests. This opens every file."""
+        return {*self.names_and_ids(records), *file_tails(records)}
 
-    def sample(self, record: ImageRecord) -> str:
-        return short_digest(*self._names([record]), *_patients([record]), *record.labels)
-
-    def files(self, records: Sequence[ImageRecord]) -> set[str]:
-        return {f"{self._file_name(path)}{SEPARATOR}{_tail(path)}" for path in _paths(records)}
+    def names_and_ids(self, records: Sequence[ImageRecord]) -> list[str]:
+        return [*self._names(records), *_patients(records)]
 
     def find(
         self, patients: Iterable[Sequence[ImageRecord]], trained: Set[str], held_out: Set[str]
     ) -> tuple[list[ImageRecord], list[ImageRecord]]:
-        """Return the images of the patients whom an older agent trained on, and those of the patients it tested on.
+        """Return the images of the patients who were trained on, and those of the patients who were held out.
 
-        `patients` has one list of images per patient. `trained` and `held_out` are the digests that the older agent
-        saved for its training images and its test images.
+        `patients` has one list of images per patient. `trained` and `held_out` are the stored digests of the
+        training images and the test images.
         """
         by_role = defaultdict[Role, list[ImageRecord]](list)
         for patient in patients:
@@ -57,7 +53,7 @@ class LegacyDigests:
         return by_role[Role.TRAINED], by_role[Role.HELD_OUT]
 
     def find_role(self, patient: Sequence[ImageRecord], trained: Set[str], held_out: Set[str]) -> Role:
-        """Return whether an older agent trained on this patient, held the patient out for testing, or neither.
+        """Return whether this patient was trained on, held out for testing, or neither.
 
         The patient's digests are looked up in `trained` and `held_out`, from the most reliable to the least:
 
@@ -69,7 +65,7 @@ class LegacyDigests:
         ids = {*_patients(patient)}
         if not ids.isdisjoint(trained):
             return Role.TRAINED
-        tails = _tails(patient)
+        tails = file_tails(patient)
         shared_tails = {tail for tail in tails if tail in trained and tail in held_out}
         for digests in (ids | (tails - shared_tails), self._names(patient), shared_tails):
             if not trained.isdisjoint(digests):
@@ -78,37 +74,17 @@ class LegacyDigests:
                 return Role.HELD_OUT
         return Role.UNKNOWN
 
-    def lack_any(self, records: Sequence[ImageRecord], files: Set[str] | None, trained: Set[str]) -> bool:
-        """Whether any file that an older agent has trained on is missing from `records`. A renamed file is not missing.
-
-        Args:
-            files: one "<name digest>=<tail digest>" entry per training file; None if that agent saved no such list.
-            trained: the digests of the training file names and patient IDs. Used only if `files` is None.
-        """
-        if files is None:
-            return not trained <= {*self._names(records), *_patients(records)}
-        names = {*map(self._file_name, _paths(records))}
-        missing_tails = {tail for name, _, tail in (file.partition(SEPARATOR) for file in files) if name not in names}
-        return bool(missing_tails) and not missing_tails <= _tails(records)
-
     def _names(self, records: Iterable[ImageRecord]) -> list[str]:
         image_refs = (image_ref for record in records for image_ref in record.image_refs)
         return [short_digest("file", os.path.relpath(path, self.folder), str(frame)) for path, frame in image_refs]
-
-    def _file_name(self, path: Path) -> str:
-        return short_digest("file", os.path.relpath(path, self.folder))
 
 
 def _patients(records: Iterable[ImageRecord]) -> list[str]:
     return [short_digest("patient", record.group) for record in records if record.group]
 
 
-def _paths(records: Iterable[ImageRecord]) -> set[Path]:
-    return {path for record in records for path, _ in record.image_refs}
-
-
-def _tails(records: Iterable[ImageRecord]) -> set[str]:
-    return {*map(_tail, _paths(records))} - {""}
+def file_tails(records: Iterable[ImageRecord]) -> set[str]:
+    return {*map(_tail, {path for record in records for path, _ in record.image_refs})} - {""}
 
 
 def _tail(path: Path) -> str:
