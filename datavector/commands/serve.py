@@ -60,18 +60,21 @@ def serve(
     ] = None,
     web: Annotated[bool, typer.Option("--web", help="Also serve a web UI at /.")] = False,
     max_stale_days: Annotated[
-        float,
+        float | None,
         typer.Option(
             "--max-stale-days",
             min=0,
+            max=36500,
             metavar="DAYS",
-            help="Stop serving predictions after this many days without contact with the aggregator; 0 for no limit.",
+            help="Stop answering after this many days without contact with the aggregator; 0 for no limit. "
+            "The default is 7 with --config, and for a folder that `release fetch --watch` or a connected agent keeps.",
         ),
-    ] = 0,
+    ] = None,
     log_level: Annotated[LogLevelName, typer.Option(help="Lowest level of the messages to log.")] = "info",
     log_format: Annotated[LogFormatName, typer.Option(help="Log as text, or as one JSON object per line.")] = "text",
 ) -> None:
     """Serve predictions over HTTP and gRPC. New versions are loaded and revoked ones unloaded automatically."""
+    from datavector.apps.serving.model_pool import DEFAULT_MAX_STALE_DAYS
     from datavector.apps.serving.server import BackgroundTask, ServerOptions, run
     from datavector.apps.serving.web_ui import WebHandlers
     from datavector.config import load_settings, read_state_path, read_tls_path
@@ -81,8 +84,11 @@ def serve(
     source = find_followed_folder(source)
     if ca is None and config is not None:
         ca = read_tls_path(config, "ca")
-    if not signer and config and source.resolve() == (read_state_path(config) / PERSONALISED_FOLDER).resolve():
+    agent_folder = read_state_path(config) / PERSONALISED_FOLDER if config else None
+    if not signer and agent_folder and source.resolve() == agent_folder.resolve():
         signer = source / SIGNER_FILE
+    if max_stale_days is None and config:
+        max_stale_days = DEFAULT_MAX_STALE_DAYS
     options = ServerOptions(
         resolve_trust(source, ca, signer, unsigned),
         listen,
@@ -98,6 +104,7 @@ def serve(
         log_format=log_format,
         client_certificate=read_tls_path(config, "certificate") if config else None,
         is_open=is_open,
+        agent_folder=agent_folder,
     )
     background_tasks: list[BackgroundTask] = []
     if pacs:

@@ -50,11 +50,14 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+DEFAULT_MAX_STALE_DAYS = 7
 MAX_IMAGES_PER_STUDY = 16  # an image-level model classifies at most this many images of a study from the PACS
 IMAGE_FORMATS_HINT = "send a PNG, JPEG, TIFF or DICOM file; if it has several frames, choose one, as in `?frame=1`"
 CASE_FORMATS_HINT = "send the DICOM files of one study, or a zip with them; a volume (NIfTI), a clip, or images"
 RAW_BYTES_HINT = "send the file's own bytes, not JSON or Base64, as `curl --data-binary @FILE` does"
 RETRY_LATER = "retry later: the next version is loaded automatically"
+RESTORE_CONTACT = "restore the connection to the aggregator; serving then resumes automatically"
+AWAIT_LIFTED_REJECTION = "see the agent's report; serving resumes with a new version, or after a correction"
 
 # Errors of `datavector.data` carry advice (a remedy) for people who prepare a training set. Clients of the server get
 # the remedies below instead.
@@ -193,16 +196,21 @@ class ModelPool:
         ended: for each name that has lost its model, the reason.
         default_name: the model for requests that name none; "" if there is no default.
         confirmed: when the aggregator last confirmed the served versions; None if that is unknown.
+        is_followed: a fetcher or a connected agent confirms the release folder.
+        rejection: which version the hospital has rejected, and why; "" unless that is why nothing is served.
         is_detached: the release folder was replaced under its mount, so the server must be restarted.
         has_gpu_failed_at_load: a required GPU could not load a release, and none has been loaded since.
 
     Args:
-        max_staleness: reject requests once `confirmed` is older than this; by default never.
+        max_staleness: reject requests once `confirmed` is older than this; zero for no limit. The default is
+            DEFAULT_MAX_STALE_DAYS for a followed folder, and no limit for others.
     """
 
     def __init__(self, max_staleness: timedelta | None = None) -> None:
         self._max_staleness = max_staleness
         self.confirmed: datetime | None = None
+        self.is_followed = False
+        self.rejection = ""
         self.default_name = ""
         self.is_detached = False
         self.has_gpu_failed_at_load = False
@@ -216,7 +224,7 @@ class ModelPool:
     @property
     def ready(self) -> bool:
         """Whether at least one model accepts requests."""
-        return bool(self.served) and self.live and not self._is_stale()
+        return bool(self.served) and self.live and not self.staleness
 
     @property
     def live(self) -> bool:
@@ -225,11 +233,16 @@ class ModelPool:
             return False
         return not (self.is_detached or any(served.model.runtime.is_broken for served in self.served.values()))
 
-    def _is_stale(self) -> bool:
-        """Return whether the aggregator's last confirmation is missing or older than the limit."""
-        if self._max_staleness is None:
-            return False
-        return self.confirmed is None or datetime.now(UTC) - self.confirmed > self._max_staleness
+    @property
+    def staleness(self) -> str:
+        """Why requests are refused, if the aggregator's last confirmation is missing or too old; otherwise ""."""
+        default = timedelta(days=DEFAULT_MAX_STALE_DAYS if self.is_followed else 0)
+        limit = default if self._max_staleness is None else self._max_staleness
+        if not (limit and self.served) or (self.confirmed and datetime.now(UTC) - self.confirmed <= limit):
+            return ""
+        versions = ", ".join(served.version for served in self.served.values())
+        last = f"since {self.confirmed:%Y-%m-%d %H:%M}Z" if self.confirmed else "yet"
+        return f"the aggregator has not confirmed {versions} {last}, and --max-stale-days is {limit / timedelta(1):g}"
 
     def find(self, name: str = "", version: str = "") -> ServedModel:
         """Return the model of that name; without a name, the default model or else the only one.
@@ -238,12 +251,14 @@ class ModelPool:
             version: the required version; any if empty.
         Raises:
             NotFound: there is no such model or version.
-            NotReady: the model has no version now, or its confirmation is stale.
+            NotReady: the model has no version now, the hospital has rejected it, or its confirmation is stale.
             UsageError: no name is given, and there are several models but no default.
         """
         if not (self.served or self.live):
             problem = "the server's folder of releases is gone" if self.is_detached else "the required GPU has failed"
             raise NotReady(problem, remedy="restart the server, as Kubernetes does")
+        if self.rejection:
+            raise NotReady(self.rejection, remedy=AWAIT_LIFTED_REJECTION)
         names = ", ".join(sorted(self.served))
         name = name or self.default_name
         if name and name == self.default_name and name not in (*self.served, *self.ended):
@@ -261,12 +276,8 @@ class ModelPool:
         served = self.served[name]
         if version not in ("", served.version):
             raise NotFound(f"{name} is {served.version}, and not {version}", remedy="leave the version out")
-        if self._is_stale():
-            last = f"since {self.confirmed:%Y-%m-%d %H:%M}Z" if self.confirmed else "yet"
-            raise NotReady(
-                f"the aggregator has not confirmed {served.version} {last}, which exceeds --max-stale-days",
-                remedy="restore the connection to the aggregator; serving then resumes automatically",
-            )
+        if staleness := self.staleness:
+            raise NotReady(staleness, remedy=RESTORE_CONTACT)
         return served
 
     def activate(self, served: ServedModel) -> None:

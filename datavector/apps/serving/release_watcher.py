@@ -16,8 +16,10 @@ import json
 import logging
 import os
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -34,6 +36,8 @@ from datavector.release import (
     SIGNATURE_FILE,
 )
 from datavector.release.graph.gpu_check import GpuFailed
+from datavector.release.personalised import SIGNER_FILE
+from datavector.release.rejections import REJECTED_FOLDER, read_rejection
 from datavector.release.signature import Trust
 from datavector.status.overview import OVERVIEW_FILE, read_default_model
 
@@ -76,17 +80,21 @@ class ReleaseWatcher:
         path: a release, a folder that `datavector release fetch --watch` maintains, or an aggregator's store.
         ca: who must have signed the releases; None skips verification.
         prevalence: a file with the local number of patients in each class.
+        agent_folder: the folder `personalised` with the hospital's rejections, if the releases may be elsewhere.
     """
 
-    def __init__(self, path: Path, ca: Trust | None, prevalence: Path | None = None) -> None:
+    def __init__(
+        self, path: Path, ca: Trust | None, prevalence: Path | None = None, agent_folder: Path | None = None
+    ) -> None:
         if not path.is_dir():
             raise UsageError(f"{path} is no folder", remedy="give a release, or the store of an aggregator")
         self._is_store = False
         self._path = path
         self._ca = ca
         self._prevalence = prevalence
+        self._agent_folders = {agent_folder} if agent_folder else set()
         self._loaded: dict[str, tuple[ReleaseSnapshot, ServedModel]] = {}  # by link
-        self._rejected: dict[str, tuple[ReleaseSnapshot, float]] = {}  # by link, with the time of the rejection
+        self._failed: dict[str, tuple[ReleaseSnapshot, float]] = {}  # by link, with the time of the failure
         self._last_messages: dict[str, str] = {}  # by link; empty until something is logged, which marks startup
 
     async def poll(self, models: ModelPool) -> None:
@@ -99,13 +107,17 @@ class ReleaseWatcher:
         models.is_detached = self._is_detached()
         if models.is_detached and not was_detached:
             logger.error("%s is a mount of a deleted folder, and gets no more releases; restart the server", self._path)
+        # Before the scan: when contact returns, revoked releases are removed first, and the rest is confirmed then.
+        confirmed = self._confirmed()
         try:
             releases = self._scan()
         except OSError as error:  # an unreadable folder does not mean that its releases were revoked
-            self._log_once(
-                "", f"{self._path} cannot be read ({error.strerror}), and its models are still served", logging.WARNING
-            )
+            self._log_once("", f"{self._path} cannot be read ({error.strerror})", logging.WARNING)
+            self._apply_rejections(models, [])
             return
+        self._apply_rejections(models, [release.folder for release in releases.values()] or self._unlinked_folders())
+        if models.rejection:
+            releases = {}
         reason = "is gone" if models.is_detached else "was revoked"
         for link in self._loaded.keys() - releases.keys():
             self._unload(link, models, reason if link else f"lacks its {MODEL_FILE}")
@@ -116,7 +128,8 @@ class ReleaseWatcher:
                 if link in self._loaded and not _exists(self._loaded[link][0].folder):  # its successor has not loaded
                     self._unload(link, models, reason)
         LAST_POLL.set_to_current_time()
-        models.confirmed = self._confirmed()
+        models.confirmed = self._confirmed() if self._is_store else confirmed
+        models.is_followed = _has_any(self._path, CONFIRMATION_FILE)
         models.default_name = read_default_model(self._path.parent) if self._is_store else ""
         if models.confirmed:
             for name in models.served:
@@ -124,6 +137,30 @@ class ReleaseWatcher:
         if not self._last_messages:
             hint = "" if self._is_store else f"; {EXPECTED_LAYOUT}"
             self._log_once("", f"{self._path} has no release yet{hint}", logging.INFO)
+
+    def _apply_rejections(self, models: ModelPool, folders: Sequence[Path]) -> None:
+        """Serve nothing while the hospital rejects one of these releases, or the loaded one."""
+        folders = [*folders, *(release.folder for release, _ in self._loaded.values())]
+        # These are remembered, so that a folder that has become unreadable rejects.
+        self._agent_folders |= {
+            folder.parent for folder in folders if _has_any(folder.parent, SIGNER_FILE, REJECTED_FOLDER)
+        }
+        rejections = (
+            f"this hospital has rejected {folder.name}: {reason}"
+            for folder, agent_folder in product(folders, self._agent_folders)
+            if (reason := read_rejection(agent_folder, folder.name))
+        )
+        models.rejection = next(rejections, "")
+        if models.rejection:
+            for link in [*self._loaded]:
+                self._unload(link, models, "was taken out of service")
+            self._log_once(CURRENT_LINK, f"nothing is served, because {models.rejection}", logging.ERROR)
+
+    def _unlinked_folders(self) -> list[Path]:
+        """Return the releases in a folder without a link. The agent removes the link when it rejects a release."""
+        with suppress(OSError):
+            return [path.parent for path in self._path.glob(f"*/{DESCRIPTION_FILE}")]
+        return []
 
     def has_unconfirmed_releases(self, since: datetime) -> bool:
         """Return whether the folder may have releases that the aggregator has not confirmed since that time."""
@@ -141,11 +178,11 @@ class ReleaseWatcher:
             return error.errno == errno.ESTALE
 
     def _needs_loading(self, link: str, release: ReleaseSnapshot) -> bool:
-        """Return whether a release is new, has changed, or is due for another attempt after a rejection."""
+        """Return whether a release is new, has changed, or is due for another attempt after a failure."""
         if link in self._loaded and self._loaded[link][0] == release:
             return False
-        rejected, rejected_at = self._rejected.get(link, (None, 0.0))
-        return rejected != release or time.monotonic() > rejected_at + RELOAD_RETRY_SECONDS
+        failed, failed_at = self._failed.get(link, (None, 0.0))
+        return failed != release or time.monotonic() > failed_at + RELOAD_RETRY_SECONDS
 
     async def _load(self, link: str, release: ReleaseSnapshot, models: ModelPool) -> None:
         """Load a release. The previous version is served meanwhile, and stays if loading fails."""
@@ -154,7 +191,7 @@ class ReleaseWatcher:
         except DataVectorError as error:
             if not (link or self._last_messages):  # at startup, with `path` itself the release: nothing can replace it
                 raise
-            self._rejected[link] = release, time.monotonic()
+            self._failed[link] = release, time.monotonic()
             models.has_gpu_failed_at_load |= isinstance(error, GpuFailed)
             self._log_once(link, f"{release.folder.name} is not served: {error}", logging.ERROR)
             return
@@ -184,9 +221,8 @@ class ReleaseWatcher:
         models.unload(served.name, reason)
         with suppress(KeyError):
             CONFIRMED.remove(served.name)
-        self._log_once(
-            link, f"{served.name}: {served.version} is gone from {self._path}, and is no longer served", logging.WARNING
-        )
+        event = "is rejected" if models.rejection else f"is gone from {self._path}"
+        self._log_once(link, f"{served.name}: {served.version} {event}, and is no longer served", logging.WARNING)
 
     def _scan(self) -> dict[str, ReleaseSnapshot]:
         """Return the releases that should be served, by link name. One whose path does not exist is gone."""
@@ -221,13 +257,17 @@ class ReleaseWatcher:
             if self._is_store:
                 return datetime.fromtimestamp((self._path.parent / OVERVIEW_FILE).stat().st_mtime, UTC)
             return datetime.fromisoformat(json.loads((self._path / CONFIRMATION_FILE).read_bytes())["confirmed"])
-        return datetime.now(UTC) if self._is_store else None  # aggregators before 0.3.0 write no overview
+        return None
 
     def _log_once(self, link: str, text: str, level: int) -> None:
         """Log a message, unless it is the same as the last one about this link."""
         if self._last_messages.get(link) != text:
             logger.log(level, "%s", text)
         self._last_messages[link] = text
+
+
+def _has_any(folder: Path, *names: str) -> bool:
+    return any(os.path.lexists(folder / name) for name in names)
 
 
 def _exists(path: Path) -> bool:

@@ -31,7 +31,7 @@ from datavector.apps.serving.http import make_app
 from datavector.apps.serving.memory_budget import release_freed_memory_early
 from datavector.apps.serving.metrics import CERTIFICATE_EXPIRY, METRICS, READY
 from datavector.apps.serving.middleware import ClientConnection
-from datavector.apps.serving.model_pool import ModelPool
+from datavector.apps.serving.model_pool import RESTORE_CONTACT, ModelPool
 from datavector.apps.serving.release_watcher import POLL_SECONDS, ReleaseWatcher
 from datavector.errors import CertificateError, ReleaseError, UsageError
 from datavector.inference.prevalence import Prevalence
@@ -65,10 +65,12 @@ class ServerOptions:
         tokens: a file with the valid bearer tokens; None disables authentication.
         certificate, key: PEM files for TLS.
         metrics_port: for Prometheus; 0 for none.
-        max_stale_days: reject requests if the aggregator's last confirmation is older; 0 for no limit.
+        max_stale_days: reject requests if the aggregator's last confirmation is older; 0 for no limit, and None
+            for `ModelPool`'s default.
         prevalence: a file with the local class prevalence; by default the one beside each release.
         client_certificate: the one with which releases are fetched. Its expiry is a metric.
         is_open: other machines may use the server without a token. `tokens` overrules it.
+        agent_folder: the folder `personalised` of the agent beside the server, which has the hospital's rejections.
     """
 
     ca: Trust | None = None
@@ -79,12 +81,13 @@ class ServerOptions:
     certificate: Path | None = None
     key: Path | None = None
     metrics_port: int = 0
-    max_stale_days: float = 0
+    max_stale_days: float | None = None
     prevalence: Path | None = None
     log_level: LogLevelName = "info"
     log_format: LogFormatName = "text"
     client_certificate: Path | None = None
     is_open: bool = False
+    agent_folder: Path | None = None
 
 
 RouteFactory = Callable[[ModelPool], Sequence[BaseRoute]]
@@ -131,8 +134,8 @@ async def _serve(
     certificate = _load_certificate(options)
     if options.prevalence:
         Prevalence.read(options.prevalence)  # only to reject an invalid file at startup
-    watcher = ReleaseWatcher(source, options.ca, options.prevalence)
-    models = ModelPool(timedelta(days=options.max_stale_days) if options.max_stale_days else None)
+    watcher = ReleaseWatcher(source, options.ca, options.prevalence, options.agent_folder)
+    models = ModelPool(None if options.max_stale_days is None else timedelta(days=options.max_stale_days))
     app = make_app(models, max_request_mib=options.max_request_mib, tokens=tokens, pages=pages(models))
     server = uvicorn.Server(_uvicorn_config(app, certificate))
     for signal_number in (signal.SIGTERM, signal.SIGINT):
@@ -168,9 +171,14 @@ async def _serve(
         await grpc_server.start()
 
     async def poll_forever() -> None:
-        last_error = ""
+        last_error = staleness = ""
         while True:
             await watcher.poll(models)
+            was_stale, staleness = bool(staleness), models.staleness
+            if staleness and not was_stale:
+                logger.error("requests are refused: %s; %s", staleness, RESTORE_CONTACT)
+            elif was_stale and models.ready:
+                logger.info("the aggregator has confirmed the model, and requests are answered again")
             READY.set(models.ready)
             if certificate:
                 try:
@@ -208,7 +216,7 @@ async def _wait_for_first_contact(watcher: ReleaseWatcher, fetcher: asyncio.Task
         if fetcher.done():
             fetcher.result()  # raises
         if datetime.now(UTC) - started > MAX_WAIT_FOR_CONTACT:
-            logger.warning("the aggregator has not answered yet, so the model is served although it may be revoked")
+            logger.warning("the aggregator has not answered yet, so the model may be revoked")
             return
         await asyncio.sleep(0.1)
 
@@ -251,7 +259,7 @@ def _uvicorn_config(app: ASGIApp, certificate: Certificate | None) -> uvicorn.Co
     return config
 
 
-def _check_confirmation(source: Path, confirmed: datetime | None, max_stale_days: float) -> None:
+def _check_confirmation(source: Path, confirmed: datetime | None, max_stale_days: float | None) -> None:
     """Warn if nothing has recently confirmed the releases.
 
     With `max_stale_days`, reject a bare release folder: nothing confirms it, so every request would fail.

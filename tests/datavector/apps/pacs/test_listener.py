@@ -247,6 +247,19 @@ async def test_listener_stops_scoring_with_revoked_model(pacs, settings, release
     assert len(spooled_files(settings)) == 3
 
 
+async def test_studies_wait_while_the_hospital_rejects_the_model(
+    pacs, listener_settings, release, write_study: WriteStudy, caplog
+):
+    pacs.open()
+    async with running_listener(listener_settings, release) as models:
+        models.rejection = "this hospital has rejected brain-1"
+        assert await asyncio.to_thread(pacs.send, listener_settings, write_study())
+        await wait_until(lambda: expire_quiet_period(listener_settings) or models.rejection in caplog.text)
+        assert (len(spooled_files(listener_settings)), pacs.results()) == (3, [])
+        models.rejection = ""
+        await wait_until(lambda: len(pacs.results()) == 2)
+
+
 def test_result_log_recovers_from_partially_written_line(tmp_path: Path):
     results = ResultLog(tmp_path)
     record = ResultRecord("2026-01-01T00:00:00+00:00", "brain-1", "1.2.3", "", [["1.2", "1.3", "1.4"]])

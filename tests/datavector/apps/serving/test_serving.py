@@ -592,7 +592,7 @@ async def test_predictions_include_confirmation_time_and_stop_when_it_is_stale(
 
     body = await asyncio.to_thread(image.read_bytes)
     watcher = ReleaseWatcher(tmp_path, None)
-    models = ModelPool()
+    models = ModelPool(max_staleness=timedelta(0))
     strict = ModelPool(max_staleness=timedelta(days=2))
     (tmp_path / "current").symlink_to(make_release("brain-1"))
     await watcher.poll(models)
@@ -684,7 +684,7 @@ server.run(Path(sys.argv[1]), server.ServerOptions(listen="127.0.0.1:0"), fetch_
             process.terminate()
         process.communicate()
     assert process.returncode == 0
-    assert startup.index("although it may be revoked") < startup.index("brain-1 is served")
+    assert startup.index("the model may be revoked") < startup.index("brain-1 is served")
 
 
 def test_fetcher_is_forked_before_grpc_starts_its_threads(tmp_path: Path) -> None:
