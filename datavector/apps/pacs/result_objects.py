@@ -57,7 +57,6 @@ from datavector.data import (
 )
 from datavector.errors import DataErrorCode
 from datavector.inference.prediction_types import RawPrediction
-from datavector.release.formatting import without_aliases
 from datavector.utils.console import format_list
 
 SCHEME = "99DATAVECTOR"
@@ -280,12 +279,8 @@ def _measurement_groups(
 
 
 def _reached_thresholds(prediction: RawPrediction, label: str) -> Sequence[str] | None:
-    """Return the names of the reached thresholds, without aliases; None if the class has no thresholds yet.
-
-    An alias is a second name for the same threshold.
-    """
-    names = None if prediction["above"] is None else prediction["above"].get(label, ())
-    return None if names is None else [*without_aliases({name: {} for name in names})]
+    """Return the names of the reached thresholds; None if the class has no thresholds yet."""
+    return None if prediction["above"] is None else prediction["above"].get(label, ())
 
 
 def _private_code(name: str, meaning: str) -> CodedConcept:

@@ -16,8 +16,9 @@ from datavector.apps.serving.model_pool import ModelPool
 from datavector.apps.serving.prediction_page import HEADERS, PredictionPage
 from datavector.errors import NotFound, ReleaseError
 from datavector.evaluation.classification import format_with_margin
+from datavector.release.formats import has_renderable_results
 from datavector.release.formatting import model_warning
-from datavector.release.lineage import RELEASE_2, has_provisional_head, read_description
+from datavector.release.lineage import has_provisional_head, read_description
 from datavector.release.pages.leading_auroc import describe_mean_auroc, pooling_warning
 from datavector.release.pages.population import separation_warning
 from datavector.release.pages.report_summary import describe_failed_detector, headline
@@ -93,7 +94,7 @@ def _read_release(folder: Path) -> ReleaseInfo | None:
         description = read_description(folder)
     except (OSError, ReleaseError):  # a bare ONNX file, or a release that was just erased
         return None
-    return None if description["format"] == RELEASE_2 else description
+    return description if has_renderable_results(description) else None
 
 
 def _summarize_release(description: ReleaseInfo) -> str:

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple, cast
 
 from datavector.evaluation.roc import wilson_estimate
-from datavector.release.formatting import ALL_HOSPITALS, without_aliases
+from datavector.release.formatting import ALL_HOSPITALS
 from datavector.release.schema import ClassResults, HospitalClassResults, HospitalMetrics
 from datavector.utils.console import format_list
 
@@ -119,7 +119,7 @@ def find_false_positive_outlier(
             continue
         for hospital, results in rows:
             negatives = results["others"]
-            for threshold, point in without_aliases(pooled[label]["points"]).items():
+            for threshold, point in pooled[label]["points"].items():
                 false_positives = results["points"][threshold]["falsePositives"]
                 pooled_rate = 1 - point["specificity"][0]
                 if negatives and wilson_estimate(false_positives, negatives).low > pooled_rate:

@@ -9,7 +9,7 @@ from datavector.utils.console import format_count, format_list
 
 
 def _patient_ids(metrics: HospitalMetrics) -> PatientIds:
-    """Return which images of a hospital have a patient ID. Older releases do not say, whatever their `byPatient` is."""
+    """Return which images of a hospital have a patient ID. Older releases do not say."""
     return PatientIds(metrics.get("patientIds", PatientIds.UNKNOWN))
 
 

@@ -15,11 +15,8 @@ import numpy as np
 from datavector.evaluation.classification import Confusion
 from datavector.evaluation.decisions import ClassDecisions, DecisionCounts
 from datavector.evaluation.roc import BIN_CENTRES
-from datavector.release.formatting import without_aliases
 from datavector.release.lineage import results_by_class, thresholds
 from datavector.release.schema import Evaluation, ReleaseInfo
-
-SENSITIVE_THRESHOLD_NAMES = ("sensitivity95", "screening")  # the current and the older name
 
 
 class Outcome(NamedTuple):
@@ -128,8 +125,8 @@ def at_sensitive_threshold(release: ReleaseInfo, label: str) -> ThresholdOutcome
     if not evaluation.get("byClass"):
         return None
     pooled = evaluation["byClass"][index]
-    name = next((name for name in without_aliases(pooled["points"]) if name in SENSITIVE_THRESHOLD_NAMES), "")
-    if not name or pooled.get("pointsOf"):
+    name = "sensitivity95"
+    if name not in pooled["points"] or pooled.get("pointsOf"):
         return None
     hospitals = [metrics["byClass"][index] for metrics in evaluation["hospitals"].values() if metrics.get("byClass")]
     if not hospitals:  # evaluated only on the aggregator's own images

@@ -27,7 +27,7 @@ from datavector.evaluation.roc import (
     format_percent_interval,
     format_rate,
 )
-from datavector.release.formatting import dataset_metrics, runtime_restriction, unit, without_aliases
+from datavector.release.formatting import dataset_metrics, runtime_restriction, unit
 from datavector.release.lineage import (
     critical_class,
     finding_coverage,
@@ -139,8 +139,7 @@ def report_page(release: ReleaseInfo) -> str:
         leading_auroc=leading_auroc,
         auroc_title=AurocKind.of(release).value,
         has_auroc_within=AurocKind.of(release) is AurocKind.WITHIN,
-        points=without_aliases,
-        threshold_names={name for _, results in class_rows for name in without_aliases(results["points"])},
+        threshold_names={name for _, results in class_rows for name in results["points"]},
         predictive_values=_format_predictive_values,
         prevalence=_prevalence,
         script=SCRIPT,

@@ -196,7 +196,7 @@ def _describe_population(release: ReleaseInfo, label: str, *, has_decisions: boo
     true_positives = sum(row["recognised"] for row in rows if row["patients"])
     positives = sum((row["patients"] or 0) + (row.get("refused") or 0) for row in rows)
     if positives and has_decisions:
-        reached = (row["points"].get("specificity90") or row["points"].get("confirming") for row in rows)
+        reached = (row["points"].get("specificity90") for row in rows)
         true_positives = sum(counts["truePositives"] for counts in reached if counts)
         summary += f" Of {positives} with {label} there: {true_positives} positive."
     elif positives:

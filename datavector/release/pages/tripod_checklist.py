@@ -18,7 +18,7 @@ from typing import NamedTuple
 from datavector.artifacts.base_model import Input
 from datavector.evaluation.classification import format_with_margin
 from datavector.evaluation.roc import format_percent_interval
-from datavector.release.formatting import dataset_metrics, unit, without_aliases
+from datavector.release.formatting import dataset_metrics, unit
 from datavector.release.lineage import (
     finding_coverage,
     format_head_weights,
@@ -238,7 +238,7 @@ def _thresholds(release: ReleaseInfo) -> str:
     entries = [
         f"{label} {name} {point['threshold']:.3g}"
         for label, results in results_by_class(release).items()
-        for name, point in without_aliases(results["points"]).items()
+        for name, point in results["points"].items()
     ]
     return format_list(entries, 2 * MAX_LISTED) or "none yet, as too few patients have been evaluated"
 

@@ -90,7 +90,7 @@ def test_report_omits_scores_for_out_of_distribution_study(sample: SamplePredict
         (None, "Unknown"),
         ({LABEL: None}, "Unknown"),
         ({}, "No"),
-        ({LABEL: ["sensitivity95", "screening"]}, "sensitivity95"),
+        ({LABEL: ["sensitivity95"]}, "sensitivity95"),
     ],
 )
 def test_missing_threshold_is_reported_as_unknown_rather_than_no(sample: SamplePrediction, above, coded: str):

@@ -44,7 +44,7 @@ def test_decisions_and_foreign_images_are_described(serve, make_release, tmp_pat
     release = notice_bright(make_release("brain-1"), tmp_path / "release")
     description = json.loads((release / "release.json").read_bytes())
     calibration = {"intercept": 0, "slope": 1, "gap": 0}
-    description["evaluation"]["byClass"] = [{"points": {"confirming": {"threshold": 0}}, "calibration": calibration}]
+    description["evaluation"]["byClass"] = [{"points": {"specificity90": {"threshold": 0}}, "calibration": calibration}]
     (release / "release.json").write_text(json.dumps(description))
     write_checksums(release)
     server = serve(release, "--prevalence", write_prevalence(tmp_path / "here.json", dict.fromkeys(CLASSES, 9)))

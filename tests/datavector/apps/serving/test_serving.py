@@ -192,8 +192,8 @@ def test_thresholds_are_null_until_known_on_every_protocol(
         ]
 
     assert thresholds_by_protocol(server) == [None] * 2
-    known = learn(Path(shutil.copytree(make_release("brain-1"), tmp_path / "known")), {"screening": 0.5})
-    expected = {label: {"screening": 0.5} if label == CLASSES[0] else None for label in CLASSES}
+    known = learn(Path(shutil.copytree(make_release("brain-1"), tmp_path / "known")), {"sensitivity95": 0.5})
+    expected = {label: {"sensitivity95": 0.5} if label == CLASSES[0] else None for label in CLASSES}
     assert thresholds_by_protocol(serve(known, "--grpc=127.0.0.1:0")) == [expected] * 2
 
 
@@ -526,9 +526,9 @@ async def test_thresholds_are_reloaded_when_signatures_are_not_verified(
     watcher = ReleaseWatcher(release, None)
     models = ModelPool()
     await watcher.poll(models)
-    learn(release, {"screening": 0.5})
+    learn(release, {"sensitivity95": 0.5})
     await watcher.poll(models)
-    assert models.find().model.thresholds == {CLASSES[0]: {"screening": 0.5}}
+    assert models.find().model.thresholds == {CLASSES[0]: {"sensitivity95": 0.5}}
 
 
 async def test_memory_limit_applies_to_requested_frame(

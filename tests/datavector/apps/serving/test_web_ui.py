@@ -72,7 +72,7 @@ def store(make_release: Callable[[str], Path], tmp_path_factory: pytest.TempPath
     content = json.loads(release.read_bytes())
     points = [(0, 0), (0, 2), (2, 2)]
     content["evaluation"]["byClass"] = [
-        {"points": {"screening": {"threshold": low}, "confirming": {"threshold": high}}} for low, high in points
+        {"points": {"sensitivity95": {"threshold": low}, "specificity90": {"threshold": high}}} for low, high in points
     ]
     content["evaluation"]["byClass"][0]["calibration"] = {"intercept": -9, "slope": 0, "gap": 0}
     content["about"] = {"purpose": "Sorts <scans>."}
