@@ -51,12 +51,10 @@ from datavector.apps.serving.v2_protocol import (
     repository_index,
     statistics,
 )
-from datavector.data import Note
 from datavector.errors import DataVectorError, NotFound, NotReady, ReleaseError
 from datavector.inference.predict import Model
 from datavector.inference.prediction_types import RawPrediction
 from datavector.inference.results import to_result
-from datavector.utils.console import format_count
 from datavector.utils.extras import install_remedy
 
 GZIP_OR_ZLIB = 32  # added to wbits, makes zlib detect the format
@@ -113,19 +111,20 @@ class ApiHandlers:
         return JsonLineResponse(describe_api())
 
     async def predict(self, request: Request) -> Response:
-        """Classify an image file, or a case. An image-level model takes the first file, and notes any others."""
+        """Classify an image file, or a case."""
         frame = read_number(request.query_params.get("frame"), "frame is the number of an image in the file, from 1")
         files = await read_files(request, self._max_request_mib)
         name = request.path_params.get("name", "")
         served = self._models.find(name)
         if not served.model.classes.is_case_level:
-            await in_thread(check_inflated_size, files[:1], self._max_request_mib)
+            if len(files) > 1:
+                raise HTTPException(
+                    400, f"{served.name} takes one image, not {len(files):,} files; send each in a request of its own"
+                )
+            await in_thread(check_inflated_size, files, self._max_request_mib)
             prediction = await self._models.classify(files[0].content, served.name, frame)
             if wants_dicom(request):
-                return await in_thread(write_dicom, files[:1], prediction, served.model, frame)
-            if len(files) > 1:
-                note = f"{format_count(len(files) - 1, 'file')} left out: this model takes one image."
-                prediction["left_out"] = [Note(note)]
+                return await in_thread(write_dicom, files, prediction, served.model, frame)
             return JsonLineResponse(to_result(prediction, served.model))
         if frame:
             raise HTTPException(400, f"{served.name} classifies a whole case; omit the frame")

@@ -128,6 +128,14 @@ def test_corrupt_image_is_skipped_by_name_and_unusable_case_returns_400(server: 
         assert message in rejection.content["error"]
 
 
+def test_files_of_two_patients_are_no_case(server: Server, tmp_path: Path) -> None:
+    pixels = np.zeros((8, 8), np.uint8)
+    files = {name: write_dicom(tmp_path / name, pixels, StudyInstanceUID="1.2", PatientID=name) for name in "ab"}
+    response = server.request("/api/v1/predict", make_zip(**{name: path.read_bytes() for name, path in files.items()}))
+    assert response.status == 400
+    assert "these files are of 2 patients" in response.content["error"]
+
+
 def test_zip_above_a_limit_returns_413(server: Server) -> None:
     for body, message in (
         (make_zip(a__png=bytes(2 << 20)), "the files have 2 MiB once they are unpacked, and a request may have 1 MiB"),

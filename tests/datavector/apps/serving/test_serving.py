@@ -76,14 +76,13 @@ def test_predict_accepts_multipart_form_and_put(server: Server, image: Path, exp
     )
 
 
-def test_single_image_model_uses_first_of_several_files(
-    server: Server, image: Path, expected: dict, tmp_path: Path
-) -> None:
-    Image.new("RGB", (8, 8)).save(tmp_path / "black.png")
-    command = ["curl", "-s", f"-Ffile=@{image}", f"-Ffile=@{tmp_path / 'black.png'}", f"{server.url}/api/v1/predict"]
-    response = json.loads(subprocess.run(command, capture_output=True).stdout)
-    assert probabilities_of(response) == expected["probabilities"]
-    assert response["skipped"] == ["1 file left out: this model takes one image."]
+@pytest.mark.parametrize("accept", ["application/json", "application/dicom"])
+def test_several_files_for_an_image_level_model_get_400(server: Server, image: Path, accept: str) -> None:
+    files = [f"-Ffile=@{image}", f"-Fother=@{image}"]
+    command = ["curl", "-s", "-w%{http_code}", f"-HAccept: {accept}", *files, f"{server.url}/api/v1/predict"]
+    body, status = subprocess.run(command, capture_output=True, text=True).stdout.splitlines()
+    assert status == "400"
+    assert json.loads(body) == {"error": "brain takes one image, not 2 files; send each in a request of its own"}
 
 
 def test_multiframe_dicom_requires_frame_parameter(server: Server, tmp_path: Path) -> None:
