@@ -10,9 +10,7 @@ from aggregator.control.planning.input_status import awaits_cohort
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.vector_index import VectorIndex
 from aggregator.control.status.policy_status import (
-    CONSENT_CONFIRMED,
     GUARDED,
-    RESTORED,
     WaitCause,
     WaitReason,
     explain_wait,
@@ -135,8 +133,6 @@ def explain_staleness(policy: MergePolicy, state: PolicyState | None, now: datet
         reason = WaitReason(WaitCause.ERROR, policy.status.waiting_for)
     elif GUARDED in false_conditions:
         reason = WaitReason(WaitCause.INVALID_DENY_LIST, policy.status.waiting_for)
-    elif policy.condition(CONSENT_CONFIRMED).reason == RESTORED:
-        reason = WaitReason(WaitCause.RESTORED, policy.status.waiting_for)
     else:
         reason = explain_wait(state, now)
 
