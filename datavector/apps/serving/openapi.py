@@ -36,7 +36,7 @@ FILE_SCHEMA = {"type": "string", "format": "binary"}
 REQUEST_BODY = {
     "required": True,
     "description": "A JPEG, PNG, TIFF or DICOM file. For a case-level model, the files of one study, a zip of them, or "
-    "one multi-frame file. Other models take only the first of several files. If your generated client sends "
+    "one multi-frame file. Other models take exactly one file. If your generated client sends "
     "only one file, zip the study. In a form, each part needs a file name.",
     "content": {
         "application/octet-stream": {"schema": FILE_SCHEMA},

@@ -159,7 +159,7 @@ class ReleaseWatcher:
     def _unlinked_folders(self) -> list[Path]:
         """Return the releases in a folder without a link. The agent removes the link when it rejects a release."""
         with suppress(OSError):
-            return [path.parent for path in self._path.glob(f"*/{DESCRIPTION_FILE}")]
+            return [path.parent for path in self._path.glob(f"*/{CHECKSUMS_FILE}")]
         return []
 
     def has_unconfirmed_releases(self, since: datetime) -> bool:

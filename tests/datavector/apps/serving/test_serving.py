@@ -560,7 +560,7 @@ async def test_store_created_after_server_start_is_picked_up(
     assert models.find("liver").version == "brain-1"
 
 
-async def test_rejected_release_is_reread_only_after_its_description_changes(
+async def test_damaged_release_is_reread_only_after_its_checksums_change(
     make_release: Callable[[str], Path], tmp_path: Path
 ) -> None:
     shutil.copytree(make_release("brain-1"), tmp_path / "brain-1")
@@ -572,7 +572,7 @@ async def test_rejected_release_is_reread_only_after_its_description_changes(
     shutil.copy(make_release("brain-1") / "1/model.onnx", tmp_path / "brain-1/1")
     await watcher.poll(models)
     assert not models.served
-    (tmp_path / "brain-1/release.json").touch()
+    (tmp_path / "brain-1/SHA256SUMS").touch()
     await watcher.poll(models)
     assert models.served
 
