@@ -20,6 +20,7 @@ from PIL import Image
 from datavector.apps.serving.http import read_form
 from datavector.apps.serving.web_ui import _histories
 from datavector.inference.prevalence import Prevalence
+from datavector.release.checksums import write_checksums
 from datavector.release.formatting import PROVISIONAL_WARNING
 from datavector.status.overview import (
     FORBIDDEN_MESSAGE,
@@ -77,6 +78,7 @@ def store(make_release: Callable[[str], Path], tmp_path_factory: pytest.TempPath
     content["evaluation"]["byClass"][0]["calibration"] = {"intercept": -9, "slope": 0, "gap": 0}
     content["about"] = {"purpose": "Sorts <scans>."}
     release.write_text(json.dumps(content), encoding="utf-8")
+    write_checksums(release.parent)
     (root / "releases" / "lesions").symlink_to("lesions-1")
     TWO_POLICY_OVERVIEW.write(root)
     os.utime(root / OVERVIEW_FILE, (1.9e9, 1.9e9))
