@@ -1,4 +1,4 @@
-"""`datavector release export`: a release with all its outputs, as one plain ONNX file or as a model for Triton."""
+"""`datavector release export`: a release as one plain ONNX file with its thresholds, or as a model for Triton."""
 
 from __future__ import annotations
 

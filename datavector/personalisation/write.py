@@ -22,6 +22,7 @@ from datavector.release.lineage import read_description
 from datavector.release.personalised import log_factors, personalised_version
 from datavector.release.pooled_results import evaluate_reference_set
 from datavector.release.schema import ClassResults, ReleaseInfo
+from datavector.release.triton_model import with_ood_output
 from datavector.release.write import fsync_tree, save_model, write_probes
 from datavector.templates import render
 from datavector.utils.console import format_list
@@ -70,7 +71,7 @@ def write_personalised_model(folder: Path, model: PersonalisedModel) -> None:
         description["parity"] = asdict(write_probes(folder, ensemble.base.input))
         write_json(folder / DESCRIPTION_FILE, with_released_keys(description))
         config = (ensemble.release / TRITON_CONFIG_FILE).read_text(encoding="utf-8")
-        (folder / TRITON_CONFIG_FILE).write_text(config, encoding="utf-8")
+        (folder / TRITON_CONFIG_FILE).write_text(with_ood_output(config, description), encoding="utf-8")
         shutil.copyfile(ensemble.release / LABELS_FILE, folder / LABELS_FILE)
         shutil.copyfile(ensemble.release / CARD_FILE, folder / RELEASE_CARD_FILE)
         _write_pages(folder, model, description)

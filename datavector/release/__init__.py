@@ -33,4 +33,3 @@ FINDING_THRESHOLD = 0.5  # a multi-label model reports a label (a finding) at or
 
 # The output with the out-of-distribution (OOD) score: 1 or more is OOD. Clients rely on this name.
 OOD_SCORE = "unfamiliar"
-OOD_OUTPUT_DECLARATION = b":#b!\n\nunfamiliar\x12\x13\n\x11\x08\x01\x12\r\n\x07\x12\x05batch\n\x02\x08\x01"

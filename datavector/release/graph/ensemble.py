@@ -21,6 +21,7 @@ from datavector.artifacts.layer_scale import scaled_layers
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.weights_files import read_local_weights
 from datavector.release import IMAGE_PROBABILITIES, MODEL_FILE, OOD_SCORE, PIXELS
+from datavector.release.graph.load import load_graph
 from datavector.release.graph.onnx_graph import (
     BATCH_SIZE,
     MAX_PROTOBUF_BYTES,
@@ -105,7 +106,7 @@ class Ensemble:
             offsets: added to the logits of the other outputs.
             detector: replaces the release's, unless it is None.
         """
-        model = onnx.load(self.release / MODEL_FILE, load_external_data=False)
+        model = load_graph(self.release)
         graph = model.graph
         wanted = {output.name for output in graph.output} - {OOD_SCORE}
         if detector:
@@ -119,7 +120,7 @@ class Ensemble:
         return model
 
     def _subgraph(self, outputs: Sequence[Output]) -> bytes:
-        model = onnx.load(self.release / MODEL_FILE, load_external_data=False)
+        model = load_graph(self.release)
         logits = "logits"
         if self.base.classes.is_case_level:  # those of the images, before they are pooled
             logits = next(node.input[0] for node in model.graph.node if IMAGE_PROBABILITIES in node.output)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
-import onnx
 import pytest
 import torch
 from google.protobuf import text_format
@@ -15,7 +14,7 @@ from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
 from datavector.artifacts.reference_images import ReferenceImages, save_reference
 from datavector.backbones.factory import build_model
 from datavector.inference.predict import Model
-from datavector.release import MODEL_FILE, OOD_OUTPUT_DECLARATION, OOD_SCORE
+from datavector.release import MODEL_FILE, OOD_SCORE
 from datavector.release.graph.onnx_graph import extract_features
 from datavector.release.graph.onnx_session import open_model
 from datavector.release.graph.ood import MIN_IMAGES, OodDetector, OodOptions
@@ -70,8 +69,7 @@ def test_release_ood_score_matches_detector_distance(
     release: Path, ood_detector: OodDetector, base: BaseModelFolder, weights: Path
 ) -> None:
     assert verify_release(release).ok
-    assert [output.name for output in open_model(release / MODEL_FILE).get_outputs()] == ["logits", "probabilities"]
-    session = Model.open(release, None).session
+    session = open_model(release / MODEL_FILE)
     assert [output.name for output in session.get_outputs()] == ["logits", "probabilities", OOD_SCORE]
     images = np.random.default_rng(1).integers(0, 256, (5, INPUT.size, INPUT.size, 3), dtype=np.uint8)
     (scores,) = session.run([OOD_SCORE], {"images": images})
@@ -82,18 +80,14 @@ def test_release_ood_score_matches_detector_distance(
 def test_folder_for_kserve_declares_the_ood_score(release: Path, tmp_path: Path) -> None:
     folder = tmp_path / "models/lesions"
     assert export_for_triton(release, folder).exit_code == 0
+    for name in ("config.pbtxt", MODEL_FILE):
+        assert (folder / name).read_bytes() == (release / name).read_bytes(), "the signed files declare it"
     config = text_format.Parse((folder / "config.pbtxt").read_text(), ModelConfig())
     images = np.random.default_rng(1).integers(0, 256, (2, 30, 40, 3), dtype=np.uint8)
     expected = Model.open(release, None).run(images)
     assert [output.name for output in config.output] == [*expected] == ["logits", "probabilities", "unfamiliar"]
     outputs = open_model(folder / MODEL_FILE).run([*expected], {"images": images})
     np.testing.assert_allclose(np.hstack(outputs), np.hstack([*expected.values()]), rtol=1e-5)
-
-
-def test_ood_output_declaration_matches_onnx_serialization() -> None:
-    output = onnx.helper.make_tensor_value_info(OOD_SCORE, onnx.TensorProto.FLOAT, ["batch", 1])
-    serialized = onnx.ModelProto(graph=onnx.GraphProto(output=[output])).SerializeToString(deterministic=True)
-    assert serialized == OOD_OUTPUT_DECLARATION
 
 
 def test_ood_score_is_finite_and_leaves_predictions_unchanged(release: Path, tiny_release: Path) -> None:
