@@ -13,12 +13,10 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
-from typer.core import TyperCommand, TyperGroup
 
 from datavector.commands.groups import (
     HOSPITAL_PANEL,
     START_PANEL,
-    TLS_FLAGS,
     BlankOption,
     CaOption,
     ConfigOption,
@@ -37,7 +35,6 @@ from datavector.commands.groups import (
     parse_settings,
     release_app,
     resolve_trust,
-    with_legacy_flags,
 )
 from datavector.commands.table_options import EncodingOption, IgnoreColumnOption, IgnoreSheetOption, table_settings
 from datavector.errors import DataError, UsageError
@@ -46,18 +43,7 @@ from datavector.utils.choices import (
     PixelTypeChoice,
 )
 
-# Older flags that are still accepted, each with the dotted name of the setting that it stands for.
-FLAGS = {"--hospital": "hospital", "--aggregator": "aggregator", "--state": "state", **TLS_FLAGS}
-RELEASE_FLAGS = FLAGS | {"--policy": "policy"}
-AGENT_FLAGS = RELEASE_FLAGS | {
-    "--data": "data.path",
-    "--base": "base",
-    "--epochs": "training.epochs",
-    "--seed": "training.seed",
-    "--metrics-port": "metrics_port",
-}
-
-agent_app = typer.Typer(cls=with_legacy_flags(TyperGroup, AGENT_FLAGS))
+agent_app = typer.Typer()
 app.add_typer(agent_app, name="agent", rich_help_panel=HOSPITAL_PANEL)
 patient_app = typer.Typer(help="Answer a patient's request for access or erasure.", no_args_is_help=True)
 app.add_typer(patient_app, name="patient", rich_help_panel=HOSPITAL_PANEL)
@@ -208,9 +194,6 @@ def agent(
     config: ConfigOption = None,
     assignments: SetOption = None,
     once: Annotated[bool, typer.Option("--once", help="Exit after evaluating the newest release.")] = False,
-    tasks_only: Annotated[
-        bool, typer.Option("--tasks-only", hidden=True, help="Only evaluate the newest release.")
-    ] = False,
     preflight_only: Annotated[bool, typer.Option("--preflight", help="Check everything, start nothing.")] = False,
 ) -> None:
     """Fine-tune on this hospital's images, upload the data vector, then evaluate each new release until stopped."""
@@ -219,7 +202,6 @@ def agent(
             command = context.invoked_subcommand
             raise UsageError(f"options before `{command}` are not for it", remedy=f"give them after `{command}`")
         return
-    once = once or tasks_only
     if once and preflight_only:
         raise UsageError("--once and --preflight exclude each other", remedy="give one of them")
     from agent.main import run, run_preflight
@@ -228,7 +210,7 @@ def agent(
     if preflight_only:
         run_preflight(settings)
     else:
-        run(settings, once=once, trains=not tasks_only)
+        run(settings, once=once)
 
 
 @agent_app.command("ledger")
@@ -243,7 +225,7 @@ def agent_ledger(
     from agent.settings import PLACEHOLDER_CONNECTION
     from agent.state_folder import StateFolder
 
-    folder = StateFolder(state or _settings(config, PLACEHOLDER_CONNECTION).state)
+    folder = StateFolder(state or _settings_without_data(config, PLACEHOLDER_CONNECTION).state)
     if show:
         print_entry(folder, show)
     else:
@@ -301,15 +283,15 @@ def patient_erase(
     erase_patients(_settings(config, parse_settings(assignments)), Order(ids, timedelta(within), options), is_confirmed)
 
 
-@app.command(rich_help_panel=HOSPITAL_PANEL, cls=with_legacy_flags(TyperCommand, FLAGS))
+@app.command(rich_help_panel=HOSPITAL_PANEL)
 def lineage(config: ConfigOption = None, assignments: SetOption = None) -> None:
     """List the data vectors and merged models to which this hospital has contributed, and what is withdrawn."""
     from agent.withdrawal import print_uses
 
-    print_uses(_settings(config, parse_settings(assignments)))
+    print_uses(_settings_without_data(config, parse_settings(assignments)))
 
 
-@app.command("withdraw", rich_help_panel=HOSPITAL_PANEL, cls=with_legacy_flags(TyperCommand, FLAGS))
+@app.command("withdraw", rich_help_panel=HOSPITAL_PANEL)
 def withdraw_vectors(
     config: ConfigOption = None,
     assignments: SetOption = None,
@@ -325,10 +307,12 @@ def withdraw_vectors(
         typer.echo(consequences)
         return not preview and (yes or _ask("Withdraw?"))
 
-    withdraw(_settings(config, parse_settings(assignments)), base_digest=base, reason=reason, confirm=confirm)
+    withdraw(
+        _settings_without_data(config, parse_settings(assignments)), base_digest=base, reason=reason, confirm=confirm
+    )
 
 
-@app.command(rich_help_panel=HOSPITAL_PANEL, cls=with_legacy_flags(TyperCommand, FLAGS))
+@app.command(rich_help_panel=HOSPITAL_PANEL)
 def relay(
     folder: Annotated[Path, typer.Argument(help="Folder with offline bundles, such as a USB drive.")],
     config: ConfigOption = None,
@@ -337,7 +321,7 @@ def relay(
     """Deliver air-gapped hospitals' offline bundles to the aggregator, and store its replies beside them."""
     from agent.offline_relay import relay_bundles
 
-    relay_bundles(_settings(config, parse_settings(assignments)), folder)
+    relay_bundles(_settings_without_data(config, parse_settings(assignments)), folder)
 
 
 @app.command("rejoin", rich_help_panel=HOSPITAL_PANEL)
@@ -347,10 +331,10 @@ def rejoin_collaboration(config: ConfigOption = None, state: StateOption = None,
     from agent.state_folder import StateFolder
     from agent.withdrawal import rejoin
 
-    rejoin(StateFolder(state or _settings(config, PLACEHOLDER_CONNECTION).state), base_digest=base)
+    rejoin(StateFolder(state or _settings_without_data(config, PLACEHOLDER_CONNECTION).state), base_digest=base)
 
 
-@release_app.command("fetch", cls=with_legacy_flags(TyperCommand, RELEASE_FLAGS))
+@release_app.command("fetch")
 def release_fetch(
     output: OutputOption,
     config: ConfigOption = None,
@@ -384,7 +368,7 @@ def release_fetch(
     from agent.releases.fetch import fetch_release
     from agent.releases.watch import watch_releases
 
-    settings = _settings(config, parse_settings(assignments))
+    settings = _settings_without_data(config, parse_settings(assignments))
     verify = partial(verify_download, ca=None if unsigned else settings.tls.ca)
     if watch:
         watch_releases(settings, output, verify, newest=newest, triton=triton, triton_header=triton_header)
@@ -400,10 +384,17 @@ def _ask(question: str) -> bool:
 
 def _settings(config: Path | None, flags: dict[str, Any]) -> Any:
     """Load the agent's settings and apply their log level. Only long-running programs also apply `log_format`."""
-    from agent.settings import PREFIX, AgentSettings
-    from datavector.config import load_settings
+    from agent.settings import AgentSettings
     from datavector.utils.log import configure_logging
 
-    settings = load_settings(AgentSettings, config, flags, prefix=PREFIX)
+    settings = AgentSettings.load(config, flags)
     configure_logging(log_level=settings.log_level)
+    return settings
+
+
+def _settings_without_data(config: Path | None, flags: dict[str, Any]) -> Any:
+    """Load the settings for a command that reads no image, and so goes on despite an unknown setting."""
+    settings = _settings(config, flags)
+    if unknown := settings.unknown_setting:
+        typer.echo(f"warning: {unknown}", err=True)
     return settings

@@ -29,7 +29,7 @@ from datavector.utils.prometheus import serve_metrics
 logger = logging.getLogger(__name__)
 
 
-def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
+def run(settings: AgentSettings, *, once: bool) -> None:
     """Fine-tune, upload the vector, and evaluate each new release until stopped.
 
     The agent starts over when the policy gets another base model, or when it finds new images. After a withdrawal it
@@ -37,8 +37,6 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
 
     Args:
         once: return after the first poll. Raise the error of a task that has failed, and AlreadyWithdrawn.
-        trains: if False, only evaluate releases. Unless the settings make the hospital a guest or evaluation-only, it
-            must have trained a vector before.
     """
     configure_logging(settings.log_format, settings.log_level)
     remember_mounts()
@@ -51,7 +49,7 @@ def run(settings: AgentSettings, *, once: bool, trains: bool = True) -> None:
         check_this_machine(settings, preflight.log_check)
         with lock_state_folder(StateFolder(settings.state)), open_agent(settings) as agent:
             migrate(agent.state)
-            loop = Loop(Participant(agent, trains=trains, scans=not once), once=once)
+            loop = Loop(Participant(agent, scans=not once), once=once)
             if settings.metrics_port:
                 serve_metrics(agent.metrics.registry, settings.metrics_port, is_ready=loop.is_ready)
             with agent.client.single_attempts():
@@ -83,6 +81,7 @@ def _check_models_without_starting(settings: AgentSettings, *, once: bool) -> No
 
 def run_preflight(settings: AgentSettings) -> None:
     """Run and print all preflight checks. The aggregator's check fails at the first failed connection attempt."""
+    settings.require_known()
     redact_labels()
     check_this_machine(settings, preflight.print_check)
     with open_agent(settings, patience_seconds=0) as agent:

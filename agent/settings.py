@@ -17,9 +17,9 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, model_validator
 
-from datavector.config import LogFormat, LogLevel, MetricsPort, Section
+from datavector.config import LogFormat, LogLevel, MetricsPort, Section, load_known_settings
 from datavector.data import CellMeaning, ManifestOptions
-from datavector.errors import UsageError
+from datavector.errors import UnknownSetting, UsageError
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS
 from datavector.head.nested_statistics import MIN_IMAGES_PER_DIMENSION
 from datavector.labels import Classes
@@ -59,7 +59,7 @@ class Tls(Section):
 class Data(Section):
     """The hospital's images."""
 
-    FILTERS: ClassVar = {"consent": "", "select": "", "filter": "only"}
+    FILTERS: ClassVar = ("consent", "select", "filter")
 
     path: Path = Field(description="Folder with one subfolder per class, or a manifest of images.")
     root: Path | None = Field(
@@ -244,36 +244,10 @@ class PrivacySettings(Section):
         return self.dp_max_auroc < 1
 
 
-class Tasks(Section):
-    """The deprecated section `tasks`, which `evaluation` has replaced."""
-
-    recalibrate: bool = True
-    evaluate: bool = True
-    statistics: Any = None
-    max_images: Any = None
-    meeting_wait_seconds: Any = None
-
-
 class AgentSettings(Section):
     """All settings of an agent."""
 
-    OLD_NAMES: ClassVar = {
-        "data.allow_fewer_images": "data.fewer",
-        "data.assessed_findings": "data.known",
-        "data.filter": "data.only",
-        "datasheet": "about",
-        "evaluation.enabled": "visits.enabled",
-        "evaluation.max_per_day": "visits.a_day",
-        "offline_dir": "post",
-        "privacy.dp_max_auroc": "visits.guarantee",
-        "privacy.dp_max_queries": "visits.most_looks",
-        "privacy.max_update_norm_ratio": "visits.largest_distance",
-        "privacy.min_class_size": "visits.smallest_class",
-        "privacy.min_images_per_dimension": "visits.images_per_direction",
-        "training.max_generation": "training.most_again",
-        "training.max_retrains_per_day": "training.most_again",
-        "training.retrain": "training.again",
-    }
+    _unknown: UnknownSetting | None = None
 
     hospital: str | None = Field(
         default=None,
@@ -319,12 +293,7 @@ class AgentSettings(Section):
     tls: Tls
     data: Data | None = None  # not needed to withdraw, or to fetch a release
     training: Training = Training()
-    tasks: Tasks = Field(
-        default=Tasks(),
-        deprecated="is of an older version: recalibrate or evaluate = false means evaluation.enabled = false now, "
-        "and the rest is ignored",
-    )
-    evaluation: EvaluationSettings = Field(default=EvaluationSettings(), validate_default=True)
+    evaluation: EvaluationSettings = EvaluationSettings()
     privacy: PrivacySettings = PrivacySettings()
 
     @model_validator(mode="before")
@@ -351,8 +320,25 @@ class AgentSettings(Section):
         }
         return next((name for name, allows in allowances.items() if not allows), "")
 
+    @classmethod
+    def load(cls, file: Path | None, flags: Mapping[str, Any]) -> AgentSettings:
+        """Load the settings. An unknown one raises no error before `require_known`, so that it stops no withdrawal."""
+        settings, unknown = load_known_settings(cls, file, flags, prefix=PREFIX)
+        settings._unknown = unknown
+        return settings
+
+    @property
+    def unknown_setting(self) -> UnknownSetting | None:
+        return self._unknown
+
+    def require_known(self) -> None:
+        """Raise UnknownSetting if there is one. Whatever reads images or uploads calls this, or `require_data`."""
+        if self._unknown:
+            raise UnknownSetting(self._unknown.message, remedy=self._unknown.remedy)
+
     def require_data(self) -> Data:
-        """Return the section `data`, or raise UsageError if it is missing."""
+        """Return the section `data`, or raise UsageError if it is missing, or if a setting is unknown."""
+        self.require_known()
         if self.data is None:
             raise UsageError("no images are named", remedy="give their folder or manifest, or set data.path")
         return self.data
@@ -363,10 +349,3 @@ class AgentSettings(Section):
         if privacy.as_guest and info.data.get("personalised_model"):
             raise ValueError("a guest has no test split, so turn personalised_model off, or remove dp_max_auroc")
         return privacy
-
-    @field_validator("evaluation")
-    @classmethod
-    def _honour_disabled_tasks(cls, evaluation: EvaluationSettings, info: ValidationInfo) -> EvaluationSettings:
-        """Disable evaluation if the deprecated section `tasks` disables a task, regardless of `evaluation.enabled`."""
-        tasks: Tasks = info.data.get("tasks", Tasks())
-        return evaluation if tasks.recalibrate and tasks.evaluate else evaluation.model_copy(update={"enabled": False})

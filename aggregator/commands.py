@@ -8,33 +8,19 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from typer.core import TyperCommand
 
 from datavector.commands.groups import (
     AGGREGATOR_PANEL,
-    TLS_FLAGS,
     ConfigOption,
     SetOption,
     app,
     base_app,
     parse_assignments,
-    with_legacy_flags,
 )
 from datavector.utils.console import print_line
 
-# Flags of older DataVector releases, and the settings that they set.
-COMMON_FLAGS = {
-    "--store": "store",
-    "--listen": "listen",
-    "--trust-domain": "tls.trust_domain",
-    "--metrics-port": "metrics_port",
-    **TLS_FLAGS,
-}
-AGGREGATOR_FLAGS = COMMON_FLAGS | {"--policy": "policy", "--base": "base"}
-RECEIVER_FLAGS = COMMON_FLAGS | {"--namespace": "namespace"}
 
-
-@app.command(rich_help_panel=AGGREGATOR_PANEL, cls=with_legacy_flags(TyperCommand, AGGREGATOR_FLAGS))
+@app.command(rich_help_panel=AGGREGATOR_PANEL)
 def aggregator(config: ConfigOption = None, overrides: SetOption = None) -> None:
     """Run the aggregator without Kubernetes: receive data vectors, merge them by policy, and release the models."""
     from aggregator.embedded.main import run
@@ -137,7 +123,7 @@ def restore(
     print_line(restore_store(source, store, at=at, if_empty=if_empty))
 
 
-@app.command(rich_help_panel=AGGREGATOR_PANEL, cls=with_legacy_flags(TyperCommand, RECEIVER_FLAGS))
+@app.command(rich_help_panel=AGGREGATOR_PANEL)
 def receiver(config: ConfigOption = None, overrides: SetOption = None) -> None:
     """Run the receiver in Kubernetes: the gRPC endpoint for hospitals, which stores uploads for the operator."""
     from aggregator.receiver.main import run

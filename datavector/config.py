@@ -2,7 +2,9 @@
 
 A setting `a.b` is `[a] b = ...` in the file, `PREFIX_A__B` in the environment, and `--set a.b=...` on the command line.
 It is declared once, as a field of a `Section` with type, default, bounds and description; `make values` copies these to
-the charts and the manual. A field marked `deprecated` is still accepted, and prints its deprecation notice.
+the charts and the manual.
+
+An unknown setting may be a misspelt or former consent filter, or a privacy limit. So no message advises removing it.
 """
 
 from __future__ import annotations
@@ -13,15 +15,13 @@ import os
 import re
 import sys
 import tomllib
-from collections.abc import Iterator, Mapping
-from copy import deepcopy
-from operator import attrgetter
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, TypeVar, get_args
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from datavector.errors import ConfigError
+from datavector.errors import ConfigError, UnknownSetting
 from datavector.utils.fs import read_text
 from datavector.utils.log import LogFormatName, LogLevelName
 from datavector.utils.names import normalize_label, normalize_name
@@ -33,15 +33,10 @@ class Section(BaseModel):
     """An immutable group of settings that rejects unknown keys.
 
     Attributes:
-        OLD_NAMES: of a top-level section, each renamed setting's old dotted name. One may stand for several settings.
-        OLD_ENV_PREFIX: the prefix that its environment variables once had.
-        FILTERS: its tables that select data, each with its old name or "". No source overrides another's entries, as
-            one may stand for consent.
+        FILTERS: its tables that select data. No source overrides another's entries, as one may stand for consent.
     """
 
-    OLD_NAMES: ClassVar[Mapping[str, str]] = {}
-    OLD_ENV_PREFIX: ClassVar[str] = ""
-    FILTERS: ClassVar[Mapping[str, str]] = {}
+    FILTERS: ClassVar[Collection[str]] = ()
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -61,8 +56,13 @@ LogLevel = Annotated[LogLevelName, Field(description="Lowest level that is logge
 
 Settings = TypeVar("Settings", bound=Section)
 
-# Suffixes of the variables that Kubernetes injects for a Service whose name matches the prefix (datavector-aggregator).
-_SERVICE_LINK = re.compile(r"SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_\w+)?)?")
+UPGRADE_HINT = "an earlier version's name has its replacement in the upgrade table of CHANGELOG.md"
+# The prefixes of all programs' settings, and the other variables that some program reads.
+_KNOWN_VARIABLE = re.compile(
+    r"DATAVECTOR_((AGENT|AGGREGATOR|OPERATOR|PACS|RECEIVER)_.*|CA|IN_CONTAINER|REQUIRE_GPU|SIGNER|TRITON_HEADER)"
+)
+# NAME=VALUE of what Kubernetes injects for each Service, whose name may begin with datavector.
+_SERVICE_LINK = re.compile(r"\w+_(SERVICE_(HOST|PORT(_\w+)?)=|PORT_\d+_(TCP|UDP|SCTP)\w*=|PORT=(tcp|udp|sctp)://)")
 
 
 def load_settings(
@@ -75,8 +75,8 @@ def load_settings(
 ) -> Settings:
     """Load and validate settings from a file, the environment and flags.
 
-    Relative paths in the file are resolved against the file's folder. Warnings about deprecated settings and suspicious
-    values are printed to stderr.
+    Relative paths in the file are resolved against the file's folder. Warnings about suspicious values are printed to
+    stderr.
 
     Args:
         kind: the settings class.
@@ -86,88 +86,53 @@ def load_settings(
     Raises:
         ConfigError: a setting is unknown, missing or invalid. For an unknown one, the error suggests the closest name.
     """
-    content: dict[str, Any] = {}
-    under_old_names: dict[str, Any] = {}
-    for source, values, folder in _sources(file, flags, _variables(environment, prefix, kind.OLD_ENV_PREFIX)):
-        for target, override in zip(
-            (content, under_old_names), _split_off_old_names(values, kind, source), strict=True
-        ):
-            _warn_about_suspicious_values(override, kind, source=source)
-            _merge(target, _resolve_paths(override, kind, folder) if folder else override, source=source, schema=kind)
-    settings = _validate(kind, _overlay(under_old_names, content, kind), file, prefix)
-    if under_old_names:
-        _require_same_values(settings, _validate(kind, _overlay(content, under_old_names, kind), file, prefix))
+    settings, unknown = load_known_settings(kind, file, flags, prefix=prefix, environment=environment)
+    if unknown:
+        raise unknown
     return settings
 
 
-def _variables(environment: Mapping[str, str], prefix: str, old_prefix: str) -> Iterator[tuple[str, str, str]]:
-    """Yield the name, the name without its prefix, and the value of each variable that is a setting."""
-    for name, value in sorted(environment.items()):
-        current_name = prefix + name.removeprefix(old_prefix) if old_prefix and name.startswith(old_prefix) else name
-        suffix = current_name.removeprefix(prefix)
-        if current_name.startswith(prefix) and not _SERVICE_LINK.fullmatch(suffix):
-            if environment.get(current_name, value) != value:
-                raise ConfigError(f"{current_name} differs from its old name {name}", remedy=f"unset {name}")
-            yield name, suffix, value
+def load_known_settings(
+    kind: type[Settings],
+    file: Path | None,
+    flags: Mapping[str, Any],
+    *,
+    prefix: str,
+    environment: Mapping[str, str] = os.environ,
+) -> tuple[Settings, UnknownSetting | None]:
+    """Like `load_settings`, but return the error for the first unknown setting, if the known ones are valid."""
+    variables = {name: value for name, value in environment.items() if not _SERVICE_LINK.match(f"{name}={value}")}
+    unknown = [
+        UnknownSetting(
+            f"no program reads the environment variable {name}", remedy=f"check its spelling; {UPGRADE_HINT}"
+        )
+        for name in sorted(variables)
+        if name.startswith("DATAVECTOR_") and not _KNOWN_VARIABLE.fullmatch(name)
+    ]
+    content: dict[str, Any] = {}
+    for source, values, folder in _sources(file, flags, variables, prefix):
+        _warn_about_suspicious_values(values, kind, source=source)
+        unknown += _merge(content, _resolve_paths(values, kind, folder) if folder else values, source, kind)
+    try:
+        return _validate(kind, content, file, prefix), next(iter(unknown), None)
+    except ConfigError:
+        if unknown:  # the likely cause of a missing setting
+            raise unknown[0] from None
+        raise
 
 
 def _sources(
-    file: Path | None, flags: Mapping[str, Any], variables: Iterator[tuple[str, str, str]]
+    file: Path | None, flags: Mapping[str, Any], variables: Mapping[str, str], prefix: str
 ) -> Iterator[tuple[str, dict[str, Any], Path | None]]:
     """Yield each source's name, its values, and any folder that its paths are relative to. Later ones override."""
     if file is not None:
         yield str(file), _read_file(file), file.parent
-    for name, suffix, value in variables:
-        yield f"environment variable {name}", _nest(suffix.lower().split("__"), value), None
+    for name, value in sorted(variables.items()):
+        if name.startswith(prefix):
+            yield f"environment variable {name}", _nest(name.removeprefix(prefix).lower().split("__"), value), None
     for name, given in flags.items():
         for value in given if isinstance(given, Repeated) else [given]:
             yield f"--set {name}", _nest(name.split("."), value), None
-
-
-def _split_off_old_names(
-    values: dict[str, Any], kind: type[Section], source: str
-) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the values that have current names, and the others, renamed."""
-    remaining = deepcopy(values)
-    renamed: dict[str, Any] = {}
-    for new, old in kind.OLD_NAMES.items():
-        group, _, key = old.rpartition(".")
-        table = values.get(group) if group else values
-        if isinstance(table, dict) and key in table:
-            renamed = _overlay(renamed, _nest(new.split("."), table[key]), kind)
-            (remaining[group] if group else remaining).pop(key, None)
-    for group in {old.partition(".")[0] for old in kind.OLD_NAMES.values()} - kind.model_fields.keys():
-        if isinstance(remaining.get(group), dict) and (unknown := remaining.pop(group)):
-            remedy = f"see docs/old-names.md for the settings that were under {group!r}"
-            raise ConfigError(f"{source}: unknown setting {min(unknown)!r}", remedy=remedy)
-    return remaining, renamed
-
-
-def _overlay(content: Mapping[str, Any], override: Mapping[str, Any], schema: type[Section]) -> dict[str, Any]:
-    combined = dict(content)
-    for key, value in override.items():
-        if section := _section_type(schema, key):
-            value = _overlay(content.get(key, {}), value, section)
-        elif key in schema.FILTERS and key in content:
-            value = _combine_filters(content[key], value, source=f"{key!r} and its old name, {schema.FILTERS[key]!r}")
-        combined[key] = value
-    return combined
-
-
-def _require_same_values(by_new_names: Section, by_old_names: Section) -> None:
-    for new, old in by_new_names.OLD_NAMES.items():
-        group, _, key = new.partition(".")
-        section = getattr(by_new_names, group)
-        is_combined = isinstance(section, Section) and key in section.FILTERS
-        if section is None or is_combined:  # a section may be optional
-            continue
-        values = map(attrgetter(new), (by_new_names, by_old_names))
-        value, old_value = (value.resolve() if isinstance(value, Path) else value for value in values)
-        if value != old_value:
-            raise ConfigError(
-                f"{new} is {value}, but its older name {old} is {old_value}",
-                remedy=f"remove {old} from the file, the environment and --set; with Helm, use the chart's value",
-            )
 
 
 def _validate(kind: type[Settings], content: Mapping[str, Any], file: Path | None, prefix: str) -> Settings:
@@ -266,8 +231,6 @@ def _describe_problem(
     """
     names = [str(name) for name in path]
     setting = _display_name(names, env_prefix)
-    if error_type != "missing" and (old_name := schema.OLD_NAMES.get(".".join(names))):
-        setting += f" (old name: {old_name})"
     field_name = names[-1]
     for name in names[:-1]:
         schema = _section_type(schema, name) or schema
@@ -290,13 +253,13 @@ def _display_name(names: list[str], env_prefix: str) -> str:
 
 def _suggest_name(key: str, schema: type[Section]) -> str:
     """Return the remedy for an unknown key: the same name in a subsection, a similar name, or the list of all."""
-    names = [name for name, field in schema.model_fields.items() if not field.deprecated]
+    names = [*schema.model_fields]
     for group in names:
         if (section := _section_type(schema, group)) and key in section.model_fields:
-            return f"did you mean '{group}.{key}'?"
+            return f"did you mean '{group}.{key}'? Otherwise, {UPGRADE_HINT}"
     if matches := difflib.get_close_matches(key, names, n=1):
-        return f"did you mean {matches[0]!r}?"
-    return f"remove it; the valid settings are {', '.join(names)}"
+        return f"did you mean {matches[0]!r}? Otherwise, {UPGRADE_HINT}"
+    return f"{UPGRADE_HINT}; the valid settings are {', '.join(names)}"
 
 
 def _nest(keys: list[str], value: Any) -> dict[str, Any]:
@@ -338,13 +301,17 @@ def _combine_filters(earlier: object, later: object, *, source: str) -> dict[str
     return entries
 
 
-def _merge(target: dict[str, Any], override: Mapping[str, Any], *, source: str, schema: type[Section]) -> None:
-    """Merge `override` into `target` in place. Raise ConfigError, naming `source`, for a key that `schema` lacks."""
+def _merge(
+    target: dict[str, Any], override: Mapping[str, Any], source: str, schema: type[Section], group: str = ""
+) -> list[UnknownSetting]:
+    """Merge `override` into `target` in place, and return an error for each key that `schema` lacks."""
+    unknown = []
     for key, value in override.items():
         if key not in schema.model_fields:
-            raise ConfigError(f"{source}: unknown setting {key!r}", remedy=_suggest_name(key, schema))
-        if isinstance(notice := schema.model_fields[key].deprecated, str):
-            print(f"{source}: {key!r} {notice}", file=sys.stderr)  # on stderr, since programs may read stdout
+            unknown.append(
+                UnknownSetting(f"{source}: unknown setting {group + key!r}", remedy=_suggest_name(key, schema))
+            )
+            continue
         section = _section_type(schema, key)
         if key in schema.FILTERS:
             if target.get(key) and not _table(value, source):
@@ -353,9 +320,10 @@ def _merge(target: dict[str, Any], override: Mapping[str, Any], *, source: str, 
         elif section is None:
             target[key] = _table(target.get(key, {}), source) | dict(value) if isinstance(value, Mapping) else value
         elif isinstance(value, Mapping):
-            _merge(target.setdefault(key, {}), value, source=source, schema=section)
+            unknown += _merge(target.setdefault(key, {}), value, source, section, f"{group}{key}.")
         else:
             raise ConfigError(
                 f"{source}: {key!r} is a group of settings",
                 remedy=f"name one: {', '.join(f'{key}.{name}' for name in section.model_fields)}",
             )
+    return unknown

@@ -434,6 +434,7 @@ def may_write_spooled_work(settings: AgentSettings) -> bool:
     roster = Roster.read(state)
     reason = "it is not known which images they have read"
     try:
+        settings.require_known()
         if roster.base:
             base = BaseModelFolder.load(state.base(roster.base))
             sources = [Data.model_validate(roster.data)]
@@ -452,7 +453,7 @@ def may_write_spooled_work(settings: AgentSettings) -> bool:
 def vector_settings_digest(settings: AgentSettings) -> str:
     """Return a digest of the settings that affect the trained weights. If it changes, the agent must train again."""
     fields = {
-        "training": TrainSettings.model_fields.keys() - {"workers", "device", "processes"},
+        "training": TrainSettings.model_fields.keys() - {"device", "processes"},
         "data": {"validation", "test"},
         "privacy": {"min_class_size", "dp_max_auroc"},
     }

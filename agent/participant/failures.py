@@ -27,6 +27,7 @@ from datavector.errors import (
     NotReady,
     Refused,
     TryAgain,
+    UnknownSetting,
     Unreachable,
     UsageError,
 )
@@ -141,6 +142,7 @@ RULES = (
     # Errors at start-up. An agent that has uploaded before (the "member" column) may be restarting unattended, so it
     # retries if its data or disk are not ready yet. Any other error points to wrong settings.
     Rule(Activity.START,        DataError | DiskError,      RETRY,      EXIT,       EXIT),
+    Rule(Activity.START,        UnknownSetting,             RETRY,      EXIT,       EXIT),  # erasures must go on
     Rule(Activity.START,        Exception,                  EXIT,       EXIT,       EXIT),
 
     Rule(Activity.CONTRIBUTION, WorkOutdated,               START_OVER, START_OVER, START_OVER),

@@ -67,8 +67,8 @@ def prepare(
 ) -> TrainingInputs:
     """Run the preflight checks of the aggregator, the base model and the images, and return the inputs for training.
 
-    Call `check_this_machine` first. This function downloads the base model if needed, and saves the merge policy and
-    the hospital's class counts in the state folder.
+    Call `check_this_machine` first. This function downloads the base model if needed, and saves the merge policy in
+    the state folder.
 
     Args:
         find_policy: returns the merge policy to join, and a line of text to report.
@@ -76,6 +76,7 @@ def prepare(
         report: prints or logs the result of each check.
     """
     settings = agent.settings
+    settings.require_known()
     ledger = agent.state.ledger
     checks = preflight.Preflight(report)
 

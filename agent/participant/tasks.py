@@ -70,20 +70,18 @@ class Participant:
     """The state machine of a hospital's agent: it holds the current phase, and yields the tasks that are due.
 
     Attributes:
-        trains: if False, the agent only evaluates the aggregator's models.
         scans: whether the agent looks for new images while it runs. It checks patients' consent either way.
         outcome: the result of the evaluation since the latest poll: "none", "done" or "failed". Used for metrics.
     """
 
     agent: Agent
-    trains: bool = True
     scans: bool = True
     phase: Phase = field(default_factory=Starting)
     outcome: str = "none"
 
     def __post_init__(self) -> None:
         settings = self.agent.settings
-        self.trains = self.trains and settings.training.enabled and not settings.privacy.as_guest
+        self.trains = settings.training.enabled and not settings.privacy.as_guest
         self._base_checked_at = time.monotonic()
         self._erasure_count = 0
 

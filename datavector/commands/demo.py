@@ -13,11 +13,6 @@ from datavector.errors import DataVectorError
 from datavector.utils.choices import STORED_PIXEL_TYPES, PixelTypeChoice
 
 
-def _warn_about_controls(requested: bool) -> None:
-    if requested:
-        typer.echo("--with-controls is ignored: `datavector simulate` computes the controls", err=True)
-
-
 @app.command(rich_help_panel=START_PANEL)
 def demo(
     output: OutputOption = Path("demo-out"),
@@ -45,9 +40,6 @@ def demo(
         bool, typer.Option("--withdrawal", help="Also show a hospital withdrawing its data vector.")
     ] = False,
     device: DeviceOption = None,
-    _: Annotated[  # accepted for scripts that were written for older versions
-        bool, typer.Option("--with-controls", hidden=True, is_eager=True, callback=_warn_about_controls)
-    ] = False,
 ) -> None:
     """Run an aggregator and several hospitals on this machine, from synthetic images to a released model."""
     from datavector.apps.demo.options import DemoOptions, validate

@@ -6,13 +6,12 @@ Tests: tests/integration/test_commands.py, tests/agent/test_settings.py.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from datavector.commands.old_names import GroupWithOldNames
+from datavector.commands.help_types import GroupWithPlainTypes
 from datavector.errors import UsageError
 from datavector.utils.choices import TaskChoice
 
@@ -21,7 +20,7 @@ if TYPE_CHECKING:
 
 app = typer.Typer(
     name="datavector",
-    cls=GroupWithOldNames,
+    cls=GroupWithPlainTypes,
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     add_completion=False,
@@ -168,38 +167,3 @@ def _parse_literal(text: str) -> object:
         return json.loads(text.lower())
     except ValueError:
         return text
-
-
-TLS_FLAGS = {"--certificate": "tls.certificate", "--key": "tls.key", "--ca": "tls.ca"}
-
-
-def with_legacy_flags(base_class: type[Any], flags: Mapping[str, str]) -> type[Any]:
-    """Subclass a command so that it accepts the flags of older versions: `--ca FILE` becomes `--set tls.ca=FILE`.
-
-    Args:
-        base_class: TyperCommand or TyperGroup.
-        flags: the dotted setting name for each flag.
-    """
-
-    def parse_args(self: Any, context: Any, arguments: list[str]) -> Any:
-        starts_with_subcommand = bool(arguments) and not arguments[0].startswith("-")
-        if not starts_with_subcommand:
-            arguments = list(_rewrite_as_set(arguments, flags))
-        return base_class.parse_args(self, context, arguments)
-
-    return type(base_class.__name__, (base_class,), {"parse_args": parse_args})
-
-
-def _rewrite_as_set(arguments: Sequence[str], flags: Mapping[str, str]) -> Iterator[str]:
-    """Yield the arguments, with each of `flags` and its value replaced by the equivalent `--set`."""
-    remaining = iter(arguments)
-    for argument in remaining:
-        flag, separator, inline_value = argument.partition("=")
-        if flag not in flags:
-            yield argument
-            continue
-        value = inline_value if separator else next(remaining, None)
-        if value is None:
-            yield "--set"  # Typer then reports the missing value
-        else:
-            yield f"--set={flags[flag]}={value}"

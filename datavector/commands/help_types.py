@@ -5,6 +5,19 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from typer.core import TyperGroup
+
+
+class GroupWithPlainTypes(TyperGroup):
+    """The top-level command, which simplifies the types of the subcommand that is called."""
+
+    def parse_args(self, context: Any, arguments: list[str]) -> list[str]:
+        command: Any = self
+        for word in arguments:
+            command = getattr(command, "commands", {}).get(word, command)
+        simplify_types(command, context)
+        return super().parse_args(context, arguments)
+
 
 def simplify_types(command: Any, context: Any) -> None:
     """Show no type for a switch, which would seem to take a value, and `<path>` instead of `<list[Path]>`."""

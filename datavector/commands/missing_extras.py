@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from datavector.commands.old_names import OLD_COMMANDS
 from datavector.errors import DataVectorError
 from datavector.utils.extras import install_remedy
 
@@ -23,7 +22,7 @@ _COMMANDS_BY_EXTRA = {
     "serve": ("serve",),
     "simulate": ("demo", "simulate"),
 }  # fmt: skip
-_PACS_OPTIONS = {"--pacs", "--archive", "--dicom"}  # with any of these, a command needs the extra `pacs`
+_PACS_OPTIONS = {"--pacs", "--dicom"}  # with any of these, a command needs the extra `pacs`
 _EXTRAS_WITH_TORCH = {"agent", "base", "simulate"}  # other extras need `torch` as well to read PyTorch files
 
 
@@ -52,7 +51,6 @@ def explain_import_error(error: ImportError, arguments: Sequence[str]) -> DataVe
 def _required_extras(positionals: Sequence[str], options: set[str]) -> list[str]:
     if options & _PACS_OPTIONS:
         return ["pacs"]
-    positionals = [OLD_COMMANDS.get(word, word) for word in positionals]
     extra_by_command = {command: extra for extra, commands in _COMMANDS_BY_EXTRA.items() for command in commands}
     extra = extra_by_command.get(" ".join(positionals[:2])) or extra_by_command.get(" ".join(positionals[:1]))
     return [extra] if extra else []

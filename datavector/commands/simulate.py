@@ -129,15 +129,6 @@ def simulate(
     from datavector.apps.simulation.api import simulate as run_simulation
     from datavector.inference.standalone_onnx import EXPORT_FILE
 
-    network: dict[str, Any] = {
-        "architecture": architecture,
-        "weights": weights,
-        "model_args": parse_model_args(model_arg) or None,
-        "size": size,
-        "min_steps": min_steps,
-        "window": window,
-        "percentiles": percentiles,
-    }
     shortcuts = {"training.device": device, "data.uncertain": uncertain, "data.blank": blank}
     result = run_simulation(
         data,
@@ -167,7 +158,13 @@ def simulate(
         flip=flip,
         resize_mode=resize_mode,
         pixel_type=pixel_type,
-        **{name: value for name, value in network.items() if value is not None},
+        architecture=architecture,
+        weights=weights,
+        size=size,
+        min_steps=min_steps,
+        window=window,
+        percentiles=percentiles,
+        model_args=parse_model_args(model_arg) or None,
     )
     curves = "; the curves in training.csv and training.png" if result.curves else ""
     typer.echo(f"\nSaved in {output}: results.txt (all tables), results.json and results.png{curves}")

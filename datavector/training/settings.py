@@ -39,7 +39,6 @@ class TrainSettings(Section):
         default=0.01, ge=0, description="Weight decay of AdamW. Not applied to biases and normalization layers."
     )
     seed: int = Field(default=0, ge=0, description="Seed for the data order, augmentation and validation split.")
-    workers: int = Field(default=0, ge=0, description="Deprecated and ignored.")
     device: DeviceName = Field(
         default="auto",
         description="Device for training and evaluation. auto uses a GPU if PyTorch supports it, otherwise the CPU. "

@@ -165,7 +165,7 @@ class TrainingRun:
 
         A new field of `TrainSettings` changes the hash, unless it is left out at its default, as `precision` is.
         """
-        hashed_fields = TrainSettings.model_fields.keys() - {"workers", "device", "processes"}
+        hashed_fields = TrainSettings.model_fields.keys() - {"device", "processes"}
         hyperparameters = self.settings.model_dump(include=hashed_fields)
         hyperparameters["label_adjust"] = 1.0  # A removed setting. Dropping it would invalidate existing checkpoints.
         if self.settings.precision == "auto":  # As before this setting existed.

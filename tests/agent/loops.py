@@ -26,7 +26,8 @@ def contribute(agent, inputs):
 def poll_releases(agent, inputs, vector, *, once, trains=True):
     if not agent.state.roster.exists():
         draw_up_roster(agent, inputs)
-    participant = Participant(agent, trains=trains, scans=not once)
+    participant = Participant(agent, scans=not once)
+    participant.trains &= trains
     participant.take_part(inputs, vector)
     Loop(participant, once=once).run()
 

@@ -8,7 +8,7 @@ import pytest
 from pydantic import Field
 
 from agent.settings import PREFIX, AgentSettings
-from aggregator.settings import AggregatorSettings, ClusterReceiverSettings
+from aggregator.settings import AggregatorSettings
 from datavector.config import Section, load_settings
 from datavector.data import ManifestOptions
 from datavector.errors import ConfigError
@@ -70,15 +70,16 @@ def test_relative_paths_resolve_against_the_config_file(load, tmp_path):
     ("text", "environment", "flags", "expected_message"),
     [
         ('nmae = "a"', {}, {}, "car.toml: unknown setting 'nmae'; did you mean 'name'?"),
-        ('name = "a"\n[engine]\npwr = 1', {}, {}, "unknown setting 'pwr'; did you mean 'power'?"),
-        ('name = "a"\n[spare]\npwr = 1', {}, {}, "unknown setting 'pwr'; did you mean 'power'?"),
+        ('name = "a"\n[engine]\npwr = 1', {}, {}, "unknown setting 'engine.pwr'; did you mean 'power'?"),
+        ('name = "a"\n[spare]\npwr = 1', {}, {}, "unknown setting 'spare.pwr'; did you mean 'power'?"),
         (None, {"CAR_NAMES": "a"}, {}, "environment variable CAR_NAMES: unknown setting 'names'; did you mean 'name'?"),
-        (None, {"CAR_ENGINE__POWR": "1"}, {}, "environment variable CAR_ENGINE__POWR: unknown setting 'powr'"),
+        (None, {"CAR_ENGINE__POWR": "1"}, {}, "environment variable CAR_ENGINE__POWR: unknown setting 'engine.powr'"),
         (
             None,
             {},
             {"colour": "red"},
-            "--set colour: unknown setting 'colour'; remove it; the valid settings are name, engine,",
+            "--set colour: unknown setting 'colour'; an earlier version's name has its replacement in the upgrade "
+            "table of CHANGELOG.md; the valid settings are name, engine,",
         ),
         ('name = "a"\n[engine]\npower = "x"', {}, {}, "engine.power: input should be a valid integer"),
         ('name = "a"', {"CAR_ENGINE__POWER": "-1"}, {}, "engine.power: input should be greater than or equal to 0"),
@@ -182,39 +183,9 @@ def test_invalid_agent_config_raises_descriptive_error(tmp_path, old, new, expec
     assert expected_message in str(caught.value)
 
 
-@pytest.mark.parametrize("task", ["recalibrate", "evaluate"])
-def test_legacy_task_opt_out_disables_federated_evaluation(tmp_path, capsys, task):
-    file = tmp_path / "agent.toml"
-    file.write_text(f"{AGENT_TOML}[tasks]\n{task} = false\n[visits]\nenabled = true\n")
-    assert not load_settings(AgentSettings, file, {}, prefix=PREFIX, environment={}).evaluation.enabled
-    assert f"{file}: 'tasks' is of an older version: " in capsys.readouterr().err
-    file.write_text(AGENT_TOML)
-    environment = {f"{PREFIX}TASKS__{task.upper()}": "false"}
-    assert not load_settings(AgentSettings, file, {}, prefix=PREFIX, environment=environment).evaluation.enabled
-
-
-def test_other_legacy_task_settings_leave_federated_evaluation_enabled(tmp_path):
-    file = tmp_path / "agent.toml"
-    tasks = "recalibrate = true\nevaluate = true\nstatistics = false\nmax_images = 9\nmeeting_wait_seconds = 5\n"
-    file.write_text(f"{AGENT_TOML}[tasks]\n{tasks}")
-    assert load_settings(AgentSettings, file, {}, prefix=PREFIX, environment={}).evaluation.enabled
-
-
-def test_legacy_receiver_settings_are_ignored_but_deny_list_is_an_error(capsys):
-    environment = {f"X_TLS__{name}": "x" for name in ("CERTIFICATE", "KEY", "CA")} | {"X_STORE": "s"}
-    legacy_environment = environment | {"X_NAMESPACE": "n", "X_LIMITS__MEETING_GRACE_SECONDS": "3"}
-    load_settings(ClusterReceiverSettings, None, {}, prefix="X_", environment=legacy_environment)
-    stderr = capsys.readouterr().err
-    assert "X_NAMESPACE: 'namespace' is ignored" in stderr
-    assert "'meeting_grace_seconds' is ignored" in stderr
-    with_deny_list = environment | {"X_DENY_LIST_CONFIG_MAP": "denied"}
-    with pytest.raises(ConfigError, match="DATAVECTOR_OPERATOR_DENY_LIST_CONFIG_MAP"):
-        load_settings(ClusterReceiverSettings, None, {}, prefix="X_", environment=with_deny_list)
-
-
 def test_aggregator_config_loads_store_limits_and_default_trust_domain(tmp_path):
     file = tmp_path / "aggregator.toml"
-    file.write_text(f'store = "s"\npolicy = "p.yaml"\n{TLS_TOML}[limits]\nidle_timeout_seconds = 3\n')
+    file.write_text(f'unsigned = true\nstore = "s"\npolicy = "p.yaml"\n{TLS_TOML}[limits]\nidle_timeout_seconds = 3\n')
     settings = load_settings(AggregatorSettings, file, {}, prefix="X_", environment={})
     assert (settings.store, settings.limits.idle_timeout_seconds) == (tmp_path / "s", 3)
     assert settings.tls.trust_domain == "datavector.local"

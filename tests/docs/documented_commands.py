@@ -18,7 +18,6 @@ from datavector.commands.missing_extras import _required_extras
 CLI = typer.main.get_command(command_line())
 PYPROJECT = (Path(__file__).parents[2] / "pyproject.toml").read_text()
 EXTRAS = tomllib.loads(PYPROJECT)["project"]["optional-dependencies"]
-OLD_EXTRAS = dict(re.findall(r'(\w+) = \["datavector\[(.+)\]"\]', PYPROJECT.partition("# Old names")[2]))
 
 CODE_BLOCK = re.compile(r"^ *```\w*\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
 CODE_SPAN = re.compile(r"`([^`]+)`")

@@ -19,7 +19,7 @@ from aggregator.cluster.metrics import OperatorMetrics
 from aggregator.control.planning.withdrawn_results import NEEDS_APPROVAL
 from aggregator.receiver.metrics import Metrics
 from aggregator.resources.common import ConditionStatus, field_paths
-from aggregator.resources.policy import IGNORED_DESCRIPTION, PolicySpec
+from aggregator.resources.policy import PolicySpec
 from aggregator.resources.version import RETRY_REASONS, Phase
 from aggregator.settings import AggregatorSettings
 from datavector.apps.pacs.settings import ArchiveSettings
@@ -27,16 +27,14 @@ from datavector.apps.serving.metrics import METRICS as SERVING_METRICS
 from datavector.data.index.manifest import COLUMN_ALIASES
 from devcluster.pages import section
 from tests.charts.check_values import CHARTS, WITH_VALUES, fields, sentences
-from tests.docs.documented_commands import CODE_BLOCK, EXTRAS, OLD_EXTRAS, find_commands, missing_extras, parse_command
+from tests.docs.documented_commands import CODE_BLOCK, EXTRAS, find_commands, missing_extras, parse_command
 from tests.tools.check_crds import SHORT_NAMES
-from tests.tools.check_reference import old_name_rows
 from tests.tools.resource_fields import field_rows
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 REFERENCE = DOCS / "reference.md"
 RESOURCES = DOCS / "resources.md"
-OLD_NAMES = DOCS / "old-names.md"
 FORMATS = ROOT / "tests/released/README.md"
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted(DOCS.glob("*.md")), *sorted(ROOT.glob("*/README.md"))]
 PAGES += [*sorted((ROOT / "charts").glob("*/README.md")), FORMATS]
@@ -110,7 +108,7 @@ def test_page_does_not_install_datavector_from_package_index(page: Path):
 
 def test_installation_page_lists_every_extra():
     first_cells = re.findall(r"^\| (`.+?`) \|", (DOCS / "installation.md").read_text(), re.MULTILINE)
-    assert set(re.findall(r"`([\w-]+)`", " ".join(first_cells))) == EXTRAS.keys() - OLD_EXTRAS.keys()
+    assert set(re.findall(r"`([\w-]+)`", " ".join(first_cells))) == EXTRAS.keys()
 
 
 def test_readme_commands_need_no_activated_environment():
@@ -196,9 +194,7 @@ def test_image_tags_and_chart_versions_match_project_version():
 def test_reference_lists_every_field_with_its_default(heading: str, schema: type[Schema]):
     listed = listed_policy_defaults(heading) if schema is PolicySpec else listed_defaults(heading)
     declared = dict(fields(schema, whole={"job.resources", "job.tolerations"}))
-    ignored = {name for name, field in declared.items() if field.description == IGNORED_DESCRIPTION}
-    assert [name for name in ignored if f"`{name}`" not in OLD_NAMES.read_text()] == []
-    assert listed.keys() == declared.keys() - ignored
+    assert listed.keys() == declared.keys()
     for name in listed:
         field = declared[name]
         default = field.get_default(call_default_factory=True)
@@ -237,7 +233,7 @@ def test_resource_field_without_description_is_rejected():
 @pytest.mark.parametrize("page", CURRENT_PAGES, ids=page_id)
 def test_documented_settings_exist(page: Path):
     """A code span of the form `group.name` is a setting, a policy field or a chart value."""
-    text = CODE_BLOCK.sub("", without_old_names(page))
+    text = CODE_BLOCK.sub("", page.read_text())
     spans = re.findall(r"`(?:--set )?([a-z]+(?:\.[a-zA-Z_]+)+)(?:=[^`]*)?`", text)
     documented = {span for span in spans if not FILE_NAME.fullmatch(span) and not NON_SETTING_PREFIX.match(span)}
     known = {name for schema in SETTINGS for name, _ in fields(schema)}
@@ -248,17 +244,6 @@ def test_documented_settings_exist(page: Path):
     if page == RESOURCES:
         known |= {path.partition(".")[2] for kind in SHORT_NAMES for path in field_paths(kind)}
     assert documented - known == set()
-
-
-def without_old_names(page: Path) -> str:
-    return "" if page == OLD_NAMES else page.read_text()
-
-
-def test_manual_and_examples_use_no_old_name():
-    names = {old for _, old, _ in old_name_rows() if re.search("[-._]", old)} - {"--values", "--mirror"}  # other tools'
-    pattern = rf"(?<![\w-])(?:{'|'.join(map(re.escape, names))}|\[visits\]|(?<!v1)/predict)(?![a-z-])"
-    pages = {*CURRENT_PAGES, *ROOT.glob("examples/*.*")} - {DOCS / "development.md", FORMATS, ROOT / "bench/README.md"}
-    assert [(page.name, name) for page in pages for name in re.findall(pattern, without_old_names(page))] == []
 
 
 def test_reference_lists_every_metric():

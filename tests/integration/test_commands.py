@@ -1,4 +1,4 @@
-"""The command line: help texts, unknown flags, settings, legacy flags, and certificate commands."""
+"""The command line: help texts, unknown flags, settings, and certificate commands."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_every_command_rejects_unknown_flag(path: tuple[str, ...]):
 @pytest.mark.parametrize(
     ("assignment", "message"),
     [
-        ("training.epcohs=3", "--set training.epcohs: unknown setting 'epcohs'; did you mean 'epochs'?"),
+        ("training.epcohs=3", "--set training.epcohs: unknown setting 'training.epcohs'; did you mean 'epochs'?"),
         ("training.epochs=-1", "input should be greater than or equal to 0"),
         ("training.epochs", "--set training.epochs gives no value; write --set NAME=VALUE"),
     ],
@@ -55,56 +55,9 @@ def test_set_flag_rejects_unknown_invalid_or_valueless_setting(assignment: str, 
     assert message in str(result.exception)
 
 
-PEER = "--certificate=c --key k --ca ca"
-PEER_SETTINGS = {"tls.certificate": "c", "tls.key": "k", "tls.ca": "ca"}
-HOSPITAL = f"--hospital north --aggregator a:1 --state s {PEER}"
-HOSPITAL_SETTINGS = {"hospital": "north", "aggregator": "a:1", "state": "s", **PEER_SETTINGS}
-SERVER = f"--store s --listen=[::]:0 --trust-domain x=y --metrics-port 0 {PEER}"
-SERVER_SETTINGS = {"store": "s", "listen": "[::]:0", "tls.trust_domain": "x=y", "metrics_port": "0", **PEER_SETTINGS}
-TRAINING = {"data.path": "d", "base": "b", "training.epochs": "3", "training.seed": "1", "metrics_port": "9"}
-
-
-@pytest.mark.parametrize(
-    ("command", "settings"),
-    [
-        (
-            f"agent {HOSPITAL} --policy p --data d --base b --epochs 3 --seed 1 --metrics-port 9 --tasks-only",
-            {**HOSPITAL_SETTINGS, "policy": "p", **TRAINING},
-        ),
-        (f"withdraw {HOSPITAL}", HOSPITAL_SETTINGS),
-        (f"release fetch {HOSPITAL} --policy p --output o", {**HOSPITAL_SETTINGS, "policy": "p"}),
-        (f"aggregator {SERVER} --policy p --base b", {**SERVER_SETTINGS, "policy": "p", "base": "b"}),
-        (f"receiver {SERVER} --namespace n", {**SERVER_SETTINGS, "namespace": "n"}),
-    ],
-)
-def test_legacy_flags_map_to_settings(monkeypatch: pytest.MonkeyPatch, command: str, settings: dict[str, str]):
-    class Loaded(Exception):
-        """Aborts the command once its settings are loaded."""
-
-    def load(_kind: object, _file: object, flags: dict[str, str], *, prefix: str) -> None:
-        raise Loaded(flags)
-
-    monkeypatch.setattr("datavector.config.load_settings", load)
-    exception = CliRunner().invoke(command_line(), command.split()).exception
-    assert isinstance(exception, Loaded)
-    assert exception.args[0] == settings
-
-
-def test_legacy_flag_requires_value_and_does_not_shadow_subcommand_flag():
-    assert "requires an argument" in CliRunner().invoke(command_line(), ["aggregator", "--store"]).output
-    ledger = CliRunner().invoke(command_line(), ["agent", "ledger", "--state", "absent"])
-    assert "absent is no folder" in str(ledger.exception)
-
-
 def test_fetch_triton_requires_watch():
     result = CliRunner().invoke(command_line(), ["release", "fetch", "--output", "o", "--triton", "localhost:8000"])
     assert isinstance(result.exception, UsageError)
-
-
-def test_demo_ignores_deprecated_with_controls_flag():
-    result = CliRunner().invoke(command_line(), ["demo", "--with-controls", "--epochs", "0"])
-    assert "--with-controls is ignored" in result.output
-    assert "Invalid value for '--epochs'" in result.output
 
 
 @pytest.mark.parametrize(("flags", "withdraws"), [([], True), (["--yes"], True), (["--preview"], False)])

@@ -39,7 +39,7 @@ def finished_demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Pa
     write_images(folder / "images", with_reference_set=True)
     demo = Process(
         [
-            "tests.harness.forked", "demo", "--data", "images", "--split-column", "site", "--images", "24",
+            "tests.harness.forked", "demo", "--data", "images", "--hospital-column", "site", "--images", "24",
             "--architecture", ARCHITECTURE, "--pixel-type", "raw", "--epochs", "1", "--withdrawal", "--output", "out",
         ],
         folder / "log",
@@ -128,7 +128,7 @@ def test_demo_output_folder_works_after_being_moved(finished_demo: tuple[Path, s
 
 def test_demo_starts_with_default_recipe_and_ctrl_c_stops_all_processes(tmp_path: Path):
     write_images(tmp_path / "images", with_reference_set=False)
-    demo = Process(["demo", "--data", "images", "--split-column", "site", "--output", "out"], tmp_path / "log")
+    demo = Process(["demo", "--data", "images", "--hospital-column", "site", "--output", "out"], tmp_path / "log")
     try:
         demo.wait_for("Local training")
         until(lambda: (tmp_path / "out/sites/north.log").is_file(), "the agent", process=demo)

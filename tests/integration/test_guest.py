@@ -10,7 +10,7 @@ import pytest
 from tests.integration.conftest import COLOURS, HOSPITALS, POLICY, draw_images
 from tests.integration.processes import Consortium, until
 
-GUARANTEE = {"guarantee": 0.7}
+GUARANTEE = {"dp_max_auroc": 0.7}
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def test_guest_uploads_dp_statistics_under_1_kb_and_can_withdraw_them(consortium
     first = aggregator.wait_for("Ready", *HOSPITALS)
     for hospital in ("north", "south"):
         consortium.agent(hospital, aggregator.address, "--once").succeed()
-    output = consortium.agent("east", aggregator.address, "--once", data=images, visits=GUARANTEE).succeed()
+    output = consortium.agent("east", aggregator.address, "--once", data=images, privacy=GUARANTEE).succeed()
     assert "ok    guarantee    AUROC 0.7, 4 of 4 DP queries left" in output
     assert "86 images of 18 patients" in output
     assert "privacy budget: 3 of 4 DP queries left" in output
@@ -96,11 +96,15 @@ def test_offline_guest_needs_one_bundle_per_dp_query(consortium_with_guest: Cons
     for hospital in ("north", "south"):
         consortium.agent(hospital, aggregator.address, "--once").succeed()
     aggregator.wait_for("Ready", *HOSPITALS, statistics=("north", "south"))  # the last version before the relay
-    consortium.run("north", "carry", media).succeed()
-    output = consortium.agent("east", aggregator.address, "--once", data=images, visits=GUARANTEE, post=media).succeed()
+    consortium.run("north", "relay", media).succeed()
+    output = consortium.agent(
+        "east", aggregator.address, "--once", data=images, privacy=GUARANTEE, offline_dir=media
+    ).succeed()
     assert "the report is in the bundle; privacy budget: 3 of 4 DP queries left" in output
-    consortium.run("north", "carry", media).succeed()
-    output = consortium.agent("east", aggregator.address, "--once", data=images, visits=GUARANTEE, post=media).succeed()
+    consortium.run("north", "relay", media).succeed()
+    output = consortium.agent(
+        "east", aggregator.address, "--once", data=images, privacy=GUARANTEE, offline_dir=media
+    ).succeed()
     assert (
         "the aggregator's reply to an evaluation report: its feature statistics go into the next version's head"
         in output

@@ -60,7 +60,7 @@ def test_consortium_lifecycle_from_first_merge_through_head_refit_to_withdrawal(
     # so they retrain when they next connect.
     (south_vector,) = [vector for vector in aggregator.vectors() if vector.spec.hospital == "south"]
     earlier_versions = aggregator.versions()
-    output = consortium.run("south", "uses").succeed()
+    output = consortium.run("south", "lineage").succeed()
     assert f"this hospital's images have contributed to: {south_vector.name}" in output
     assert set(re.findall(r"trial-\w+", output)) == set(earlier_versions)
     output = consortium.run("south", "withdraw", "--yes", "--reason", "a trial").succeed()

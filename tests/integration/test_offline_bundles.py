@@ -17,10 +17,10 @@ def test_offline_hospital_uploads_evaluates_fetches_and_withdraws_via_bundles(ne
     consortium.agent("north", aggregator.address, "--once").succeed()
 
     def relay() -> None:
-        assert "carry to-west.letter back" in consortium.run("north", "carry", media).succeed()
+        assert "carry to-west.letter back" in consortium.run("north", "relay", media).succeed()
 
     def run_west() -> str:
-        return consortium.agent("west", "nobody.invalid:1", "--once", post=media).succeed()
+        return consortium.agent("west", "nobody.invalid:1", "--once", offline_dir=media).succeed()
 
     relay()
     assert "written into the bundle (sequence 1" in run_west()
@@ -48,16 +48,16 @@ def test_offline_hospital_uploads_evaluates_fetches_and_withdraws_via_bundles(ne
 
 
 def test_offline_mode_rejects_long_running_commands_and_invalid_relay_use(new_consortium: Consortium):
-    process = new_consortium.agent("west", "nobody.invalid:1", post=new_consortium.folder)
+    process = new_consortium.agent("west", "nobody.invalid:1", offline_dir=new_consortium.folder)
     assert process.wait() == 2
     assert "offline bundles are exchanged by hand, so with `offline_dir` the agent needs --once" in process.output
     watching = new_consortium.run("west", "release", "fetch", "--watch", "--output", new_consortium.folder / "model")
     assert "with `offline_dir` there is no --watch" in watching.output
-    relayed = new_consortium.run("west", "carry", new_consortium.folder)
+    relayed = new_consortium.run("west", "relay", new_consortium.folder)
     assert "error: these are the settings of a hospital without a connection" in relayed.output
     new_consortium.config("north", "127.0.0.1:1")
     for folder, message in (
         (new_consortium.folder, "has no bundle"),
         (new_consortium.folder / "away", "is no folder; plug in"),
     ):
-        assert f"{folder} {message}" in new_consortium.run("north", "carry", folder).output.replace("\n       ", "; ")
+        assert f"{folder} {message}" in new_consortium.run("north", "relay", folder).output.replace("\n       ", "; ")

@@ -19,7 +19,7 @@ from tests.integration.guide_reader import GuideReader
 from tests.integration.processes import until
 from tests.integration.test_guides import assert_samples_are_printed
 
-NO_EVALUATION = {"smallest_class": 1, "enabled": False}  # as when the fixture's hospitals trained
+NO_EVALUATION = {"enabled": False}  # as when the fixture's hospitals trained
 
 
 def commands(text: str) -> list[str]:
@@ -46,8 +46,8 @@ def test_erasure_guide_records_a_request(new_consortium):
     images = sorted((consortium.data / "north").glob("*/*.png"))
     rows = [f"{path},p{number},{path.parent.name}\n" for number, path in enumerate(images)]
     (north / "manifest.csv").write_text("".join(["file,patient,label\n", *rows]))
-    consortium.agent("south", aggregator.address, "--once", visits=NO_EVALUATION).succeed()
-    changes = {"data": {"path": "manifest.csv"}, "visits": NO_EVALUATION}
+    consortium.agent("south", aggregator.address, "--once", evaluation=NO_EVALUATION).succeed()
+    changes = {"data": {"path": "manifest.csv"}, "evaluation": NO_EVALUATION}
     consortium.agent("north", aggregator.address, "--once", **changes).succeed()
     aggregator.wait_for("Ready", "north", "south")
     guide = for_a_process("docs/erasure.md").replace("/data/keratosis/17.png", str(images[17]))
@@ -73,7 +73,7 @@ def test_withdrawal_guide_revokes_the_model_and_replaces_the_own_one(consortium)
     rows = [f"{path},north-train-{number},{path.parent.name}\n" for number, path in enumerate(images)]
     del rows[7]  # the patient who demands erasure
     (north / "manifest.csv").write_text("".join(["file,patient,label\n", *rows]))
-    changes = {"data": {"path": "manifest.csv"}, "visits": NO_EVALUATION}
+    changes = {"data": {"path": "manifest.csv"}, "evaluation": NO_EVALUATION}
     guide = for_a_process("docs/consent.md") + for_a_process("docs/withdrawal.md")
     guide = re.sub(r", (demo|north)-[0-9a-f]{10}", "", guide)
     guide = re.sub(r"demo-(?=[0-9a-f]{10})", "trial-", guide)
@@ -150,7 +150,7 @@ def test_agent_restored_from_the_documented_archive_keeps_its_records(consortium
     assert "ledger.jsonl" in type_all(section(docker, "Back up"), consortium.folder)
     shutil.rmtree(state.root)
     type_all(section(docker, "Restore"), consortium.folder)
-    output = consortium.agent("north", aggregator.address, "--once", visits=NO_EVALUATION).succeed()
+    output = consortium.agent("north", aggregator.address, "--once", evaluation=NO_EVALUATION).succeed()
 
     assert re.search("delivered|already uploaded", output)
     assert "no record of" not in output

@@ -33,12 +33,14 @@ def test_simulation_releases_same_weights_as_real_consortium(recipe, new_consort
     simulated = json.loads((tmp_path / "simulation/release/release.json").read_bytes())
     assert simulated["head"]["kind"] == "hospitals"
 
-    def connect_then_merge(visits, generation, refitted):
+    def connect_then_merge(evaluates, generation, refitted):
         """Let every hospital connect once while the policy is suspended, then wait for the next version."""
         policy = {"baseModelRef": "small", "trigger": {"quietPeriodSeconds": 0}}
         aggregator = consortium.aggregator({**policy, "suspend": True})
         for name in HOSPITALS:
-            consortium.agent(name, aggregator.address, "--once", visits={"enabled": visits}).succeed()
+            consortium.agent(
+                name, aggregator.address, "--once", privacy={}, evaluation={"enabled": evaluates}
+            ).succeed()
         assert aggregator.process.terminate() == 0
         aggregator = consortium.aggregator(policy)
 
@@ -55,7 +57,7 @@ def test_simulation_releases_same_weights_as_real_consortium(recipe, new_consort
         assert aggregator.process.terminate() == 0
         return version.name, sha256_file(aggregator.store.weights(version.name))
 
-    connect_then_merge(visits=False, generation=0, refitted=False)
-    connect_then_merge(visits=True, generation=1, refitted=False)
-    released = connect_then_merge(visits=True, generation=1, refitted=True)
+    connect_then_merge(evaluates=False, generation=0, refitted=False)
+    connect_then_merge(evaluates=True, generation=1, refitted=False)
+    released = connect_then_merge(evaluates=True, generation=1, refitted=True)
     assert released == (simulated["version"], simulated["weights_sha256"])

@@ -89,7 +89,9 @@ class TwoYears:
         for step in ("retraining", "fitting the final head", ""):
             self._draw(self._images("north") / "train", 4, *self.classes)
             sizes.append(len([*self._images("north").glob("train/*/*")]))
-            output = self.consortium.agent("north", self.address, "--once", visits={"a_day": 1000}).succeed()
+            output = self.consortium.agent(
+                "north", self.address, "--once", privacy={}, evaluation={"max_per_day": 1000}
+            ).succeed()
             assert ("Left for the next update" in output) == (len(sizes) > 1)
             if step:
                 awaited = re.compile(f"is {step}, and waits until [^;]* for north(;|$)")
@@ -150,7 +152,7 @@ class TwoYears:
         consortium.training = TRAINING | {"seed": 1}
         self._restart("west-bank")
         self.check()
-        consortium.run("west-bank", "uses").succeed()
+        consortium.run("west-bank", "lineage").succeed()
 
     def _renew_certificates(self) -> None:
         assert "Certificates that expire soon: south" in self._page()
@@ -269,7 +271,7 @@ class TwoYears:
     def _restart(self, hospital: str, **changes: object) -> None:
         """Start an agent anew, and wait until the aggregator has the vector of its current images."""
         self._stop(hospital)
-        agent = self.consortium.agent(hospital, self.address, visits={"a_day": 1000}, **changes)
+        agent = self.consortium.agent(hospital, self.address, privacy={}, evaluation={"max_per_day": 1000}, **changes)
         self.agents[hospital] = agent
         self.until(
             lambda: re.search("(delivered|already uploaded|not sent): ", agent.output), "the upload", process=agent

@@ -57,7 +57,7 @@ STORED_FIELDS = {
         "epoch epochs train_loss val_loss val_accuracy val_balanced_accuracy learning_rate images_per_second"
     ),
     trainer.TrainingState: "epoch step loss best best_score history",
-    settings.TrainSettings: ("epochs batch_size learning_rate weight_decay seed workers device processes"),
+    settings.TrainSettings: ("epochs batch_size learning_rate weight_decay seed device processes"),
 }
 
 # Class names travel in gRPC trailers, metric labels and condition reasons.

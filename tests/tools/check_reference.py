@@ -9,7 +9,6 @@ import json
 import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -22,16 +21,12 @@ from agent.metrics import Metrics as AgentMetrics
 from agent.settings import AgentSettings
 from aggregator.cluster.metrics import OperatorMetrics
 from aggregator.receiver.metrics import Metrics as ReceiverMetrics
-from aggregator.resources.policy import IGNORED_DESCRIPTION
 from aggregator.settings import AggregatorSettings
-from datavector.apps.pacs.settings import PACS_ENV_PREFIX, ArchiveSettings
+from datavector.apps.pacs.settings import ArchiveSettings
 from datavector.apps.serving.metrics import METRICS as SERVING_METRICS
-from datavector.apps.simulation.old_names import OLD_KEYWORDS
 from datavector.commands.main import command_line
-from datavector.commands.old_names import OLD_COMMANDS, OLD_FLAGS, OLD_VALUES
 from datavector.merge.registry import get_method, method_names
-from tests.charts.check_values import fields, format_markdown, value_name
-from tests.docs.documented_commands import OLD_EXTRAS
+from tests.charts.check_values import fields, format_markdown
 from tests.tools.check_crds import Json, definitions
 from tests.tools.resource_fields import field_rows
 
@@ -71,8 +66,6 @@ def setting_rows(schema: type[BaseModel]) -> Iterator[Row]:
         field = all_fields[name]
         if not field.description:
             sys.exit(f"{name} has no description")
-        if field.description == IGNORED_DESCRIPTION:
-            continue
         default = format_default(field)
         section = name.rpartition(".")[0]
         if field.is_required() and section and is_optional_section(schema, section):
@@ -124,29 +117,6 @@ def label_names(registry: CollectorRegistry, metric: str) -> Sequence[str]:
     raise KeyError(metric)
 
 
-def old_name_rows() -> Iterator[tuple[str, str, str]]:
-    """Yield the kind, the old name and the current name of everything that was renamed."""
-    yield from (("Command", old, new) for old, new in OLD_COMMANDS.items())
-    yield from (("Flag", old, new) for new, old in OLD_FLAGS.items())
-    for flag, values in OLD_VALUES.items():
-        yield from (("Flag", f"{OLD_FLAGS[flag]} {old}", f"{flag} {new}") for old, new in values.items())
-    yield from (("Argument of `simulate`", old, new) for new, old in OLD_KEYWORDS.items())
-    yield from (("Extra", old, new) for old, new in OLD_EXTRAS.items())
-    yield from (("Agent setting", old, new) for new, old in AgentSettings.OLD_NAMES.items())
-    for new, old in AgentSettings.OLD_NAMES.items():
-        if "." in new or new == "datasheet":
-            yield "Agent's chart value", value_name(old), value_name(new)
-    yield from (("Listener setting", old, new) for new, old in ArchiveSettings.OLD_NAMES.items())
-    yield "Listener setting", ArchiveSettings.OLD_ENV_PREFIX, PACS_ENV_PREFIX
-
-
-def format_old_names() -> str:
-    return "\n".join(
-        format_table((kind, "Current name"), sorted((f"`{old}`", f"`{new}`") for _, old, new in rows))
-        for kind, rows in groupby(old_name_rows(), key=lambda row: row[0])
-    )
-
-
 def format_table(headings: Row, rows: Iterable[Row]) -> str:
     lines = [f"| {' | '.join(headings)} |", "|---" * len(headings) + "|"]
     lines += [f"| {' | '.join(row)} |" for row in rows]
@@ -181,7 +151,6 @@ def tables_by_page() -> dict[str, dict[str, str]]:
     return {
         "reference.md": tables,
         "resources.md": {plural: format_resource(crd) for plural, crd in definitions().items()},
-        "old-names.md": {"old names": format_old_names()},
     }
 
 

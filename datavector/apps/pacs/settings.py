@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, ClassVar
+from typing import Annotated
 
 from pydantic import Field
 
@@ -34,9 +34,6 @@ class Peer(Section):
 
 class ArchiveSettings(Section):
     """The settings of the DICOM listener."""
-
-    OLD_NAMES: ClassVar = {"ae_title": "title", "results.ae_title": "results.title", "spool_dir": "folder"}
-    OLD_ENV_PREFIX = "DATAVECTOR_ARCHIVE_"
 
     spool_dir: Path = Field(
         description="Spool folder for this DICOM listener alone, where studies wait for their results."

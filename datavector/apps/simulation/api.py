@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Literal, Unpack
+from typing import Any, TypeVar, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,7 +16,6 @@ from agent.evaluation.evaluate import run_release
 from datavector.apps.simulation.experiment import Experiment
 from datavector.apps.simulation.inputs import workspace
 from datavector.apps.simulation.inputs.partition import Sources, read_partition
-from datavector.apps.simulation.old_names import current_flag, either_name, network_options
 from datavector.apps.simulation.options import (
     DEFAULT_ROUNDS,
     FedAvgOptions,
@@ -34,6 +33,7 @@ from datavector.apps.simulation.report.verdict import with_verdict
 from datavector.apps.simulation.schedule import Schedule
 from datavector.apps.simulation.timeline import ScheduledRun
 from datavector.artifacts.base_model import BaseModelFolder
+from datavector.artifacts.timm_spec import ModelArguments
 from datavector.base_creation.create_base import NetworkOptions
 from datavector.data.predictions_csv import PREDICTIONS_FILE, write_predictions
 from datavector.errors import DataVectorError, UsageError
@@ -42,11 +42,19 @@ from datavector.inference.standalone_onnx import EXPORT_FILE, export_trusted
 from datavector.labels import Classes
 from datavector.release.lineage import read_description
 from datavector.training.cpu_time import warn_if_slow
-from datavector.utils.choices import FlipChoice, PixelTypeChoice, ResizeChoice, TaskChoice
+from datavector.utils.choices import (
+    STORED_FLIPS,
+    STORED_PIXEL_TYPES,
+    FlipChoice,
+    PixelTypeChoice,
+    ResizeChoice,
+    TaskChoice,
+)
 from datavector.utils.console import print_line
 from datavector.utils.fs import atomic_write, claim_folder, locked, user_path, write_json
 
 PathLike = str | os.PathLike[str]
+Choice = TypeVar("Choice")
 
 
 def simulate(
@@ -72,17 +80,21 @@ def simulate(
     config: PathLike | None = None,
     settings: Mapping[str, Any] | None = None,
     base: PathLike | None = None,
-    task: TaskChoice | None = None,
-    images_per_case: int | None = None,
+    task: TaskChoice = "multiclass",
+    images_per_case: int = 1,
     pixel_type: PixelTypeChoice | None = None,
     resize_mode: ResizeChoice | None = None,
     flip: FlipChoice | None = None,
     trainable_blocks: int | None = None,
-    skew: float | None = None,  # this and the next three are old names
-    aggregator_images: PathLike | None = None,
-    labels: Literal["one", "multilabel"] = "one",
-    pictures: int = 1,
-    **network: Unpack[NetworkOptions],
+    architecture: str | None = None,
+    weights: PathLike | None = None,
+    model_args: ModelArguments | None = None,
+    licence: str | None = None,
+    name: str | None = None,
+    size: int | None = None,
+    min_steps: int | None = None,
+    window: tuple[float, float] | None = None,
+    percentiles: tuple[float, float] | None = None,
 ) -> SimulationResult:
     """Simulate a consortium on local images, and compare the merged model with its baselines.
 
@@ -108,8 +120,7 @@ def simulate(
         config: an agent's TOML file, whose `data`, `training`, `evaluation` and `privacy` apply to every hospital.
         settings: overrides of that file by dotted name, such as {"training.batch_size": 16}.
         base: a base model's folder. By default one is created, with the remaining arguments.
-        task, images_per_case, pixel_type, resize_mode, flip, trainable_blocks, network: the options of
-            `datavector base create`, such as `architecture` and `size`.
+        task and all that follow: the options of `datavector base create`.
     Raises:
         DataVectorError: with a `message` and a `remedy`. The rows that were finished by then are saved.
 
@@ -120,13 +131,27 @@ def simulate(
         >>> [row.model for row in result.rows]
         ['north alone', 'south alone', 'Merged, generation 0']
     """
-    dirichlet_alpha = either_name("dirichlet_alpha", dirichlet_alpha, skew)
-    reference_images = either_name("reference_images", _path(reference_images), _path(aggregator_images))
-    labels = either_name("task", task, "multilabel" if str(labels) == "several" else labels, "one")
-    max_images = either_name("images_per_case", images_per_case, pictures, 1)
-    network = network_options(
-        network, pixel_type=pixel_type, resize_mode=resize_mode, flip=flip, trainable_blocks=trainable_blocks
-    )
+    options: dict[str, Any] = {
+        "architecture": architecture,
+        "weights": str(user_path(weights)) if weights and str(weights).startswith("~") else weights,
+        "model_args": model_args,
+        "licence": licence,
+        "name": name,
+        "size": size,
+        "min_steps": min_steps,
+        "window": window,
+        "percentiles": percentiles,
+        "pixel_type": pixel_type,
+        "resize_mode": resize_mode,
+        "flip": flip,
+        "trainable_blocks": trainable_blocks,
+    }
+    options = {keyword: value for keyword, value in options.items() if value is not None}
+    is_multilabel = _choose("task", task, {"multiclass": False, "multilabel": True})
+    if base is not None:
+        chosen = {"task": is_multilabel, "images_per_case": images_per_case != 1, "reference_images": reference_images}
+        _reject_beside_base([*options, *(keyword for keyword, is_chosen in chosen.items() if is_chosen)])
+    network = _network_options(options)
     kinds = parse_rows(rows)
     if expect_members and schedule is None:
         raise UsageError("--expect-members needs --schedule", remedy="give both, or neither")
@@ -137,17 +162,13 @@ def simulate(
     sources = Sources(paths, _path(test), _path(reference_images), hospital_column, hospitals, dirichlet_alpha)
     policy_options = PolicyOptions(policy, method, generations)
     shortcuts = {"training.epochs": epochs, "training.seed": seed}
-    overrides = {**(settings or {}), **{name: value for name, value in shortcuts.items() if value is not None}}
+    overrides = {**(settings or {}), **{setting: value for setting, value in shortcuts.items() if value is not None}}
     agent = load_agent_settings(_path(config), overrides)
-    _check_base_options(base is not None, labels, max_images, reference_images is not None, network)
     if agent.training.epochs and network.get("min_steps"):
         raise UsageError("--epochs or training.epochs would turn --min-steps off", remedy="give only one of them")
     base_model = None if base is None else BaseModelFolder.load(user_path(base))
-    weights = network.get("weights")
-    if weights is not None and str(weights).startswith("~"):
-        network["weights"] = str(user_path(weights))
 
-    classes = base_model.classes if base_model else Classes(is_multilabel=labels != "one", max_images=max_images)
+    classes = base_model.classes if base_model else Classes(is_multilabel=is_multilabel, max_images=images_per_case)
     partition = read_partition(sources, agent.require_data().manifest_options(classes), agent)
     timings = None
     if schedule is not None:
@@ -156,8 +177,9 @@ def simulate(
     folder = user_path(output)
     with _output_folder(folder):
         work = folder / "work"
+        stored_task = {"labels": "multilabel" if is_multilabel else "one", "pictures": images_per_case}
         inputs = {
-            "base model": base_model.digest if base_model else {**network, "labels": labels, "pictures": max_images},
+            "base model": base_model.digest if base_model else {**network, **stored_task},
             "pretrained weights": workspace.weights_digests(network.get("weights")),
             "settings": agent.model_dump(
                 mode="json",
@@ -233,20 +255,27 @@ def _path(path: PathLike | None) -> Path | None:
     return None if path is None else user_path(path)
 
 
-def _check_base_options(
-    has_base: bool, labels: str, max_images: int, has_images: bool, network: NetworkOptions
-) -> None:
-    unknown = sorted(network.keys() - NetworkOptions.__annotations__.keys())
-    if unknown:
-        raise TypeError(f"simulate() got an unexpected keyword argument {unknown[0]!r}")
-    if labels not in ("one", "multilabel", "several"):
-        raise UsageError(f"labels is {labels!r}", remedy="give task='multiclass' or 'multilabel'")
-    chosen = {"labels": labels != "one", "images_per_case": max_images != 1, "reference_images": has_images}
-    conflicting = [*network, *(name for name, is_chosen in chosen.items() if is_chosen)]
-    if has_base and conflicting:
-        raise UsageError(
-            f"--base excludes {current_flag(conflicting[0])}", remedy="leave it out: the base model decides that"
-        )
+def _choose(keyword: str, value: str, choices: Mapping[str, Choice]) -> Choice:
+    if value not in choices:
+        raise UsageError(f"{keyword} is {value!r}", remedy=f"give one of {', '.join(choices)}")
+    return choices[value]
+
+
+def _reject_beside_base(keywords: Sequence[str]) -> None:
+    if keywords:
+        flag = f"--{keywords[0].replace('_', '-')}"
+        raise UsageError(f"--base excludes {flag}", remedy="leave it out: the base model decides that")
+
+
+def _network_options(options: Mapping[str, Any]) -> NetworkOptions:
+    """Translate the options of `base create` into the words that `base.json` stores."""
+    keys = {"pixel_type": "values", "resize_mode": "fit", "flip": "mirror", "trainable_blocks": "blocks"}
+    choices: dict[str, Mapping[str, str]] = {"pixel_type": STORED_PIXEL_TYPES, "flip": STORED_FLIPS}
+    network = {
+        keys.get(keyword, keyword): _choose(keyword, value, choices[keyword]) if keyword in choices else value
+        for keyword, value in options.items()
+    }
+    return cast(NetworkOptions, network)
 
 
 def _save(result: SimulationResult, input_notes: Sequence[str], folder: Path) -> SimulationResult:

@@ -29,7 +29,7 @@ from tests.cluster.aggregation import (
 )
 from tests.cluster.fixtures import CRD_FOLDER, install_crds
 
-OUTAGE_SECONDS = float(os.environ.get("DATAVECTOR_TEST_OUTAGE_SECONDS", "10"))
+OUTAGE_SECONDS = float(os.environ.get("OUTAGE_SECONDS", "10"))
 
 
 @pytest.fixture(scope="module")

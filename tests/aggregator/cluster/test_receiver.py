@@ -196,7 +196,7 @@ def test_deny_list_config_map_denies_until_admitted_and_fails_closed(
         lambda: has_guarded_condition(space, "True", "not on the list any more: north; `datavector unblock` lifts it"),
         why=operator.tail,
     )
-    admission = Process(["admit", "north", "--store", store.root], tmp_path / "admit.log")
+    admission = Process(["unblock", "north", "--store", store.root], tmp_path / "admit.log")
     assert admission.succeed() == "north is not denied any more\n"
     until(lambda: not is_denied(north), "the lift")
     set_deny_list(space, "nörth\n")

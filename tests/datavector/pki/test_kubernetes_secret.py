@@ -46,7 +46,7 @@ def test_secret_name_and_namespace_can_be_set(authority):
 
 
 def test_site_flag_prints_restricted_namespace_and_both_aggregator_secrets(authority):
-    namespace, *secrets = print_secret("--ca-dir", authority, "--site", "--namespace", "dv")["items"]
+    namespace, *secrets = print_secret("--ca-dir", authority, "--server", "--namespace", "dv")["items"]
     assert namespace["metadata"] == {"name": "dv", "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}
     assert [secret["metadata"] for secret in secrets] == [
         {"name": name, "namespace": "dv"} for name in ("aggregator-tls", "releases-tls")
@@ -56,7 +56,7 @@ def test_site_flag_prints_restricted_namespace_and_both_aggregator_secrets(autho
 @pytest.mark.parametrize(
     ("flags", "kinds"),
     [
-        (("--site", "--no-create-namespace"), ["Secret", "Secret"]),
+        (("--server", "--no-create-namespace"), ["Secret", "Secret"]),
         (("--hospital", "north", "--create-namespace"), ["Namespace", "Secret"]),
     ],
 )
@@ -87,7 +87,7 @@ def test_secret_command_rejects_missing_or_conflicting_flags():
     for arguments in (
         [],
         ["--aggregator", "--hospital", "north"],
-        ["--site", "--name", "tls"],
+        ["--server", "--name", "tls"],
         ["--aggregator", "--create-namespace"],
     ):
         assert isinstance(CliRunner().invoke(app, ["certs", "secret", *arguments]).exception, UsageError)

@@ -1,4 +1,4 @@
-"""End-to-end test of `datavector serve --archive` with Orthanc as the PACS, killed and restarted midway."""
+"""End-to-end test of `datavector serve --pacs` with Orthanc as the PACS, killed and restarted midway."""
 
 from __future__ import annotations
 
@@ -73,13 +73,13 @@ def test_orthanc_receives_one_result_after_server_is_killed_and_restarted(
     orthanc: Orthanc, listener_port: int, release: Path, write_study: WriteStudy, tmp_path: Path
 ):
     (tmp_path / "archive.toml").write_text(f"""
-folder = "node"
+spool_dir = "node"
 listen = "127.0.0.1:{listener_port}"
 quiet_seconds = 1
 senders = {{ORTHANC = "127.0.0.1"}}
-results = {{title = "ORTHANC", address = "127.0.0.1:{orthanc.dicom}"}}
+results = {{ae_title = "ORTHANC", address = "127.0.0.1:{orthanc.dicom}"}}
 """)
-    command = ["serve", str(release), "--unsigned", "--listen=127.0.0.1:0", f"--archive={tmp_path / 'archive.toml'}"]
+    command = ["serve", str(release), "--unsigned", "--listen=127.0.0.1:0", f"--pacs={tmp_path / 'archive.toml'}"]
     wait_until(lambda: orthanc.request("system"))
     server = Process(command, tmp_path / "first.log")
     server.wait_for("receiving studies as DATAVECTOR")

@@ -51,7 +51,7 @@ def simulate(images, tmp_path, monkeypatch):
 
 
 def test_simulate_reports_default_rows_and_release_reproduces_merged_accuracy(simulate, images, tmp_path):
-    result = simulate(aggregator_images=str(images / "aggregator"))
+    result = simulate(reference_images=str(images / "aggregator"))
     kinds = ["base", "alone", "alone", "sum", "first", "merged", "merged", "zero", "random", "fed3r", "pooled"]
     assert [row.kind for row in result.rows] == kinds
     assert [row.uploads and row.uploads.times for row in result.rows] == [0, 0, 0, 1, 1, 1, 2, None, None, None, None]
@@ -93,7 +93,7 @@ def test_last_block_is_merged_only_if_all_agents_upload_it_as_older_versions_do(
         return tuned if path.name.startswith(older_agents) else withhold_local_layers(path, base, tuned)
 
     monkeypatch.setattr("datavector.apps.simulation.federation.withhold_local_layers", upload)
-    simulate(aggregator_images=images / "aggregator", rows=["merged"], generations=0)
+    simulate(reference_images=images / "aggregator", rows=["merged"], generations=0)
     (folder,) = (path.parent for path in (tmp_path / "out").glob("*/stores"))
     base = BaseModelFolder.load(folder / "base")
     store = Store(folder / "stores/default")
@@ -208,7 +208,7 @@ def test_notes_report_test_set_leakage_untrainable_hospital_and_capped_generatio
     shutil.copytree(images / "test", tmp_path / "copies")
     draw_images(tmp_path / "tiny", seed=9, images=4)
     data = [images / "north", tmp_path / "tiny"]
-    copies, untrained, capped = simulate(data, aggregator_images=tmp_path / "copies", rows="base", generations=5).notes
+    copies, untrained, capped = simulate(data, reference_images=tmp_path / "copies", rows="base", generations=5).notes
     assert copies.startswith("36 of the 36 test images")
     assert untrained.startswith("tiny cannot train, and uploads no vector")
     assert capped.startswith("the last generation is 3")
@@ -234,7 +234,9 @@ def test_untrainable_hospitals_are_excluded_from_merge_but_not_from_pooled_train
         simulate(untrainable, output=tmp_path / "none", **options)
 
 
-@pytest.mark.parametrize("label_options", [{"labels": "multilabel"}, {"pictures": 2}], ids=["multi-label", "cases"])
+@pytest.mark.parametrize(
+    "label_options", [{"task": "multilabel"}, {"images_per_case": 2}], ids=["multi-label", "cases"]
+)
 def test_simulate_supports_multilabel_and_case_level_labels(simulate, images, tmp_path, label_options):
     manifest = tmp_path / "manifest.csv"
     with manifest.open("w", encoding="utf-8", newline="") as file:
@@ -399,7 +401,7 @@ def test_simulate_accepts_tilde_paths_on_file_system_without_locks_modes_or_link
 
 
 def test_schedule_with_equal_timings_ends_with_the_lock_step_model(simulate, images):
-    result = simulate(rows="merged", aggregator_images=images / "aggregator", schedule="north=30m")
+    result = simulate(rows="merged", reference_images=images / "aggregator", schedule="north=30m")
     last = result.timeline.releases[-1]
     assert (last.vectors, last.has_final_head, last.is_served) == ([2, 2], True, True)
     [weights] = result.release.parent.glob(f"work/stores/schedule-*/versions/{last.row.model}/weights.safetensors")
