@@ -51,7 +51,9 @@ def test_every_command_rejects_unknown_flag(path: tuple[str, ...]):
 )
 def test_set_flag_rejects_unknown_invalid_or_valueless_setting(assignment: str, message: str):
     required_flags = [f"--set=tls.{name}=x" for name in ("certificate", "key", "ca")]
-    result = CliRunner().invoke(command_line(), ["agent", "--set=aggregator=a:1", *required_flags, "--set", assignment])
+    result = CliRunner().invoke(
+        command_line(), ["agent", "--preflight", "--set=aggregator=a:1", *required_flags, "--set", assignment]
+    )
     assert message in str(result.exception)
 
 
@@ -63,7 +65,7 @@ def test_fetch_triton_requires_watch():
 @pytest.mark.parametrize(("flags", "withdraws"), [([], True), (["--yes"], True), (["--preview"], False)])
 def test_withdraw_does_not_prompt_without_terminal(monkeypatch: pytest.MonkeyPatch, flags: list[str], withdraws: bool):
     confirmations = []
-    monkeypatch.setattr("agent.commands._settings", lambda *_: None)
+    monkeypatch.setattr("agent.commands._settings_without_data", lambda *_: None)
     monkeypatch.setattr(
         "agent.withdrawal.withdraw", lambda *_, confirm, **__: confirmations.append(confirm("this revokes: a"))
     )

@@ -69,6 +69,7 @@ class Holder:
             "--once": self.hospital.run_once,
             "a start without images": lambda: self.command(*once, "--set=data.path=gone", exit_code=1),
             "a start that fails at once": lambda: self.command(*once, "--set=datasheet=gone", exit_code=2),
+            "an unknown setting": lambda: self.command(*once, "--set=data.only.consent=yes", exit_code=2),
             "the watcher": self.watch,
             "serve --config": lambda: self.follow(*serve, until="listening on "),
         }
@@ -117,7 +118,7 @@ def test_every_way_to_hear_of_a_revocation_ends_every_kind_of_model(north, membe
 
 def test_own_withdrawal_ends_every_kind_of_model_of_its_base_model(north):
     assert north.survivors_of(lambda: north.command("withdraw", f"--base=sha256:{64 * '0'}"))[-1] == PERSONALISED
-    assert north.survivors_of(lambda: north.command("withdraw")) == []
+    assert north.survivors_of(lambda: north.command("withdraw", "--set=visits.a_day=1")) == []
 
 
 def test_own_withdrawal_ends_the_personalised_model_of_a_release_that_stays(members, consenting, tmp_path, caplog):

@@ -36,7 +36,16 @@ from aggregator.resources.version import newest_served
 from aggregator.store.files import UNCONFIRMED_FOLDER
 from aggregator.store.private_statistics import GuestStore
 from datavector.commands.main import command_line
-from datavector.errors import DataError, DataVectorError, DiskFull, NotReady, Refused, Unreachable, UsageError
+from datavector.errors import (
+    DataError,
+    DataVectorError,
+    DiskFull,
+    NotReady,
+    Refused,
+    UnknownSetting,
+    Unreachable,
+    UsageError,
+)
 from datavector.head.private_statistics import ClippingFrame
 from datavector.utils.fs import claim_folder
 from datavector.wire.poll_reply import RetrainingRequest
@@ -200,6 +209,20 @@ def test_deadline_holds_without_a_replacement_even_if_the_data_cannot_be_read(me
     assert requests(north)[0].confirmed
     assert stored_digests(receiver) == set()
     assert not answer(north, patient).erasures[0].is_complete
+
+
+def test_unknown_setting_stops_the_replacement_but_not_the_withdrawal(members, receiver, pass_days, caplog):
+    north, _ = members
+    erase(north, exclude(north), days=10)
+    vectors = north.agent.state.ledger.vectors()
+    north.restart()
+    north.agent.settings._unknown = UnknownSetting("unknown setting 'data.only'", remedy="see the upgrade table")
+    pass_days(11)
+    north.run(2)
+    receiver.reconcile()
+    assert "unknown setting 'data.only'" in caplog.text
+    assert requests(north)[0].confirmed
+    assert (stored_digests(receiver), len(north.agent.state.ledger.vectors())) == (set(), len(vectors))
 
 
 def test_deadline_holds_during_a_training(members, pass_days, monkeypatch):
