@@ -23,7 +23,7 @@ from datavector.data.index.dicom_headers import (
     read_headers,
 )
 from datavector.data.index.group_columns import separate_studies
-from datavector.data.index.image_folder import read_folder
+from datavector.data.index.image_folder import find_masks, read_folder
 from datavector.data.index.label_spelling import Spellings
 from datavector.data.index.manifest import find_manifest_sheet, read_sheet
 from datavector.data.index.multilabel import AddNote, label_folders
@@ -76,7 +76,8 @@ def read_records(
         path = manifest_path(source)
         sheet = find_manifest_sheet(path, options, add_note)
         rows, refusals = read_sheet(path, sheet, options, add_note)
-        records = [record for record, _ in rows]
+        masks = find_masks([record.path for record, _ in rows], add_note)
+        records = [record for record, _ in rows if record.path not in masks]
         header = sheet.header
     else:
         remedy = "give a folder with one folder per class, or a manifest with the columns file and label"

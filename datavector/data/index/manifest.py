@@ -32,7 +32,7 @@ from pathlib import Path
 from typing import NamedTuple
 from unicodedata import normalize
 
-from datavector.data.index.body_sides import shows_both_sides, warn_of_both_sides
+from datavector.data.index.body_sides import RowSides, check_sides
 from datavector.data.index.dicom_headers import read_headers
 from datavector.data.index.group_columns import choose_patient_column
 from datavector.data.index.label_spelling import require_legible
@@ -61,6 +61,7 @@ from datavector.data.index.study_dates import narrow_to_dates
 from datavector.data.index.study_lookup import SCIENTIFIC_NOTATION
 from datavector.data.index.subgroups import (
     Subgroups,
+    describe_unread_cells,
     find_subgroup_columns,
     label_column_candidates,
     make_subgroup_reader,
@@ -217,7 +218,7 @@ def read_sheet(
     refusals = collect_refusals(judged, resolved, columns, headers)
     if options.classes.is_case_level and columns["file"]:
         targets = narrow_to_studies(targets, [cell_text(row, columns["case"]) for _, row in numbered_rows], headers)
-    if not columns["file"]:
+    if not columns["file"] or (columns["date"] and headers):
         targets = narrow_to_dates(
             names, targets, [cell_text(row, columns["date"]) for _, row in numbered_rows], headers, add_note
         )
@@ -234,7 +235,7 @@ def read_sheet(
         refusals.add_patients(_find_refusing_patients(sheet, stated, accepted_files, refused_targets))
     rounded_ids = _find_rounded_ids(patients if columns["file"] else [*patients, *names]) | _find_rounded_ids(studies)
     problems = _check_patient_rows(sheet)
-    two_sided_rows = []
+    row_sides = []
     for (row_number, row), name, target, patient, study in zip(
         numbered_rows, names, targets, patients, studies, strict=True
     ):
@@ -255,8 +256,8 @@ def read_sheet(
         if not isinstance(records_or_problem, Problem):
             reader = row.get(columns["reader"], "") if options.classes.is_multilabel else ""
             records = refusals.apply(row_number, records_or_problem)
-            if shows_both_sides(records, headers):
-                two_sided_rows.append((row_number, row))
+            if len(records) > 1:
+                row_sides.append(RowSides.of(row_number, row, records, headers))
             if all(collector.add(row_number, record, row, reader) for record in records):
                 continue
             records_or_problem = (
@@ -276,7 +277,9 @@ def read_sheet(
     raise_row_problems(location, reported)
     refusals.report(location, add_note, has_images_left=bool(labelled_rows))
     _add_patient_notes([] if options.classes.is_case_level else targets, patients, add_note)
-    warn_of_both_sides(two_sided_rows, add_note, is_case_level=options.classes.is_case_level)
+    check_sides(location, row_sides, columns["label"], add_note, is_case_level=options.classes.is_case_level)
+    for note in describe_unread_cells(location, header, options.subgroup_columns, [row for _, row in numbered_rows]):
+        add_note(note)
     return labelled_rows, refusals
 
 

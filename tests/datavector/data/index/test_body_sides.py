@@ -1,4 +1,4 @@
-"""The warning of rows that label both sides of the body, and its advice."""
+"""Rows whose label may reach the wrong side of the body."""
 
 from __future__ import annotations
 
@@ -44,9 +44,31 @@ def test_row_with_both_sides_warns_and_keeps_its_images(read, column, prefix):
     assert len(dataset) == 3
 
 
-@pytest.mark.parametrize(("side", "warning_count"), [("Left", 1), ("OD", 1), ("both", 0), ("", 0)])
-def test_case_warns_only_if_its_row_names_one_side(read, side, warning_count):
-    assert len(side_warnings(read("PatientID,label,eye", f"P1,x,{side}", classes=CASES))) == warning_count
+@pytest.mark.parametrize("classes", [IMAGES, CASES])
+@pytest.mark.parametrize("side", ["Left", "OD"])
+def test_row_that_names_one_of_two_sides_is_refused(read, side, classes):
+    with pytest.raises(UnreadableData, match="row 2: the column 'eye' names one side") as error:
+        read("PatientID,label,eye", f"P1,x,{side}", "P2,y,L", classes=classes)
+    assert LABEL_ONE_SIDE in error.value.remedy
+
+
+def test_row_that_names_a_side_is_refused_if_its_studies_have_none(read, tmp_path):
+    for study in (1, 2):
+        write_dicom(
+            tmp_path / f"3/{study}.dcm", np.zeros((8, 8), np.uint8), PatientID="P3", StudyInstanceUID=f"3.{study}"
+        )
+    assert len(read("PatientID,label", "P3,x")) == 2
+    with pytest.raises(UnreadableData, match="row 2: the column 'side' names one side"):
+        read("PatientID,label,side", "P3,x,L")
+
+
+@pytest.mark.parametrize("side", ["both", ""])
+def test_case_that_names_no_side_needs_no_warning(read, side):
+    assert not side_warnings(read("PatientID,label,eye", f"P1,x,{side}", classes=CASES))
+
+
+def test_label_may_be_a_side(read):
+    assert len(read("PatientID,label", "P1,left", "P2,right")) == 3
 
 
 def test_excluded_side_causes_no_warning(read):

@@ -129,7 +129,7 @@ def test_refusal_wins_in_a_list_of_ids(read, column, accepted, refused, expected
         pytest.param("1.2.2026", "20.3.2026", "", "3", id="no date"),
         pytest.param("", "", "2026-01-02", "1 3", id="only the refusal is dated"),
         pytest.param("", "", "2.1.2026", "3", id="ambiguous order"),
-        pytest.param("2025-05-05", "2025-05-05", "2026-01-02", "3", id="form signed on the day of a study"),
+        pytest.param("", "2025-05-05", "2026-01-02", "3", id="form signed on the day of a study"),
     ],
 )
 def test_only_a_study_date_limits_a_refusal(read, accepted, other_patient, refused, expected):
