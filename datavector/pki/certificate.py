@@ -14,7 +14,6 @@ SPIFFE IDs are described at https://github.com/spiffe/spiffe/blob/main/standards
 
 from __future__ import annotations
 
-import codecs
 import math
 import re
 import ssl
@@ -338,12 +337,10 @@ def _parse_key(content: bytes, path: Path) -> ec.EllipticCurvePrivateKey:
 def _normalize_pem(content: bytes) -> bytes:
     """Extract the PEM blocks of a file, in a form that every TLS library accepts.
 
-    Some tools add text around the blocks (RFC 7468, section 2), save them as UTF-16, or export DER.
+    Some tools add text around the blocks (RFC 7468, section 2), or export DER.
     """
     if content.startswith(_DER_SEQUENCE):
         return ssl.DER_cert_to_PEM_cert(content).encode()
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        content = content.decode("utf-16", errors="replace").encode()
     return b"".join(line.strip() + b"\n" for block in _PEM_BLOCK.findall(content) for line in block.splitlines())
 
 
@@ -357,4 +354,4 @@ def _read_pem(path: Path) -> bytes:
 
 
 def _unreadable_error(name: Path | str, kind: str) -> CertificateError:
-    return CertificateError(f"{name} holds no readable {kind}", remedy="use a PEM file without a passphrase")
+    return CertificateError(f"{name} holds no readable {kind}", remedy="use a PEM file in UTF-8, without a passphrase")
