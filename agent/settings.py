@@ -59,7 +59,7 @@ class Tls(Section):
 class Data(Section):
     """The hospital's images."""
 
-    FILTERS: ClassVar = ("consent", "select", "filter")
+    FILTERS: ClassVar = ("consent", "select")
 
     path: Path = Field(description="Folder with one subfolder per class, or a manifest of images.")
     root: Path | None = Field(
@@ -89,11 +89,6 @@ class Data(Section):
         default_factory=dict,
         description="Chooses the manifest's rows with these values, such as {Frontal/Lateral: Frontal}. With "
         "study-level labels, SeriesDescription selects the series. Do not use it for consent.",
-    )
-    filter: TextMap = Field(
-        default_factory=dict,
-        description="Superseded by data.consent and data.select: see docs/old-names.md. A row without these values "
-        "excludes its images, even if another row lists them.",
     )
     ignore_columns: TextList = Field(
         default=(),
@@ -155,16 +150,18 @@ class Data(Section):
     def manifest_options(self, classes: Classes) -> ManifestOptions:
         """Build the options for reading the manifest, for a base model with these classes."""
         return ManifestOptions(
-            self.columns,
-            self.labels,
-            self.root,
-            classes,
-            self.filter,
-            self.uncertain,
-            self.blank,
-            self.assessed_findings,
+            columns=self.columns,
+            labels=self.labels,
+            root=self.root,
+            classes=classes,
+            uncertain=self.uncertain,
+            blank=self.blank,
+            annotated_findings=self.assessed_findings,
             select=self.select,
             consent=self.consent,
+            encoding=self.encoding,
+            ignore_columns=self.ignore_columns,
+            ignore_sheets=self.ignore_sheets,
         )
 
 

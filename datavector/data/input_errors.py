@@ -31,10 +31,6 @@ class WarningNote(str):
     """A note from indexing the data that `datavector check` shows as a warning."""
 
 
-class OverrideWarning(WarningNote):
-    """A row that fails `data.filter` has excluded an image that another row lists."""
-
-
 # A remedy: ask for a model that takes "measured" pixel values, such as Hounsfield units, instead of 8-bit images.
 REQUEST_MEASURED_MODEL = (
     "ask the aggregator's operator for a base model of raw intensities; "
@@ -52,6 +48,10 @@ EMPTY_FILE_CELL = Problem(
 UNKNOWN_OBJECTOR = Problem(
     "consent is refused, but the patient cannot be found, and may have other images",
     "name the patient in a column patient (see data.columns), or remove all of that patient's rows",
+)
+UNKNOWN_PATIENT = Problem(
+    "the image has no patient ID, and may be of a patient who objects",
+    "name the patient in a column patient (see data.columns), or remove the row",
 )
 EMPTY_ID_CELL = Problem("no patient or study is named", "name it, or remove the row")
 FILE_NOT_FOUND = Problem(

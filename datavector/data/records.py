@@ -17,7 +17,7 @@ from datavector.labels import LABEL_SEPARATOR, NEGATIVE_PREFIX, UNNAMED_CLASSES,
 from datavector.utils.console import format_count, format_list
 from datavector.utils.names import may_show_label, resembles
 
-MANIFEST_EXTENSIONS: Final = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls", ".ods")
+MANIFEST_EXTENSIONS: Final = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls", ".xlsb", ".ods")  # some only to refuse
 SERIES_FILTER_KEY: Final = "SeriesDescription"  # in `ManifestOptions.select`: selects the DICOM series of each case
 AMBIGUOUS_PATIENT_SUFFIX: Final = (
     "?"  # in the output of `check --write-manifest`: this patient ID may stand for several people
@@ -144,7 +144,6 @@ class ManifestOptions:
         select: keeps only the rows with these values, such as {"Frontal/Lateral": "Frontal"}; "AP|PA" accepts either.
             For case-level labels, SERIES_FILTER_KEY selects the series.
         consent: the values that mean yes, in the same form. Any other answer excludes the patient.
-        filters: the predecessor of both; see `datavector.data.index.row_rules`.
         uncertain: multi-label only: the meaning of -1.
         blank: multi-label only: the meaning of an empty cell.
         annotated_findings: multi-label only: the findings that were annotated on every image, for manifests that list
@@ -152,7 +151,8 @@ class ManifestOptions:
         subgroup_columns: the columns that define subgroups; by default those for sex, age and device.
         strict: read each row independently of all others, as patient-level differential privacy requires
             (`datavector.data.index.strict_manifest`).
-        unread_consent_remedy: if set, an unread consent column with several values is an error with this remedy.
+        encoding: the codec of a manifest that is a text file.
+        ignore_columns, ignore_sheets: those that the hospital has declared irrelevant. They are not read.
         digest_files: a `KnownFiles.digest_files` that remembers, so that the search for copies reads no file twice.
     """
 
@@ -160,7 +160,6 @@ class ManifestOptions:
     labels: Mapping[str, str] = field(default_factory=dict)
     root: Path | None = None
     classes: Classes = UNNAMED_CLASSES
-    filters: Mapping[str, str] = field(default_factory=dict)
     uncertain: CellMeaning = ""
     blank: CellMeaning = ""
     annotated_findings: Sequence[str] = ()
@@ -168,7 +167,9 @@ class ManifestOptions:
     strict: bool = False
     select: Mapping[str, str] = field(default_factory=dict)
     consent: Mapping[str, str] = field(default_factory=dict)
-    unread_consent_remedy: str = ""
+    encoding: str = "utf-8"
+    ignore_columns: Sequence[str] = ()
+    ignore_sheets: Sequence[str] = ()
     digest_files: DigestFiles | None = None
 
     @property

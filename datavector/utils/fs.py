@@ -239,29 +239,32 @@ def sha256_file(path: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def read_text(path: Path, *, max_bytes: int = MAX_TEXT_BYTES) -> str:
-    """Read text as Notepad, PowerShell or a spreadsheet may save it; see `read_text_and_guess`."""
-    return read_text_and_guess(path, max_bytes=max_bytes)[0]
+class UndecodableText(ValueError):
+    """A file is not text in the expected encoding."""
 
 
-def read_text_and_guess(path: Path, *, max_bytes: int = MAX_TEXT_BYTES) -> tuple[str, bool]:
-    """Read UTF-8, or UTF-16 with a BOM, or else guess Windows-1252. Return the text, and whether it is that guess.
+def read_text(path: Path, *, encoding: str = "utf-8", max_bytes: int = MAX_TEXT_BYTES) -> str:
+    """Read a file that a person has saved, without its byte order mark.
 
     Raises:
-        ValueError: the file is larger than `max_bytes`, or binary.
+        UndecodableText: it has another encoding, or is binary. The message names the line.
+        ValueError: it is larger than `max_bytes`.
+        LookupError: the encoding is unknown.
     """
     size = path.stat().st_size
     if size > max_bytes:
         raise ValueError(f"it has {size / 1e6:,.0f} MB, and the limit is {max_bytes / 1e6:,.0f} MB")
     content = path.read_bytes()
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return content.decode("utf-16"), False
-    if b"\0" in content:
-        raise ValueError("it is not a text file")
     try:
-        return content.decode("utf-8-sig"), False
-    except UnicodeDecodeError:
-        return content.decode("cp1252", errors="replace"), True
+        text = content.decode(encoding)
+    except UnicodeDecodeError as error:
+        text = error.object[: error.start].decode(encoding, errors="replace") + "\0"
+    # UTF-16 without a mark is valid UTF-8, with NULs. UTF-8 is valid in a code page, where its mark becomes letters.
+    is_marked_otherwise = content.startswith(codecs.BOM_UTF8) and not codecs.lookup(encoding).name.startswith("utf-8")
+    if (position := 0 if is_marked_otherwise else text.find("\0")) >= 0:
+        line = len(re.split(r"\r\n?|\n", text[:position]))
+        raise UndecodableText(f"line {line} is not {encoding.upper()} text")
+    return text.removeprefix("\ufeff")
 
 
 def write_json(path: Path, value: Any, *, mode: int = 0o644) -> None:

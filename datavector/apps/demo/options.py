@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
 from aggregator.resources.policy import MethodChoice
 from datavector.apps.demo.sources import DemoImages, divide_manifest
 from datavector.artifacts.base_model import PixelType
+from datavector.data import ManifestOptions
 from datavector.errors import UsageError
 from datavector.training.settings import DeviceName
 from datavector.utils.extras import install_remedy
@@ -33,6 +36,7 @@ class DemoOptions:
         method: name of the merge method; "auto" for the base model's.
         withdrawal: whether the first hospital withdraws its vector after the first merge.
         device: the setting `training.device`, for all that the demo computes.
+        table: how to read the manifest, as arguments of `ManifestOptions`.
     """
 
     output: Path
@@ -48,6 +52,7 @@ class DemoOptions:
     method: str
     withdrawal: bool = False
     device: DeviceName = "auto"
+    table: Mapping[str, Any] = field(default_factory=dict)
 
 
 def validate(options: DemoOptions) -> DemoImages | None:
@@ -76,6 +81,7 @@ def _read_images(data: Path, options: DemoOptions) -> DemoImages:
         )
     return divide_manifest(
         manifest,
+        ManifestOptions(**options.table),
         column=options.split_column,
         aggregator_value=options.reference_value,
         max_hospitals=options.hospitals,

@@ -15,6 +15,7 @@ from datavector.artifacts.reference_images import MIN_REFERENCE_IMAGES
 from datavector.data import ImageRecord, ManifestOptions
 from datavector.data.index.label_spelling import Spellings
 from datavector.data.index.manifest import RecordsWithRows, read_manifest
+from datavector.data.index.row_rules import UnreadConsent
 from datavector.errors import UsageError
 from datavector.utils.console import format_list
 from datavector.utils.cpu_memory import available_cores
@@ -72,7 +73,14 @@ def _classes_of_hospital(number: int) -> list[str]:
 
 
 def divide_manifest(
-    path: Path, *, column: str, aggregator_value: str, max_hospitals: int, max_images: int, seed: int
+    path: Path,
+    options: ManifestOptions,
+    *,
+    column: str,
+    aggregator_value: str,
+    max_hospitals: int,
+    max_images: int,
+    seed: int,
 ) -> DemoImages:
     """Divide the images of a manifest by the column that names their hospital.
 
@@ -81,8 +89,11 @@ def divide_manifest(
         max_hospitals: the first hospitals by name take part, up to this number.
         max_images: limits each hospital's training images, and its held-out images. `seed` draws the sample.
     """
-    remedy = "the demo reads no consent: use `datavector simulate`, or remove that column and its objectors' rows"
-    rows = read_manifest(path, ManifestOptions(unread_consent_remedy=remedy))
+    try:
+        rows = read_manifest(path, options)
+    except UnreadConsent as error:
+        error.remedy = "the demo reads no consent: use `datavector simulate`, or --ignore-column if nobody refuses"
+        raise
     spellings = Spellings.most_frequent(record.label for record, _ in rows)
     rows = [(spellings.respell(record), row) for record, row in rows]
     records_by_value = by_column(rows, column)

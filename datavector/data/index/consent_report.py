@@ -18,20 +18,17 @@ from unicodedata import normalize
 from datavector.data.index.dicom_headers import read_headers
 from datavector.data.index.multilabel import AddNote
 from datavector.data.index.refusals import Refusals
-from datavector.data.index.row_rules import CONSENT, FILTER, JudgedRows, Reading, Rule, column_rules, format_values
+from datavector.data.index.row_rules import CONSENT, YES_OR_NO, JudgedRows, Reading, Rule, format_values
 from datavector.data.index.spreadsheet import cell_text
-from datavector.data.input_errors import WarningNote, format_rows
+from datavector.data.input_errors import UNKNOWN_PATIENT, WarningNote, format_rows, raise_row_problems
 from datavector.data.notes import Note, summary_of
 from datavector.data.records import ImageRecord, ManifestOptions
+from datavector.errors import DataError
 from datavector.utils.console import format_count
 from datavector.utils.names import normalize_label, normalize_name
 
 NO_CONSENT = f"No consent is read, as {CONSENT} is not set."
 MIN_SUSPICIOUS_OBJECTIONS = 10  # if none of so many matches an image, their IDs may be of another kind
-SYNONYMS = (
-    {"yes", "y", "true", "t", "1", "x", "ja", "j", "wahr", "oui", "si", "sí"},
-    {"no", "n", "false", "f", "0", "nein", "falsch", "non"},
-)
 UNITS_BY_COLUMN_NAME = {  # the first pattern that is found decides; a column that fits none is taken for patients
     "patient": re.compile("patient|subject|participant|person"),
     "lesion": re.compile("lesion|läsion"),
@@ -39,6 +36,7 @@ UNITS_BY_COLUMN_NAME = {  # the first pattern that is found decides; a column th
     "folder": re.compile("folder|directory|ordner"),
 }
 NARROW_KEY = re.compile("lesion|study|accession")  # in `data.columns`
+PARTICIPANT_ID = re.compile(r"(study|case) ?(id|no|nr|number)")  # a trial's or a registry's name for its patients
 
 
 class Scope(NamedTuple):
@@ -51,13 +49,8 @@ class Scope(NamedTuple):
 BY_IMAGE = Scope("image", "as there are no patient IDs")
 
 
-class ConsentReport(Note):
-    """The report. `unit` is what most of the IDs stand for."""
-
-    unit = "patient"
-
-
 def report_consent(
+    location: str,
     options: ManifestOptions,
     rows: JudgedRows,
     columns: Mapping[str, str],
@@ -65,37 +58,27 @@ def report_consent(
     records: Sequence[ImageRecord],
     refusals: Refusals,
     add_note: AddNote,
-) -> ConsentReport:
+) -> Note:
     """Return the report, and add its warnings. Its `summary` is for logs, and quotes no cell.
 
     Args:
         columns: maps each standard column to its name in the header.
         unused_columns: they are listed, as one of them may record refusals.
         records: one for each image in use, with its patient.
+    Raises:
+        DataError: consent is read for less than a person.
     """
-
-    rules = column_rules(options, [*rows.all[0][1]])
-
-    def conditions(setting: str) -> str:
-        return " and ".join(f"{rule.column!r} is {rule.values!r}" for rule in rules if rule.setting == setting)
-
-    lines = list[str]()
-    scopes = Counter[Scope]()
-    if conditions(CONSENT):
+    lines = [NO_CONSENT]
+    if rows.answers:
         scopes = _count_scopes(options, rows, columns, records)
-        scope = _describe_scopes(scopes, add_note)
-        lines.append(f"Consent is read {scope}: it is given if {conditions(CONSENT)}.")
+        _require_patients(location, scopes, records, refusals, has_objections=bool(rows.objections))
+        conditions = " and ".join(f"{rule.column!r} is {rule.values!r}" for rule in rows.answers)
+        lines = [f"Consent is read {_describe_scopes(scopes)}: it is given if {conditions}."]
         lines += [_describe_answers(rule, answers, add_note) for rule, answers in rows.answers.items()]
         lines.append(_describe_objections(len(rows.objections), refusals.objectors.unmatched, add_note))
-    else:
-        lines.append(f"{CONSENT} is not set." if conditions(FILTER) else NO_CONSENT)
-    if conditions(FILTER):
-        lines.append(f"{FILTER} is read for each image, which is used if {conditions(FILTER)}.")
     if unused_columns:
         lines.append(f"Unused columns: {', '.join(map(repr, unused_columns))}.")
-    report = ConsentReport(" ".join(map(summary_of, lines)), detail=["\n".join(lines)])
-    report.unit = next((scope.unit for scope, _ in scopes.most_common() if scope != BY_IMAGE), report.unit)
-    return report
+    return Note(" ".join(map(summary_of, lines)), detail=["\n".join(lines)])
 
 
 def unit_of_column(column: str, options: ManifestOptions) -> str:
@@ -103,6 +86,8 @@ def unit_of_column(column: str, options: ManifestOptions) -> str:
     # A column that is mapped to `lesion` or `study` is that. One that is mapped to `patient` may still be less.
     mapped_names = {normalize_name(name): key for key, name in options.columns.items() if NARROW_KEY.match(key)}
     name = mapped_names.get(normalize_name(column), normalize_name(column))
+    if name == normalize_name(options.columns.get("patient", "")) and PARTICIPANT_ID.fullmatch(name):
+        return "patient"
     return next((unit for unit, pattern in UNITS_BY_COLUMN_NAME.items() if pattern.search(name)), "patient")
 
 
@@ -123,11 +108,23 @@ def _count_scopes(
     return Counter(scope_by_id.get(record.group, Scope("folder", "by its name")) for record in records)
 
 
-def _describe_scopes(scopes: Counter[Scope], add_note: AddNote) -> str:
-    """Say what stands for a patient. Warn if that is less than a person, as an objection then misses images."""
+def _require_patients(
+    location: str, scopes: Counter[Scope], records: Sequence[ImageRecord], refusals: Refusals, *, has_objections: bool
+) -> None:
+    """Raise DataError if an objection could miss images of its patient. Until one comes, images need no ID."""
     for unit, source in (scope for scope in scopes if scope.unit != "patient" and scope != BY_IMAGE):
-        text = f"Consent is read for each {unit}, {source}, so an objection may miss the patient's other images."
-        add_note(WarningNote(f"{text} Name the column of the patients in data.columns.patient, or call it patient."))
+        raise DataError(
+            f"{location}: consent is read for each {unit}, {source}, so an objection would miss the patient's other "
+            "images",
+            remedy=f"name the column of the patients in data.columns.patient, and fill it in every row; if each {unit} "
+            "is another person, copy these IDs into a column patient",
+        )
+    if has_objections and BY_IMAGE in scopes:
+        numbers = sorted(refusals.listing_rows[record.path] for record in records if not record.group)
+        raise_row_problems(location, {UNKNOWN_PATIENT: numbers})
+
+
+def _describe_scopes(scopes: Counter[Scope]) -> str:
     return ", and ".join(
         f"for each {unit}, {source}" + (f" ({format_count(count, 'image')})" if len(scopes) > 1 else "")
         for (unit, source), count in scopes.most_common()
@@ -136,7 +133,7 @@ def _describe_scopes(scopes: Counter[Scope], add_note: AddNote) -> str:
 
 def _describe_answers(rule: Rule, answers: Mapping[Reading, Counter[str]], add_note: AddNote) -> Note:
     """Count a column's values by how they are read. Warn of objections that seem to be other words for consent."""
-    synonyms = {word for words in SYNONYMS if words & rule.passing for word in words}
+    synonyms = {word for words in YES_OR_NO if words & rule.passing for word in words}
     if count := sum(count for value, count in answers[Reading.OBJECTION].items() if normalize_label(value) in synonyms):
         text = (
             f"{format_count(count, 'row counts as an objection', 'rows count as objections')}, although "

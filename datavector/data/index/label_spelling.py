@@ -2,27 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import replace
-from pathlib import Path
 
 from datavector.data.records import ImageRecord
-from datavector.errors import DataError
 from datavector.utils.names import normalize_label, without_zero_decimals
-
-# No word of Western Europe has these, but GBK, Shift JIS and Windows-1251 do if they are read as Windows-1252.
-MOJIBAKE = re.compile(r"[^\x00-\x7f]{4}|^[^\x00-\x7f]{2,}$|[\ufffd\u0192]")
-
-
-def require_legible(labels: Iterable[str], source: Path) -> None:
-    """Raise DataError if labels that were read as Windows-1252 are evidently in another encoding."""
-    if any(MOJIBAKE.search(label) for label in labels):
-        raise DataError(
-            f"the labels in {source} are garbled, as its encoding is neither UTF-8 nor Windows-1252",
-            remedy="save it in UTF-8 (in Excel: CSV UTF-8)",
-        )
 
 
 class Spellings:

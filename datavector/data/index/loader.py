@@ -99,7 +99,11 @@ def read_records(
         tell_consent(NO_CONSENT)
     else:
         unused_columns = sheet.unused_columns(options)
-        tell_consent(report_consent(options, sheet.rows, sheet.columns, unused_columns, records, refusals, add_note))
+        tell_consent(
+            report_consent(
+                sheet.location, options, sheet.rows, sheet.columns, unused_columns, records, refusals, add_note
+            )
+        )
     if options.classes.is_case_level:
         series = requested_series(options, header)
         if not in_folders:
@@ -125,8 +129,8 @@ def _reject_column_rules(folder: Path, options: ManifestOptions) -> None:
         raise DataError(
             f"{format_list(rules)} cannot be applied, because {folder} has no {MANIFEST_FILE}",
             remedy="check that the drive is mounted and the export has ended; if the manifest has another name, give "
-            "its path in place of the folder's; to check or evaluate a folder that the filter is not meant for, use "
-            "a settings file without the filter",
+            "its path in place of the folder's; to check or evaluate a folder that the setting is not meant for, use "
+            "a settings file without it",
         )
 
 

@@ -12,8 +12,9 @@ Without `file`, a row labels all images of a patient or study, identified as in 
     patient,date,label
     4711,2026-01-31,melanoma
 
-In this package, `row_rules` applies `data.consent` and `data.select`, `locate_files` resolves the names, `multilabel`
-parses findings, and `subgroups` reads sex, age and device.
+In this package, `cell_alignment` and `other_sheets` refuse a table that would be read in part, `row_rules` applies
+`data.consent` and `data.select`, `locate_files` resolves the names, `multilabel` parses findings, and `subgroups` reads
+sex, age and device.
 """
 
 from __future__ import annotations
@@ -25,7 +26,6 @@ import os
 import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
-from contextlib import suppress
 from dataclasses import replace
 from itertools import compress
 from pathlib import Path
@@ -33,9 +33,9 @@ from typing import NamedTuple
 from unicodedata import normalize
 
 from datavector.data.index.body_sides import RowSides, check_sides
+from datavector.data.index.cell_alignment import require_aligned, require_complete
 from datavector.data.index.dicom_headers import read_headers
 from datavector.data.index.group_columns import choose_patient_column
-from datavector.data.index.label_spelling import require_legible
 from datavector.data.index.locate_files import RowTarget, narrow_to_studies, resolve_ids, resolve_paths, target_files
 from datavector.data.index.multilabel import (
     MARKS,
@@ -52,11 +52,20 @@ from datavector.data.index.multilabel import (
     detect_label_format,
     is_finding_column,
 )
+from datavector.data.index.other_sheets import Telltales, reject_unread_sheets
 from datavector.data.index.patient_ids import PATIENT_FOLDER, find_patient_ids
 from datavector.data.index.refusals import FRAME_NUMBER, Refusals, collect_refusals
 from datavector.data.index.refusing_patients import AcceptedFile, RefusingPatients, RefusingRow, find_objectors_rows
-from datavector.data.index.row_rules import READER_COLUMNS, JudgedRows, check_unread_consent, column_rules, judge_rows
-from datavector.data.index.spreadsheet import SNIFF_ROWS, Sheet, cell_text, read_sheets
+from datavector.data.index.row_rules import (
+    JudgedRows,
+    Rule,
+    column_rules,
+    is_data,
+    judge_rows,
+    reject_unread_consent,
+    visible_header,
+)
+from datavector.data.index.spreadsheet import SNIFF_ROWS, CellRows, ErrorCell, Sheet, cell_text, read_sheets
 from datavector.data.index.study_dates import narrow_to_dates
 from datavector.data.index.study_lookup import SCIENTIFIC_NOTATION
 from datavector.data.index.subgroups import (
@@ -106,7 +115,7 @@ COLUMN_ALIASES: Mapping[str, tuple[str, ...]] = {  # each standard column, and t
         "patientennummer", "group",  # last, because it may also name a ward: see `choose_patient_column`
     ),
     "frame": ("frame",),
-    "reader": READER_COLUMNS,
+    "reader": ("reader", "rad_id"),
     "study": ("study", "study_instance_uid", "studyinstanceuid", "study_uid", "accession_number", "accessionnumber",
         "study_id",
     ),
@@ -142,8 +151,8 @@ MIN_NAMED_PATIENT_FOLDERS = 10  # fewer folders without a number may be `patient
 
 RecordsWithRows = Sequence[tuple[ImageRecord, Row]]
 """Records, each with its manifest row."""
-ErrorCells = Mapping[str, Sequence[str]]
-"""The names of the cells with error values, such as "D7", by the name of their column."""
+ErrorCells = Mapping[str, Sequence[ErrorCell]]
+"""The cells with error values, by the name of their column."""
 
 
 def write_manifest(path: Path, records: Iterable[ImageRecord], *, folder: Path) -> None:
@@ -227,8 +236,8 @@ def read_sheet(
     studies = [cell_text(row, columns["case"]) for _, row in numbered_rows]
     if judged.refused:
         accepted_files = [
-            AcceptedFile(file, stated[number] or patient, study)
-            for (number, _), target, patient, study in zip(numbered_rows, targets, patients, studies, strict=True)
+            AcceptedFile(file, stated[number] or patient)
+            for (number, _), target, patient in zip(numbered_rows, targets, patients, strict=True)
             for file in target_files([target])
         ]
         refused_targets = dict(zip(dict(refused_rows), resolved.refused, strict=True))
@@ -297,14 +306,16 @@ def _find_refusing_patients(
     subjects = {
         number: (cell_text(row, name_column), cell_text(row, columns["case"])) for number, row in sheet.rows.all
     }
+    patient_ids = {cell_text(row, columns["group"]) for _, row in sheet.rows.all}  # `stated` also has lesions
     ids_by_subject = defaultdict[tuple[str, str], set[str]](set)
     for number, (name, study) in subjects.items():
         if name:
             ids_by_subject[name, study].add(stated[number])
     rows = []
     for number, target in targets.items():
-        other_ids = set() if stated[number] else ids_by_subject[subjects[number]]
-        rows.append(RefusingRow(number, stated[number], *subjects[number], target, other_ids))
+        patient = stated[number] if stated[number] in patient_ids else ""
+        other_ids = set() if patient else ids_by_subject[subjects[number]] & patient_ids
+        rows.append(RefusingRow(number, patient, *subjects[number], target, other_ids))
     patients = RefusingPatients(accepted, rows, sheet.rows.objections)
     patients.require_known(sheet.location)
     return patients
@@ -476,50 +487,53 @@ class _NotAManifest(UnreadableData):
 
 
 def find_manifest_sheet(path: Path, options: ManifestOptions, add_note: AddNote) -> ManifestSheet:
-    """Parse the first visible sheet that has the required columns. Other sheets may hold explanations."""
+    """Parse the first visible sheet that has the required columns. Other sheets may only hold explanations."""
     errors = []
-    sheets = read_sheets(path)
+    sheets = read_sheets(path, options)
     for sheet in sheets:
-        notes = list[str]()
+        if sheet.is_hidden:
+            continue
+        notes = [f"Of several sheets {sheet.name!r} is read."] if sheet.name else []
         location = f"{path}, sheet {sheet.name!r}" if sheet.name else f"{path}"
-        if sheet.is_encoding_guessed:
-            location += " (not UTF-8, so read as Windows-1252)"
         try:
             manifest = _parse_sheet(location, sheet, options, notes.append)
         except _NotAManifest as error:
             errors.append(error)
             continue
-        if sheet.is_encoding_guessed:
-            _check_guessed_encoding(path, manifest, options, notes.append)
-        if sheet.name:
-            similar_sheets = list[str]()
-            with suppress(UnreadableData):  # a sheet that is not needed may be damaged, or too large
-                for later_sheet in sheets:
-                    if manifest.header in [cells for _, cells in later_sheet.rows[:SNIFF_ROWS]]:
-                        similar_sheets.append(repr(later_sheet.name))
-            suffix = f", and {format_list(similar_sheets)} with the same columns left out" if similar_sheets else ""
-            notes.insert(0, f"Of several sheets {sheet.name!r} is read{suffix}.")
+        if other_sheets := [other for other in sheets if other is not sheet]:
+            reject_unread_sheets(path, other_sheets, _telltales(manifest, options), options)
         for note in notes:
             add_note(note)
         return manifest
+    if not errors:
+        raise UnreadableData(f"{path} has no sheet to read", remedy="unhide one, or take it out of data.ignore_sheets")
     raise UnreadableData(errors[0].message, remedy=errors[0].remedy)
 
 
-def _check_guessed_encoding(path: Path, manifest: ManifestSheet, options: ManifestOptions, add_note: AddNote) -> None:
-    """Reject garbled labels that would become classes, and warn of other unknown labels that depend on the encoding."""
-    column = manifest.columns["label"]
-    labels = {row[column] for _, row in manifest.rows.accepted} if column else {*manifest.label_format.columns}
-    known = {*map(normalize_label, (*options.classes, *options.labels))}
-    doubtful = [label for label in labels if not label.isascii() and normalize_label(label) not in known]
-    if not options.classes:
-        require_legible(doubtful, path)
-    if doubtful:
-        add_note(WarningNote("The table is read as Windows-1252. If its labels look garbled, save it as CSV UTF-8."))
+def _telltales(sheet: ManifestSheet, options: ManifestOptions) -> Telltales:
+    id_columns = _id_columns(sheet.header, sheet.columns, options)
+    id_names = (*id_columns, *COLUMN_ALIASES["file"], *COLUMN_ALIASES["study"], *COLUMN_ALIASES["group"])
+    label_names = (sheet.columns["label"], *sheet.label_format.columns, *COLUMN_ALIASES["label"])
+    return Telltales(
+        id_columns={*map(normalize_name, id_names)},
+        label_columns={*map(normalize_name, label_names)},
+        ids={cell_text(row, column) for _, row in sheet.rows.all for column in id_columns},
+    )
+
+
+def _id_columns(header: Sequence[str], columns: Mapping[str, str], options: ManifestOptions) -> set[str]:
+    """Return the columns that name a row's file, study or patient. Beside a file, `columns` has no study."""
+    study_names = {normalize_name(options.columns.get(name, name)) for name in COLUMN_ALIASES["study"]}
+    studies = (name for name in header if normalize_name(name) in study_names)
+    return {*(columns[key] for key in ("file", "study", "group", "lesion")), *studies} - {""}
 
 
 def _parse_sheet(location: str, sheet: Sheet, options: ManifestOptions, add_note: AddNote) -> ManifestSheet:
-    header, numbered_rows, conflicting_names, error_cells = _split_header(sheet, options)
+    full_header, cell_rows, header_number = _split_header(sheet, options)
+    header = visible_header(full_header, options)
+    numbered_rows, conflicting_names, error_cells = _name_cells(sheet, header, cell_rows, header_number)
     columns = _match_columns(location, header, numbered_rows, options)
+    require_aligned(location, full_header, cell_rows, sheet.delimiter)
     columns |= _patient_columns(header, numbered_rows, columns["group"], options, add_note)
     rules = column_rules(options, header)
     if conflicts := sorted(conflicting_names & {*columns.values(), *(rule.column for rule in rules)}):
@@ -529,9 +543,15 @@ def _parse_sheet(location: str, sheet: Sheet, options: ManifestOptions, add_note
         )
     if missing := [rule.column for rule in rules if not rule.column or rule.column not in header]:
         raise _missing_column_error(location, missing[0], header, numbered_rows, options)
+    id_columns = _id_columns(header, columns, options)
+    numbered_rows = _drop_rows_without_data(numbered_rows, id_columns, columns["label"], rules, options, add_note)
+    data_numbers = {number for number, _ in numbered_rows}
+    error_cells = {
+        column: [cell for cell in cells if column in id_columns or cell.row_number in data_numbers]
+        for column, cells in error_cells.items()
+    }
     ignored = {columns["date"] if columns["file"] else "", "" if options.classes.is_multilabel else columns["reader"]}
     _reject_error_cells(location, error_cells, ({*columns.values()} - ignored) | {rule.column for rule in rules})
-    check_unread_consent(location, numbered_rows, rules, options, add_note)
     judged = judge_rows(location, numbered_rows, rules, columns, add_note)
     numbered_rows = judged.accepted
     if not numbered_rows:
@@ -544,25 +564,47 @@ def _parse_sheet(location: str, sheet: Sheet, options: ManifestOptions, add_note
         label_format = SingleLabelFormat(columns["label"], classes, options)
     if label_format is None:
         raise _missing_column_error(location, "label", header, numbered_rows, options)
+    reject_unread_consent(location, header, rules)
+    findings = (columns["label"], *label_format.columns) if options.classes.is_multilabel else ()
+    data_cells = [(number, cells) for number, cells in cell_rows if number in data_numbers]
+    require_complete(location, full_header, data_cells, rules, sheet.delimiter, {*findings} - {""})
     subgroup_columns = find_subgroup_columns(location, header, options.subgroup_columns).values()
     _reject_error_cells(location, error_cells, {*label_format.columns, *subgroup_columns})
     return ManifestSheet(location, header, judged, sheet.hidden_rows, columns, label_format)
 
 
+def _drop_rows_without_data(
+    rows: NumberedRows,
+    id_columns: Set[str],
+    label_column: str,
+    rules: Sequence[Rule],
+    options: ManifestOptions,
+    add_note: AddNote,
+) -> NumberedRows:
+    """Drop the rows that name nothing. A finding amid the table stays, as an error: it may continue the row above."""
+    numbers = {number for number, row in rows if is_data(row, id_columns, rules)}
+    if options.classes.is_multilabel:
+        last_number = max(numbers, default=0)
+        numbers |= {number for number, row in rows if number < last_number and cell_text(row, label_column)}
+    if count := len(rows) - len(numbers):
+        add_note(f"{format_count(count, 'row')} without a file, study or patient left out.")
+    return [(number, row) for number, row in rows if number in numbers]
+
+
 def _reject_error_cells(location: str, error_cells: ErrorCells, columns: Collection[str]) -> None:
     """Raise UnreadableData for error cells in these columns. Read as empty, they could mean consent or no finding."""
     for column, cells in error_cells.items():
-        if column in columns:
+        if cells and column in columns:
             raise UnreadableData(
-                f"{location}: the column {column!r} has an error value, or a formula without a stored result, in "
-                f"{format_rows(cells)}",
-                remedy="correct the formula, and save the file in Excel or LibreOffice; only where an error is "
-                "expected, as for a lookup without a match, give the cell a value with IFNA or IFERROR",
+                f"{location}: the column {column!r} has an error value, or a formula that was never calculated, in "
+                f"{format_rows([cell.name for cell in cells])}",
+                remedy="export values, not formulas; or correct the formula, and let Excel calculate and save the "
+                "file; only where an error is expected, as for a lookup without a match, use IFNA or IFERROR",
             )
 
 
-def _split_header(sheet: Sheet, options: ManifestOptions) -> tuple[list[str], NumberedRows, Set[str], ErrorCells]:
-    """Return the header, the numbered rows, the names shared by columns with different values, and the error cells.
+def _split_header(sheet: Sheet, options: ManifestOptions) -> tuple[list[str], CellRows, int]:
+    """Return the header, the rows below it, and its row number.
 
     The header is the row with the most recognized column names among the first SNIFF_ROWS rows.
     """
@@ -579,6 +621,13 @@ def _split_header(sheet: Sheet, options: ManifestOptions) -> tuple[list[str], Nu
         # The header spans two rows, with cells such as `file` merged across both.
         header_index += 1
         header = next_row
+    return header, sheet.rows[header_index + 1 :], sheet.rows[header_index][0] if header else 0
+
+
+def _name_cells(
+    sheet: Sheet, header: Sequence[str], numbered_rows: CellRows, header_number: int
+) -> tuple[NumberedRows, Set[str], ErrorCells]:
+    """Return the rows by column name, the names shared by columns with different values, and the error cells."""
     # Of several columns with one name the first visible one is used.
     visible_indices = {
         name: index for index, name in reversed([*enumerate(header)]) if index not in sheet.hidden_columns
@@ -589,19 +638,17 @@ def _split_header(sheet: Sheet, options: ManifestOptions) -> tuple[list[str], Nu
         for index, name in enumerate(header)
         if name and index not in sheet.hidden_columns and index != column_indices[name]
     ]
-    numbered_rows = sheet.rows[header_index + 1 :]
     conflicting_names = {
         header[index]
         for index, first in duplicates
         if any(_cell(values, index) != _cell(values, first) for _, values in numbered_rows)
     }
     names = {index: header[index] for index in (*column_indices.values(), *dict(duplicates))}
-    error_cells = defaultdict[str, list[str]](list)
+    error_cells = defaultdict[str, list[ErrorCell]](list)
     for cell in sheet.error_cells:
-        if cell.column_index in names and cell.row_number > sheet.rows[header_index][0]:
-            error_cells[names[cell.column_index]].append(cell.name)
+        if cell.column_index in names and cell.row_number > header_number:
+            error_cells[names[cell.column_index]].append(cell)
     return (
-        header,
         [
             (row_number, {name: _cell(values, index) for name, index in column_indices.items()})
             for row_number, values in numbered_rows

@@ -16,18 +16,15 @@ from pathlib import Path
 from datavector.data.index.locate_files import ResolvedRows, RowTarget, narrow_refusals_to_studies
 from datavector.data.index.multilabel import AddNote
 from datavector.data.index.refusing_patients import Objectors, RefusingPatients
-from datavector.data.index.row_rules import FILTER, JudgedRows
+from datavector.data.index.row_rules import JudgedRows
 from datavector.data.index.spreadsheet import cell_text
 from datavector.data.index.study_dates import Headers, narrow_refusal_to_date, plausible_date_orders
-from datavector.data.input_errors import OverrideWarning, WarningNote, format_rows
+from datavector.data.input_errors import WarningNote, format_rows
 from datavector.data.records import ImageRecord, ImageRef
 from datavector.errors import DataError
 from datavector.utils.console import format_count, format_list
 
 MAX_OBJECTION_FRACTION = 0.2  # of the images; an ID with more is probably a placeholder, such as `unknown`
-MOVE_FILTER = (
-    "If the column records consent, move it from data.filter to data.consent; if it only chooses rows, to data.select."
-)
 FRAME_NUMBER = re.compile(r"0*[1-9][0-9]{0,8}")
 
 
@@ -43,8 +40,6 @@ class Refusals:
         self._rows = defaultdict[Path, dict[int, list[int]]](dict)  # by file and frame; frame 0 is the whole file
         self._listed = set[ImageRef]()
         self._excluded = defaultdict[int, dict[ImageRef, list[int]]](dict)  # by refusal: images, with their rows
-        self._filtered_patients: Mapping[int, set[Path]] = {}
-        self._anonymous_objections = list[int]()
         self.objectors = Objectors({}, [])
         self.listing_rows = dict[Path, int]()
 
@@ -55,11 +50,9 @@ class Refusals:
             self._rows[path].setdefault(frame, []).append(row_number)
 
     def add_patients(self, patients: RefusingPatients) -> None:
-        """Extend each objection to its patient's files. Those of a patient who fails `data.filter` get a warning."""
-        for number, files in patients.files_by_row(self._judged.objections).items():
+        """Extend each objection to its patient's files."""
+        for number, files in patients.files_by_objection().items():
             self.add(number, RowTarget([(file, 0) for file in files], is_group=True), "")
-        self._filtered_patients = patients.files_by_row(filter(self._fails_filter, self._judged.broken_rules))
-        self._anonymous_objections = patients.find_anonymous()
         if self._judged.objections:
             self.objectors = patients.find_objectors()
 
@@ -86,8 +79,7 @@ class Refusals:
     def report(self, location: str, add_note: AddNote, *, has_images_left: bool) -> None:
         """Tell what `apply` has excluded. Raise DataError if that is everything, or too much for one patient."""
         objections = self._excluded.keys() & self._judged.objections
-        filtered = {*filter(self._fails_filter, self._excluded)}
-        unanswered = self._excluded.keys() - objections - filtered
+        unanswered = self._excluded.keys() - objections
         self._require_plausible(location)
         notes = []
         if objections:
@@ -95,9 +87,6 @@ class Refusals:
         if unanswered:
             text = self._describe(unanswered, f"another row has no answer in {self._columns(unanswered)}")
             notes.append(WarningNote(f"{text} Fill in the answer, or remove that row."))
-        if filtered:
-            reason = f"a row that fails data.filter on {self._columns(filtered)} wins over one that passes"
-            notes.append(OverrideWarning(f"{self._describe(filtered, reason)} {MOVE_FILTER}"))
         if notes and not has_images_left:
             raise DataError(
                 f"{location} has no image left: {' '.join(notes).removesuffix('.')}",
@@ -105,8 +94,6 @@ class Refusals:
             )
         for note in notes:
             add_note(note)
-        self._warn_of_both_answers(add_note)
-        self._warn_of_anonymous_objections(add_note)
 
     def _require_plausible(self, location: str) -> None:
         heirs = self._judged.heirs
@@ -120,24 +107,6 @@ class Refusals:
                     "rows, over a fifth of all, so its patient ID may stand for many people",
                     remedy="give each patient an ID of their own; if it is one patient, refuse in all of their rows",
                 )
-
-    def _warn_of_both_answers(self, add_note: AddNote) -> None:
-        kept_files = {path for path, _ in self._listed.difference(*self._excluded.values())}
-        with_kept_files = {number for number, files in self._filtered_patients.items() if files & kept_files}
-        if numbers := sorted(with_kept_files - self._excluded.keys()):  # the others have their warning
-            subject = format_count(len(numbers), "patient fails", "patients fail")
-            rows = format_rows([f"row {number}" for number in numbers])
-            text = f"{subject} data.filter on {self._columns(numbers)} ({rows}), but their other images are used."
-            add_note(WarningNote(f"{text} {MOVE_FILTER}"))
-
-    def _warn_of_anonymous_objections(self, add_note: AddNote) -> None:
-        if rows := [f"row {number}" for number in self._anonymous_objections]:
-            text = f"A refusal without a patient ID excludes only the images that it names: {format_rows(rows)}."
-            advice = "If the patient has others, give all their rows one ID in a column patient (see data.columns)."
-            add_note(WarningNote(f"{text} {advice}"))
-
-    def _fails_filter(self, number: int) -> bool:
-        return self._judged.broken_rules[number].setting == FILTER
 
     def _columns(self, numbers: Iterable[int]) -> str:
         return format_list(sorted({repr(self._judged.broken_rules[number].column) for number in numbers}))

@@ -1,4 +1,4 @@
-"""Find the patient of each refusal, and that patient's accepted files. `refusals` then excludes them, or warns.
+"""Find the patient of each objection, and that patient's accepted files. `refusals` then excludes them.
 
 An accepted file has the one ID that the split gives it. A refusal has every ID that it may mean, in any spelling.
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Mapping, Sequence, Set
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
@@ -23,11 +23,9 @@ from datavector.data.index.patient_ids import PATIENT_FOLDER, find_owners
 from datavector.data.index.study_lookup import SCIENTIFIC_NOTATION
 from datavector.data.input_errors import ROUNDED_ID, UNKNOWN_OBJECTOR, Problem, raise_row_problems
 from datavector.data.io.dicom import hash_identifier
-from datavector.data.io.formats import RASTER_EXTENSIONS, VIDEO_EXTENSIONS, VOLUME_EXTENSIONS, extension
 from datavector.labels import Classes
 from datavector.utils.names import fold_case, normalize_patient_id
 
-HEADERLESS_EXTENSIONS = (*RASTER_EXTENSIONS, *VIDEO_EXTENSIONS, *VOLUME_EXTENSIONS)
 WITH_VOLUMES = Classes(max_images=2)  # only case-level models read volumes and videos
 NUMBER_OR_WORD = re.compile(r"\d+|[^\W\d_]+")
 
@@ -37,7 +35,6 @@ class AcceptedFile(NamedTuple):
 
     path: Path
     patient: str
-    study: str = ""
 
 
 class RefusingRow(NamedTuple):
@@ -112,24 +109,21 @@ class RefusingPatients:
                 for study in {"", header.study, header.accession} if header else {""}:
                     self._refused_files[name, study].append(path)
 
-        # 3. Index the accepted files. As in the split, one without a patient shares that of files with its header's ID,
-        # or else that of its case.
-        self._listed_keys = defaultdict[object, set[str]](set)  # by file, by the keys of its header, and by its case
-        for path, patient, study in accepted:
-            for link in (path, *self._header_keys(path), *_case_keys(study)) if patient and must_infer else ():
+        # 3. Index the accepted files. As in the split, one without a patient shares that of files with its header's ID.
+        self._listed_keys = defaultdict[object, set[str]](set)  # by file, and by the keys of its header
+        for path, patient in accepted:
+            for link in (path, *self._header_keys(path)) if patient and must_infer else ():
                 self._listed_keys[link] |= spelling_keys(patient)
         self._files_by_key = defaultdict[str, set[Path]](set)
-        for path, patient, study in accepted:
-            keys = spelling_keys(patient) or self._inferred_keys(path)
-            for key in keys or self._with_listed_keys(_case_keys(study)):
+        for path, patient in accepted:
+            for key in spelling_keys(patient) or self._inferred_keys(path):
                 self._files_by_key[key].add(path)
 
-    def files_by_row(self, numbers: Iterable[int]) -> Mapping[int, set[Path]]:
-        """Return the accepted files of these refusals' patients, each under the patient's first such row."""
-        wanted = set(numbers)
+    def files_by_objection(self) -> Mapping[int, set[Path]]:
+        """Return the accepted files of the objectors, each under the row of its patient's first objection."""
         first_rows = dict[str, int]()
         for row in self._rows:
-            for key in self._keys(row) if row.number in wanted else ():
+            for key in self._keys(row) if row.number in self._objections else ():
                 first_rows.setdefault(key, row.number)
         files = defaultdict[int, set[Path]](set)
         for key in first_rows.keys() & self._files_by_key.keys():
@@ -137,8 +131,8 @@ class RefusingPatients:
         return files
 
     def find_objectors(self) -> Objectors:
-        """Collect the files of each objector's rows. An objection without a patient stands for one of its own."""
-        keys = {row.number: self._keys(row) or {f"row {row.number}"} for row in self._rows}
+        """Collect the files of each objector's rows."""
+        keys = {row.number: self._keys(row) for row in self._rows}
         first_rows = {key: number for number in sorted(self._objections, reverse=True) for key in keys[number]}
         existing = {key: {*self._files_by_key.get(key, ())} for key in first_rows}
         files = dict[Path, int]()
@@ -151,12 +145,6 @@ class RefusingPatients:
         return Objectors(
             files, sorted(number for number in self._objections if not any(map(existing.get, keys[number])))
         )
-
-    def find_anonymous(self) -> list[int]:
-        """Return the objections that have no patient, although accepted files have some."""
-        if not self._files_by_key:
-            return []
-        return [row.number for row in self._rows if row.number in self._objections and not self._keys(row)]
 
     def require_known(self, location: str) -> None:
         """Raise UnreadableData if the patient of an objection cannot be told."""
@@ -171,15 +159,14 @@ class RefusingPatients:
         raise_row_problems(location, problems)
 
     def _is_traceable(self, row: RefusingRow) -> bool:
-        """Whether a row names a file, which can be read if the patients' IDs come from the files."""
+        """Whether the patient of a row without an ID is known from its files: by another row, or by their headers."""
         files = self._files_of_study(row)
-        is_legible = any(path in self._headers or extension(path.name) in HEADERLESS_EXTENSIONS for path in files)
-        return bool(row.name) and (is_legible or not self._has_ids_from_headers)
+        has_header_id = any(self._owners[path].is_patient for path in files if path in self._owners)
+        return bool(row.name) and (any(row.other_ids) or has_header_id or any(map(self._listed_keys.get, files)))
 
     def _keys(self, row: RefusingRow) -> set[str]:
         ids = (*row.other_ids, *PATIENT_FOLDER.findall(row.name))
         keys = spelling_keys(row.patient).union(*map(spelling_keys, ids))
-        keys |= _case_keys(row.study)
         for path in self._files_of_study(row):
             if not row.patient:
                 keys |= self._inferred_keys(path)
@@ -195,10 +182,8 @@ class RefusingPatients:
         return next(filter(None, candidates), ())
 
     def _inferred_keys(self, path: Path) -> set[str]:
-        return self._with_listed_keys(self._header_keys(path)).union(self._listed_keys.get(path, ()))
-
-    def _with_listed_keys(self, keys: set[str]) -> set[str]:
-        return keys.union(*(self._listed_keys.get(key, ()) for key in keys))
+        keys = self._header_keys(path)
+        return keys.union(*(self._listed_keys.get(link, ()) for link in (path, *keys)))
 
     def _header_keys(self, path: Path) -> set[str]:
         """The hashed ID, as `check --write-manifest` writes it, and the PatientID itself."""
@@ -206,11 +191,6 @@ class RefusingPatients:
         if owner is None:
             return set()
         return {*spelling_keys(owner.name), self._headers[path].normalized_patient if owner.is_patient else ""} - {""}
-
-
-def _case_keys(study: str) -> set[str]:
-    """In the split, a case without any patient ID stands for its patient."""
-    return {f"case {study}"} if study else set()
 
 
 def _list_files(target: RowTarget) -> set[Path]:

@@ -1,9 +1,9 @@
-"""Judge a manifest's rows by `data.select`, `data.consent` and the superseded `data.filter`.
+"""Judge a manifest's rows by `data.select` and `data.consent`.
 
 | A row that | Excludes |
 |---|---|
-| fails `data.select`, or `data.filter` on the reader column | nothing, and is merely not used |
-| fails `data.filter`, or has no answer for `data.consent` | its images, even if another row lists them |
+| fails `data.select` | nothing, and is merely not used |
+| has no answer for `data.consent` | its images, even if another row lists them |
 | has another answer than yes for `data.consent` | also all other images of its patient |
 
 The last two are *refusals*, and the last is an *objection*. Next, `refusals` and `refusing_patients` find their images.
@@ -15,32 +15,40 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import cached_property
 from typing import NamedTuple
 
 from datavector.data.index.multilabel import AddNote, NumberedRows, Row
-from datavector.data.index.spreadsheet import cell_text
-from datavector.data.input_errors import WarningNote
+from datavector.data.index.spreadsheet import cell_text, is_error_value
 from datavector.data.records import SERIES_FILTER_KEY, ManifestOptions
 from datavector.errors import DataError
 from datavector.labels import LABEL_SEPARATOR
-from datavector.utils.console import format_count
-from datavector.utils.names import are_labels_redacted, fold_case, normalize_label, normalize_name
+from datavector.utils.console import format_count, format_list
+from datavector.utils.names import are_labels_redacted, normalize_label, normalize_name
 
 CONSENT = "data.consent"
 SELECT = "data.select"
-FILTER = "data.filter"
-READER_COLUMNS = ("reader", "rad_id")
 MAX_VALUES = 6  # in one list of a column's values
 MAX_VALUE_LENGTH = 20  # characters
 # In a column's normalized name. The date of a consent excludes nobody, but that of a refusal does.
-CONSENT_WORD = re.compile(r"consent|einwilligung|einverst|\bopt(ed)? ?in\b")
-REFUSAL_WORD = re.compile(
-    r"opt(ed)? ?out|withdrawn|objection|widerspruch|widerruf|^(?=.*consent).*(withdraw|revo[ck]|refus)"
+CONSENT_WORD = re.compile(
+    r"consent|\bconsenso\b|einwilligung|einverst|zustimmung|toestemming|samty[ck]ke|\bopt(ed)? ?in\b"
 )
+REFUSAL_WORD = re.compile(
+    r"opt(ed)? ?out|withdr[ae]wn?\b|objection|objected|dissent|opposition|widerspr[uü]ch|widerruf|bezwaar"
+    r"|^(withdrawal|refusal|refused|revoked)s?$|^(?=.*consent).*(withdraw|revo[ck]|refus)"
+)
+YES_OR_NO = (
+    {"yes", "y", "true", "t", "1", "x", "ja", "j", "wahr", "oui", "si", "sí"},
+    {"no", "n", "false", "f", "0", "nein", "falsch", "non"},
+)
+
+
+class UnreadConsent(DataError):
+    """A manifest has a column for consent that no setting reads."""
 
 
 class Reading(StrEnum):
@@ -59,20 +67,16 @@ class Rule:
     setting: str
     column: str
     values: str
-    is_exact: bool = False
 
     def __str__(self) -> str:
         return f"{self.setting} on {self.column!r}"
 
     def passes(self, row: Row) -> bool:
-        return self._spell(row[self.column]) in self.passing
+        return normalize_label(row[self.column]) in self.passing
 
     @cached_property
     def passing(self) -> Set[str]:
-        return {*map(self._spell, self.values.split(LABEL_SEPARATOR))}
-
-    def _spell(self, text: str) -> str:
-        return text if self.is_exact else normalize_label(text)
+        return {*map(normalize_label, self.values.split(LABEL_SEPARATOR))}
 
 
 class JudgedRows(NamedTuple):
@@ -105,28 +109,19 @@ class JudgedRows(NamedTuple):
 def column_rules(options: ManifestOptions, header: Sequence[str] = ()) -> list[Rule]:
     """Return the rules that need a column, under its name in the header if it is there."""
     rules = []
-    for setting, table in ((SELECT, options.select), (FILTER, options.filters), (CONSENT, options.consent)):
-        is_exact = options.strict and setting == FILTER  # as released for guests
+    for setting, table in ((SELECT, options.select), (CONSENT, options.consent)):
         for column, values in table.items():
             names = [name for name in header if name and normalize_name(name) == normalize_name(column)]
             if setting == CONSENT:  # of `Consent` and `consent`, either may hold the objection
                 rules += [Rule(setting, name, values) for name in names or [column]]
             elif not _selects_series(column, options, header):
-                rules.append(Rule(setting, names[0] if names and not is_exact else column, values, is_exact))
+                rules.append(Rule(setting, names[0] if names else column, values))
     return rules
 
 
 def requested_series(options: ManifestOptions, header: Sequence[str] = ()) -> str:
-    """Return the SeriesDescriptions that both `data.select` and `data.filter` allow; "" if neither names any."""
-    entries = (*options.select.items(), *options.filters.items())
-    requests = [values for column, values in entries if values and _selects_series(column, options, header)]
-    names = requests[0].split(LABEL_SEPARATOR) if requests else []
-    for request in requests[1:]:
-        allowed = {fold_case(name.strip()) for name in request.split(LABEL_SEPARATOR)} - {""}
-        names = [name for name in names if fold_case(name.strip()) in allowed]
-    if requests and not names:
-        raise DataError(f"{SELECT} and {FILTER} name different series", remedy=f"name the series only in {SELECT}")
-    return LABEL_SEPARATOR.join(names)
+    """Return the SeriesDescriptions that `data.select` allows; "" if it names none."""
+    return next((values for column, values in options.select.items() if _selects_series(column, options, header)), "")
 
 
 def _selects_series(column: str, options: ManifestOptions, header: Sequence[str]) -> bool:
@@ -139,13 +134,37 @@ def _selects_series(column: str, options: ManifestOptions, header: Sequence[str]
     return name == normalize_name(SERIES_FILTER_KEY) and name not in map(normalize_name, header)
 
 
+def visible_header(header: Sequence[str], options: ManifestOptions) -> list[str]:
+    """Return the header with "" for each ignored column. Raise DataError if another setting reads one of them."""
+    ignored = {*map(normalize_name, options.ignore_columns)} - {""}
+    for setting, columns in (
+        (CONSENT, options.consent),
+        (SELECT, options.select),
+        ("data.columns", options.columns.values()),
+    ):
+        if conflicts := [column for column in columns if normalize_name(column) in ignored]:
+            raise DataError(
+                f"{setting} reads the column {conflicts[0]!r}, which is declared irrelevant",
+                remedy="take it out of data.ignore_columns (--ignore-column)",
+            )
+    return ["" if normalize_name(name) in ignored else name for name in header]
+
+
+def is_data(row: Row, id_columns: Iterable[str], rules: Sequence[Rule]) -> bool:
+    """Whether a row names a file, study or patient, or objects. Others are left over, as from a filled-down formula."""
+    if any(cell_text(row, column) or is_error_value(row.get(column, "")) for column in id_columns):
+        return True
+    answers = (row[rule.column] for rule in rules if rule.setting == CONSENT and not rule.passes(row))
+    return any(answer and not is_error_value(answer) for answer in answers)
+
+
 def judge_rows(
     location: str, rows: NumberedRows, rules: Sequence[Rule], columns: Mapping[str, str], add_note: AddNote
 ) -> JudgedRows:
     """Apply each rule to all rows, so that no selection hides a refusal. Raise DataError if one leaves no row.
 
     Args:
-        columns: the header's names for `file`, `label`, `group` and `reader`, or "".
+        columns: the header's names for `file`, `label` and `group`, or "".
     """
     reads_consent = any(rule.setting == CONSENT for rule in rules)
     patient_rows = {number: row for number, row in rows if reads_consent and _is_patient_row(row, columns)}
@@ -169,8 +188,6 @@ def judge_rows(
                     reading = Reading.INHERITED
                     del failing[number]
                 answers[rule][reading][row[rule.column]] += 1
-        only_chooses = rule.setting == SELECT or (rule.setting == FILTER and rule.column == columns["reader"])
-        if not only_chooses:
             broken_rules |= dict.fromkeys(failing, rule)
         accepted = _leave_out(location, accepted, failing.keys(), rule, add_note)
     refused = [(number, row) for number, row in rows if number in broken_rules]
@@ -216,21 +233,19 @@ def format_values(counts: Counter[str]) -> str:
     return ", ".join(parts)
 
 
-def check_unread_consent(
-    location: str, rows: NumberedRows, rules: Sequence[Rule], options: ManifestOptions, add_note: AddNote
-) -> None:
-    """Warn of each unread column whose name speaks of consent, or raise DataError if `options` ask for that."""
-    read_columns = {rule.column for rule in rules if rule.setting != SELECT}
-    for column in rows[0][1] if rows else ():
-        name = normalize_name(column)
-        is_date = not {"date", "datum"}.isdisjoint(CONSENT_WORD.sub(" ", name).split())
-        if column in read_columns or not (REFUSAL_WORD.search(name) or (CONSENT_WORD.search(name) and not is_date)):
-            continue
-        values = Counter(row[column] for _, row in rows)
-        if options.unread_consent_remedy and len({*map(normalize_label, values)}) > 1:
-            raise DataError(
-                f"{location}: the column {column!r} may record refusals ({format_values(values)}), and is not read",
-                remedy=options.unread_consent_remedy,
-            )
-        advice = f"If it records refusals, name it in {CONSENT}, with the values that mean yes."
-        add_note(WarningNote(f"The column {column!r} excludes nobody, as it is not read as consent. {advice}"))
+def speaks_of_consent(column: str) -> bool:
+    """Whether a column may record refusals, to judge by its name."""
+    name = normalize_name(column)
+    is_date = not {"date", "datum"}.isdisjoint(CONSENT_WORD.sub(" ", name).split())
+    return bool(REFUSAL_WORD.search(name) or (CONSENT_WORD.search(name) and not is_date))
+
+
+def reject_unread_consent(location: str, header: Collection[str], rules: Sequence[Rule]) -> None:
+    """Raise UnreadConsent for such columns, whatever their values: only the hospital knows which of them mean yes."""
+    read_columns = {rule.column for rule in rules if rule.setting == CONSENT}
+    if unread := [repr(column) for column in header if column not in read_columns and speaks_of_consent(column)]:
+        raise UnreadConsent(
+            f"{location}: no setting reads {format_list(unread)} as consent, so patients who refuse would be used",
+            remedy=f"name each such column in {CONSENT}, with the values that mean yes; if it records no refusals, "
+            "name it in data.ignore_columns (--ignore-column)",
+        )

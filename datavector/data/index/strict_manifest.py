@@ -9,15 +9,14 @@ patient, nor what a label means. The ordinary reader (`datavector.data.index.man
 
 from __future__ import annotations
 
-import csv
-import io
 import os
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence, Set
-from itertools import chain
+from itertools import chain, repeat
 from pathlib import Path
 
 from datavector.data.index.case_grouping import group_into_cases, require_series
+from datavector.data.index.cell_alignment import require_aligned, require_complete
 from datavector.data.index.consent_report import report_consent
 from datavector.data.index.copies import exclude_copies
 from datavector.data.index.dicom_headers import list_usable_images, read_headers
@@ -35,14 +34,15 @@ from datavector.data.index.refusing_patients import (
     spelling_keys,
 )
 from datavector.data.index.row_rules import (
-    READER_COLUMNS,
     JudgedRows,
-    check_unread_consent,
     column_rules,
+    is_data,
     judge_rows,
+    reject_unread_consent,
     requested_series,
+    visible_header,
 )
-from datavector.data.index.spreadsheet import require_manifest_size
+from datavector.data.index.spreadsheet import read_sheets
 from datavector.data.input_errors import UNKNOWN_OBJECTOR, format_rows, raise_row_problems
 from datavector.data.records import (
     AMBIGUOUS_PATIENT_SUFFIX,
@@ -51,10 +51,10 @@ from datavector.data.records import (
     ImageRecord,
     ManifestOptions,
 )
-from datavector.errors import DataError, UnreadableData
+from datavector.errors import DataError
 from datavector.labels import LABEL_SEPARATOR
 from datavector.utils.console import format_count, format_list
-from datavector.utils.names import MISSING_VALUES, normalize_name, without_zero_decimals
+from datavector.utils.names import MISSING_VALUES, without_zero_decimals
 
 REQUIRED_COLUMNS = ("file", "label", "patient")
 OPTIONAL_COLUMNS = ("split", "frame", "study")
@@ -76,10 +76,11 @@ def read_strict_manifest(
     header, names, rows = _read_csv(path, options)
     root = options.root or path.parent
     rules = column_rules(options, header)
-    check_unread_consent(str(path), rows, rules, options, add_note)
-    reader_names = {normalize_name(options.columns.get("reader", name)) for name in READER_COLUMNS}
-    reader = next((rule.column for rule in rules if normalize_name(rule.column) in reader_names), "")
-    columns = {"file": names["file"], "label": names["label"], "group": names["patient"], "reader": reader}
+    reject_unread_consent(str(path), header, rules)
+    rows = [
+        (number, row) for number, row in rows if is_data(row, (names["file"], names["study"], names["patient"]), rules)
+    ]
+    columns = {"file": names["file"], "label": names["label"], "group": names["patient"]}
     judged = judge_rows(str(path), rows, rules, columns, lambda _: None)
     cells = {number: _standard_cells(row, names) for number, row in rows}
     objectors_rows = find_objectors_rows({number: row["patient"] for number, row in cells.items()}, judged.objections)
@@ -112,7 +113,7 @@ def read_strict_manifest(
         add_note(f"{format_count(skipped_count, 'row')} left out.")
     used_columns = {"", *names.values(), *(rule.column for rule in rules)}
     unused_columns = [name for name in header if name not in used_columns]
-    tell_consent(report_consent(options, judged, columns, unused_columns, records, refusals, add_note))
+    tell_consent(report_consent(str(path), options, judged, columns, unused_columns, records, refusals, add_note))
     if options.classes.is_case_level:
         patients = defaultdict[str, list[ImageRecord]](list)
         for record in records:
@@ -190,22 +191,16 @@ def _collect_refusals(
 
 
 def _read_csv(path: Path, options: ManifestOptions) -> tuple[Sequence[str], Mapping[str, str], NumberedRows]:
-    """Return the header, each standard column's name in it, and the rows. Only the header determines the delimiter."""
+    """Return the header, each standard column's name in it, and the rows."""
     remedy = "let `datavector check IMAGES --write-manifest images.csv` write the manifest, and check its columns"
     if path.suffix.lower() != ".csv" or not path.is_file():
         raise DataError(f"privacy.dp_max_auroc needs a CSV manifest, and {path} is not one", remedy=remedy)
-    require_manifest_size(path)
-    try:
-        text = path.read_bytes().decode("utf-8-sig")
-    except UnicodeDecodeError as error:
-        raise UnreadableData(f"{path} is not in UTF-8", remedy="save it as CSV UTF-8") from error
-    header_line = text.partition("\n")[0]
-    try:
-        reader = csv.DictReader(io.StringIO(text, newline=""), delimiter=max(",;\t", key=header_line.count), restval="")
-        header = reader.fieldnames or ()
-        rows = [(number, {name: row[name].strip() for name in header}) for number, row in enumerate(reader, 2)]
-    except csv.Error as error:
-        raise UnreadableData(f"{path} is not valid CSV ({error})", remedy=remedy) from error
+    sheet, *_ = read_sheets(path, options)
+    (_, full_header), *cell_rows = sheet.rows or [(1, [])]
+    require_aligned(str(path), full_header, cell_rows, sheet.delimiter)
+    require_complete(str(path), full_header, cell_rows, column_rules(options, full_header), sheet.delimiter)
+    header = visible_header(full_header, options)
+    rows = [(number, dict(zip(header, chain(cells, repeat("")), strict=False))) for number, cells in cell_rows]
     names = {name: options.columns.get(name, name) for name in (*REQUIRED_COLUMNS, *OPTIONAL_COLUMNS)}
     required = [*(names[name] for name in REQUIRED_COLUMNS), *options.columns.values()]
     required += [rule.column for rule in column_rules(options, header)]

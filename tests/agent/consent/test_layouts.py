@@ -25,7 +25,7 @@ from datavector.wire.v1.exchange_pb2 import PolicyInfo
 from tests.agent.conftest import make_agent_settings
 from tests.datavector.training.samples import CLASSES, colour_base
 from tests.files.dicom import write_dicom
-from tests.files.workbooks import FAILED_FORMULA, SUFFIXES, write_workbook
+from tests.files.workbooks import FAILED_FORMULA, write_workbook
 
 ALL = "A1 A2 B1 B2 C1 C2 D1 D2 E1"
 BYSTANDERS = [f"other{number}-" for number in range(50)]
@@ -40,23 +40,14 @@ LAYOUTS = {  # the columns, and the rows as IMAGE:ANSWER; image 0 is a row with 
 YES = {"answer": "yes"}
 XC = {"modality": "XC"}
 NO_FILE = re.compile(r"rows 2, 5, .*: no file is named")  # a patient's own row needs data.consent
-NO_YES = re.compile("has no row whose 'answer' is 'yes'")
-NO_XC = re.compile("has no row whose 'modality' is 'XC'")
-NONE_LEFT = re.compile("has no image left: .* a row that fails data.filter on 'modality' wins")
 # fmt: off
 TABLE = [  # the images in use with a row for each image,  examination,         patient,                   and REDCap
     ({},                                            ALL,              ALL,              ALL,                 NO_FILE),
-    ({"filter": YES},                               "A1 A2 B1 C1 E1", "A1 A2 B1 C1 E1", "A1 A2 E1",          NO_FILE),
-    ({"filter": XC},                                "A1 B1 C1 D1 E1", "A1 B1 C1 D1",    "B1 B2 C1 C2 D1 D2", NONE_LEFT),
-    ({"filter": YES | XC},                          "A1 B1 C1 E1",    "A1 B1 C1",       "",                  NO_XC),
     ({"select": XC},                                "A1 B1 C1 D1 E1", "A1 B1 C1 D1 E1", ALL.removesuffix(" E1"),
                                                                                                     "A1 B1 C1 D1 E1"),
     ({"consent": YES},                              "A1 A2 C1 E1",    "A1 A2 C1 E1",    "A1 A2 E1",     "A1 A2 E1"),
     ({"consent": {"answer": "yes|"}},               *4 * ["A1 A2 C1 C2 E1"]),
     ({"consent": YES, "select": XC},                "A1 C1 E1",       "A1 C1 E1",       "A1 A2",             "A1 E1"),
-    ({"consent": YES, "filter": XC},                "A1 C1 E1",       "A1 C1",          "",                  NONE_LEFT),
-    ({"filter": YES, "select": XC},                 "A1 B1 C1 E1",    "A1 B1 C1 E1",    "A1 A2",             NO_YES),
-    ({"filter": YES, "select": XC, "consent": YES}, "A1 C1 E1",       "A1 C1 E1",       "A1 A2",             NO_YES),
 ]
 # fmt: on
 CELLS = [
@@ -121,7 +112,7 @@ def agent(settings, base):
 
 
 def simulate(settings, base):
-    rules = settings.data.model_dump(include={"consent", "select", "filter"})
+    rules = settings.data.model_dump(include={"consent", "select", "encoding", "ignore_columns"})
     shared = load_agent_settings(None, {f"data.{name}": table for name, table in rules.items()})
     shared = shared.model_copy(update={"data": shared.data.model_copy(update={"root": settings.data.root})})
     sources = Sources([settings.data.path], num_hospitals=2, skew=100)
@@ -171,18 +162,33 @@ def test_workbook_gives_the_same_unless_a_column_that_is_read_has_an_error(
     export, base, tmp_path, layout, rules, expected
 ):
     read_columns = {*LAYOUTS[layout][0].split(","), *(column for rule in rules.values() for column in rule)}
-    for suffix in SUFFIXES:
-        for column in (*LAYOUTS[layout][0].split(","), "modality", "answer", "notes"):
-            path, error = as_workbook(export, layout, tmp_path / f"manifest{suffix}", column)
-            settings = settings_for(tmp_path, path, root=export, **rules)
-            assert_outcome([index], settings, base, error if column in read_columns else expected)
+    for column in (*LAYOUTS[layout][0].split(","), "modality", "answer", "notes"):
+        path, error = as_workbook(export, layout, tmp_path / "manifest.xlsx", column)
+        settings = settings_for(tmp_path, path, root=export, **rules)
+        assert_outcome([index], settings, base, error if column in read_columns else expected)
 
 
-@pytest.mark.parametrize("suffix", SUFFIXES)
-def test_no_program_reads_an_error_value_as_consent(export, base, tmp_path, suffix):
-    path, error = as_workbook(export, "images", tmp_path / f"manifest{suffix}", "answer")
+def test_no_program_reads_an_error_value_as_consent(export, base, tmp_path):
+    path, error = as_workbook(export, "images", tmp_path / "manifest.xlsx", "answer")
     settings = settings_for(tmp_path, path, root=export, consent={"answer": "yes|"})
     assert_outcome((check, preflight, agent, simulate), settings, base, error)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "encoding", "error", "remedy"),
+    [
+        ("modality", "Modalität", "cp1252", "line 1 is not UTF-8", {"encoding": "cp1252"}),
+        ("modality", "consent_form", "utf-8", "no setting reads 'consent_form'", {"ignore_columns": ["consent_form"]}),
+        ("patient", "lesion", "utf-8", "consent is read for each lesion", None),
+    ],
+)
+def test_all_programs_stop_alike_and_obey_the_remedy(export, base, tmp_path, old, new, encoding, error, remedy):
+    path = tmp_path / "manifest.csv"
+    path.write_text((export / "images.csv").read_text().replace(old, new), encoding=encoding)
+    programs = check, preflight, agent, simulate
+    assert_outcome(programs, settings_for(tmp_path, path, root=export, consent=YES), base, re.compile(error))
+    if remedy:
+        assert_outcome(programs, settings_for(tmp_path, path, root=export, consent=YES, **remedy), base, "A1 A2 C1 E1")
 
 
 def test_no_program_uses_the_copy_of_an_objectors_image(export, base, tmp_path):
@@ -232,11 +238,11 @@ def test_all_hold_out_the_same_patients_of_a_doubled_export(export, base, tmp_pa
 
 
 def test_preflight_counts_what_a_changed_setting_excludes_and_admits(export, base, tmp_path):
-    before = settings_for(tmp_path, export / "examinations.csv", filter=YES | XC)
+    before = settings_for(tmp_path, export / "examinations.csv", select=YES | XC)
     agent(before, base)
     assert not describe_changed_settings(before, base.classes)
     after = settings_for(tmp_path, before.data.path, consent=YES)
-    assert describe_changed_settings(after, base.classes).endswith("excludes 1 image, and admits 2")
+    assert describe_changed_settings(after, base.classes).endswith("excludes 1 image, and admits 1")
 
 
 def test_simulation_obeys_the_variable_for_consent(export, base, tmp_path, monkeypatch):

@@ -72,7 +72,7 @@ def test_label_may_be_a_side(read):
 
 
 def test_excluded_side_causes_no_warning(read):
-    assert not side_warnings(read("file,label,use", "1,x,yes", "1/R.dcm,,no", filters={"use": "yes"}))
+    assert not side_warnings(read("file,label,patient,use", "1,x,P1,yes", "1/R.dcm,,P1,", consent={"use": "yes"}))
 
 
 def test_one_row_per_side_is_refused_with_the_advice(read):

@@ -73,12 +73,12 @@ def test_largest_series_is_selected_unless_filter_names_another(tmp_path: Path, 
     assert file_paths(case) == large
     assert notes == ["1 case has several series. Taken: MR axial (1)."]
     (filtered,) = read_records(
-        tmp_path, ManifestOptions(classes=CASES, filters={"SeriesDescription": "t2|T2 post"}), notes.append
+        tmp_path, ManifestOptions(classes=CASES, select={"SeriesDescription": "t2|T2 post"}), notes.append
     )
     assert file_paths(filtered) == small
     assert notes[1] == "1 case left out, without a series called 't2|T2 post'."
     with pytest.raises(DataError, match="no study has a series called 'DWI'"):
-        read_records(tmp_path, ManifestOptions(classes=CASES, filters={"SeriesDescription": "DWI"}))
+        read_records(tmp_path, ManifestOptions(classes=CASES, select={"SeriesDescription": "DWI"}))
 
 
 def test_mammography_views_in_separate_series_form_one_case(tmp_path: Path, write_series: WriteSeries) -> None:
@@ -297,7 +297,7 @@ def test_series_filter_matches_nifti_file_names(tmp_path: Path, write_volume: Ca
     notes = list[str]()
     for pattern, expected in {"": ["t1", "P2_T1"], "t1": ["t1", "P2_T1"], "t2|t1ce": ["t2", "P2_t1ce"]}.items():
         records = read_records(
-            tmp_path, ManifestOptions(classes=CASES, filters={"SeriesDescription": pattern}), notes.append
+            tmp_path, ManifestOptions(classes=CASES, select={"SeriesDescription": pattern}), notes.append
         )
         assert [(record.path.stem, len(record.image_refs)) for record in records] == [(name, 3) for name in expected]
     assert notes[0] == "2 cases have several series. Taken: one that is not named here (2)."

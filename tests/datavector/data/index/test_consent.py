@@ -10,7 +10,7 @@ from PIL import Image
 from datavector.data import ImageDataset, ManifestOptions
 from datavector.data.image_identity import ANY_INPUT, KnownFiles
 from datavector.data.index import manifest
-from datavector.data.index.row_rules import requested_series
+from datavector.data.index.row_rules import UnreadConsent
 from datavector.data.io.dicom import hash_identifier
 from datavector.errors import DataError
 from datavector.labels import Classes
@@ -128,7 +128,8 @@ def test_row_with_a_label_passes_no_yes_on(read):
     ],
 )
 def test_objectors_are_found_by_dicom_headers(read, patient, objection):
-    assert kept(read(f"d/a/a.dcm,x,{patient},yes", "d/c/c.dcm,x,,yes", f"{objection},no")) == "c"
+    rows = f"d/a/a.dcm,x,{patient},yes", "d/c/c.dcm,x,,yes", f"{objection},no"
+    assert kept(read(*rows, others="d/{0}/{0}.dcm,y,{0},yes")) == "c"
 
 
 @pytest.mark.usefixtures("dicom_files")
@@ -139,22 +140,21 @@ def test_objection_to_one_study_excludes_its_patients_others(read):
     assert kept(read(*rows, header="file,label,study,consent", others="d,y,A{},yes", classes=CASES)) == "c"
 
 
-def test_case_without_an_id_stands_for_its_patient(read):
-    rows = "a.png,x,S1,yes", "b.png,x,S1,no", "c.png,x,S2,yes"
-    assert kept(read(*rows, header="file,label,study,consent", classes=CASES)) == "c"
-
-
 def test_hidden_row_passes_no_yes_on(read, monkeypatch):
     read_sheets = manifest.read_sheets
-    monkeypatch.setattr(manifest, "read_sheets", lambda path: [next(read_sheets(path))._replace(hidden_rows={2})])
+    monkeypatch.setattr(
+        manifest, "read_sheets", lambda *arguments: [read_sheets(*arguments)[0]._replace(hidden_rows={2})]
+    )
     with pytest.raises(DataError, match="row 2: hidden"):
         read(",,P1,yes", "a.png,x,P1,")
 
 
-def test_objectors_are_found_by_folders_and_lesions(read):
-    assert kept(read("patient1/a.png,x,,yes", "patient1/gone.png,x,,no", "patient2/c.png,x,,yes")) == "c"
+def test_objectors_are_found_by_their_lesions(read):
     rows = "a.png,x,L1,yes,", "b.png,x,L1,,P1", "c.png,x,L2,no,P1"
-    assert kept(read(*rows, header="file,label,lesion,consent,group")) == ""
+    options = {"header": "file,label,lesion,consent,group", "others": "{0}.png,y,{0},yes,{0}"}
+    assert kept(read(*rows, **options)) == ""
+    with pytest.raises(DataError, match="row 5: consent is refused, but the patient cannot be found"):
+        read(*rows[:2], "c.png,x,L2,yes,P1", "gone.png,x,L3,no,", **options)
 
 
 @pytest.mark.usefixtures("dicom_files")
@@ -176,37 +176,32 @@ def test_objection_that_takes_over_a_fifth_is_an_error_unless_all_its_rows_refus
     assert kept(read(*(row.replace("yes", "no") for row in rows), strict=strict)) == ""
 
 
-def test_without_ids_consent_is_read_for_each_image(read):
-    dataset = read("a.png,x,yes", "b.png,x,no", header="file,label,consent", others="{}.png,y,yes")
-    assert kept(dataset) == "a"
+def test_images_need_no_ids_until_a_patient_objects(read):
+    options = {"header": "file,label,consent", "others": "{}.png,y,yes"}
+    dataset = read("a.png,x,yes", "b.png,x,", **options)
+    assert (kept(dataset), warnings(dataset)) == ("a", [])
     assert "for each image, as there are no patient IDs" in dataset.consent
-    assert not warnings(dataset)
+    with pytest.raises(DataError, match="row 3: consent is refused, but the patient cannot be found"):
+        read("a.png,x,yes", "b.png,x,no", **options)
 
 
 @pytest.mark.parametrize(
-    ("column", "rows"), [("patient", "a.png,x,P1,yes b.png,x,,no"), ("MRN", "patient1,x,7,yes patient2,x,7,no")]
+    ("rows", "problem"),
+    [
+        ("a.png,x,P1,yes b.png,x,,no", "row 3: consent is refused, but the patient cannot be found"),
+        ("a.png,x,,yes b.png,x,P1,no", "row 2: the image has no patient ID"),
+        ("patient1/a.png,x,,yes patient1/gone.png,x,,no", "row 3: consent is refused"),
+    ],
 )
-def test_objection_without_an_id_warns_if_other_images_have_one(read, column, rows):
-    dataset = read(*rows.split(), header=f"file,label,{column},consent")
-    warning, *_ = warnings(dataset)
-    assert kept(dataset) == "a"
-    assert all(words in warning for words in ("without a patient ID", "row 3"))
+def test_objection_that_may_miss_an_image_is_an_error(read, rows, problem):
+    with pytest.raises(DataError, match=problem):
+        read(*rows.split())
 
 
 @also_for_guests
 def test_line_on_consent_lists_the_unused_columns(read, strict):
-    line = read(header=f"{HEADER},opt_out,view", select={"view": ""}, strict=strict).consent
-    assert line.endswith("\nUnused columns: 'opt_out'.")
-
-
-@also_for_guests
-@pytest.mark.parametrize(("file", "expected"), [("a.png", ""), ("b.png", "a")])
-def test_filter_with_both_answers_warns_and_names_the_new_settings(read, file, expected, strict):
-    dataset = read("a.png,x,P1,yes", f"{file},x,P1,no", consent={}, filters={"consent": "yes"}, strict=strict)
-    (warning,) = warnings(dataset)
-    assert kept(dataset) == expected
-    assert all(words in warning for words in ("row 3", "'consent'", "data.consent", "data.select"))
-    assert "withdraw" not in warning
+    line = read(header=f"{HEADER},research,view", select={"view": ""}, strict=strict).consent
+    assert line.endswith("\nUnused columns: 'research'.")
 
 
 @also_for_guests
@@ -221,24 +216,16 @@ def test_consent_without_a_manifest_is_an_error(write_image, tmp_path):
         ImageDataset.read(tmp_path, ManifestOptions(consent={"ok": ""}))
 
 
-def test_selected_series_do_not_widen_those_of_a_filter():
-    def series(selected, **filters):
-        return requested_series(ManifestOptions(classes=CASES, select={"SeriesDescription": selected}, filters=filters))
-
-    assert (series("T1|T2"), series("T1|T2", SeriesDescription="t2|DWI")) == ("T1|T2", "T2")
-    with pytest.raises(DataError, match="different series"):
-        series("T1", SeriesDescription="T2")
-
-
 def test_refusal_without_an_id_takes_the_patient_of_an_unselected_row_for_its_file(read):
     rows = "a.png,x,P1,yes,PA", "b.png,x,P1,yes,LL", "b.png,x,,no,LL", "c.png,x,P2,yes,PA"
     dataset = read(*rows, header=f"{HEADER},view", others="{0}.png,y,{0},yes,PA", select={"view": "PA"})
     assert kept(dataset) == "c"
 
 
-def test_objection_excludes_the_images_without_an_id_in_the_patients_case(read):
+def test_case_with_an_image_without_an_id_is_an_error(read):
     rows = "a.png,x,P1,yes,S1", "b.png,x,,yes,S1", "c.png,x,P1,no,S2"
-    assert kept(read(*rows, header=f"{HEADER},study", others="{0}.png,y,{0},yes,{0}", classes=CASES)) == ""
+    with pytest.raises(DataError, match="consent is read for each case"):
+        read(*rows, header=f"{HEADER},study", others="{0}.png,y,{0},yes,{0}", classes=CASES)
 
 
 @pytest.mark.parametrize("refusals", [1, 3])
@@ -292,6 +279,7 @@ def test_report_shows_few_values_of_a_shifted_column_and_no_long_one(read):
         ("file,lesion_id", "{0}.png,{0}", {}, "lesion, by the column 'lesion_id'"),
         ("file,Fallnummer", "{0}.png,{0}", {"columns": {"patient": "Fallnummer"}}, "examination, by the column 'Fall"),
         ("file,MRN", "{0}.png,{0}", {"columns": {"patient": "MRN"}}, "patient, by the column 'MRN'"),
+        ("file,study_id", "{0}.png,{0}", {"columns": {"patient": "study_id"}}, "patient, by the column 'study_id'"),
         ("file,lesion,group", "{0}.png,{0},{0}", {"columns": {"patient": "group"}}, "patient, by the column 'group'"),
         ("file,study", "{0}.png,{0}", {"classes": CASES}, "case, by the column 'study'"),
         ("file", "d/{0}/{0}.dcm", {}, "patient, by the DICOM PatientID"),
@@ -301,12 +289,14 @@ def test_report_shows_few_values_of_a_shifted_column_and_no_long_one(read):
         ("file,Naevus", "{0}.png,{0}", {"columns": {"lesion": "Naevus"}}, "lesion, by the column 'Naevus'"),
     ],
 )
-def test_report_names_what_stands_for_a_patient_and_warns_if_it_is_less(read, tmp_path, header, others, options, scope):
+def test_report_names_what_stands_for_a_patient_and_less_is_an_error(read, tmp_path, header, others, options, scope):
     create_manifest(tmp_path, "", *(f"photos/{name}/{name}.png" for name in BYSTANDERS))
-    dataset = read(header=f"{header},label,consent", others=f"{others},y,yes", **options)
-    assert dataset.consent.startswith(f"Consent is read for each {scope}")
-    assert [scope in warning for warning in warnings(dataset)] == ([] if scope.startswith("patient") else [True])
-    assert f"10 {scope.partition(',')[0]}s," in str(dataset.summary())
+    options = {"header": f"{header},label,consent", "others": f"{others},y,yes", **options}
+    if scope.startswith("patient"):
+        assert read(**options).consent.startswith(f"Consent is read for each {scope}")
+    else:
+        with pytest.raises(DataError, match=f"consent is read for each {scope}.*data.columns.patient"):
+            read(**options)
 
 
 def test_report_counts_the_images_without_a_patient_apart(read):
@@ -340,10 +330,43 @@ def test_ten_objections_without_any_match_cause_a_warning(read, header, others, 
 
 
 @also_for_guests
-@pytest.mark.parametrize("column", ["consent_withdrawn", "Date consent withdrawn", "OptOut", "Widerspruch"])
-def test_second_column_keeps_its_warning(read, column, strict):
-    (warning,) = warnings(read(header=f"{HEADER},{column},consent_date,withdrawal_time", strict=strict))
-    assert f"{column!r} excludes nobody" in warning
+@pytest.mark.parametrize("column", ["consent_withdrawn", "Date consent withdrawn", "OptOut", "Widerspruch", "Refused"])
+def test_unread_column_beside_a_configured_one_is_an_error_unless_ignored(read, column, strict):
+    options = {"header": f"{HEADER},{column},consent_date,withdrawal_time", "strict": strict}
+    with pytest.raises(UnreadConsent, match=f"no setting reads {column!r} as consent.*data.consent.*ignore_columns"):
+        read("a.png,x,P1,yes", **options)
+    assert kept(read("a.png,x,P1,yes", ignore_columns=[column.upper()], **options)) == "a"
+
+
+@also_for_guests
+@pytest.mark.parametrize("answer", ["yes", "no", ""])
+@pytest.mark.parametrize("select", [{}, {"consent": "yes|no|"}])
+def test_unread_column_is_an_error_whatever_its_values(read, answer, select, strict):
+    with pytest.raises(UnreadConsent):
+        read(others=f"{{0}}.png,y,{{0}},{answer}", consent={}, select=select, strict=strict)
+
+
+@also_for_guests
+def test_column_for_consent_cannot_be_ignored_too(read, strict):
+    with pytest.raises(DataError, match=r"data\.consent reads the column 'consent', which is declared irrelevant"):
+        read(ignore_columns=["Consent"], strict=strict)
+
+
+@also_for_guests
+@pytest.mark.parametrize("row", [",,,yes", ",x,,", "NA,NA,NA,yes", ",#N/A,,#N/A"])
+def test_row_without_file_and_patient_is_no_data(read, row, strict):
+    assert kept(read("a.png,x,P1,yes", row, strict=strict)) == "a"
+
+
+@pytest.mark.parametrize("row", ["#REF!,x,,yes,", ",x,#N/A,yes,", ",x,,yes,S1", ",,,no,"])
+def test_row_with_an_error_value_a_study_or_an_objection_is_data(read, row):
+    with pytest.raises(DataError, match="row 2: "):
+        read(row, header=f"{HEADER},study")
+
+
+def test_finding_that_may_continue_the_row_above_is_an_error(read):
+    with pytest.raises(DataError, match="row 3: no file is named"):
+        read("a.png,x,P1,yes", ",y,,yes", classes=Classes(is_multilabel=True))
 
 
 def test_error_for_a_value_that_no_row_has_lists_the_values_but_not_in_a_log(read, monkeypatch):
@@ -391,19 +414,15 @@ def test_objection_excludes_a_copy_but_not_its_owners_other_image(read, rows, ex
 
 
 @pytest.mark.usefixtures("copies")
-def test_copy_is_found_in_every_layout_but_not_for_a_filter(read):
+def test_copy_is_found_in_a_list_of_patients(read):
     assert kept(read("a,x,no", "b,x,yes", "c,x,yes", header="patient,label,consent", others="{},y,yes")) == "c"
-    rows = "d/a.dcm,x,P1,no", "d/b.dcm,x,P2,yes", "d/c.dcm,x,P2,yes"
-    assert kept(read(*rows, consent={}, filters={"consent": "yes"})) == "bc"
 
 
-def test_copy_leaves_its_case_and_no_ids_are_needed(read, tmp_path):
+def test_copy_leaves_its_case(read, tmp_path):
     for name, colour in {"p/a": 1, "q/b": 1, "q/c": 2}.items():
         Image.new("L", (8, 8), colour).save(create_manifest(tmp_path, "", f"{name}.png").parent / f"{name}.png")
     dataset = read("p,x,P1,no", "q,x,P2,yes", classes=CASES)
     assert [record.image_refs for record in dataset if record.group == "P2"] == [((tmp_path / "q/c.png", 0),)]
-    rows = "p/a.png,x,no", "q/b.png,x,yes", "q/c.png,x,yes"
-    assert kept(read(*rows, header="file,label,consent", others="{}.png,y,yes")) == "c"
 
 
 @pytest.mark.usefixtures("copies")

@@ -7,7 +7,7 @@ from unicodedata import normalize
 
 import pytest
 
-from datavector.data import ImageRecord, ManifestOptions
+from datavector.data import ImageDataset, ImageRecord, ManifestOptions
 from datavector.data.index.loader import read_records
 from datavector.data.index.manifest import write_manifest
 from datavector.data.records import require_known_labels
@@ -45,8 +45,36 @@ def test_absolute_and_parent_paths_are_accepted(tmp_path: Path) -> None:
 @pytest.mark.parametrize("separator", [",", ";", "\t"])
 def test_common_csv_encodings_and_separators_are_read(tmp_path: Path, encoding: str, separator: str) -> None:
     text = "File,Label,Patient ID\r\nMüller.png,x,Müller\r\nb.png,y,Ångström\r\n".replace(",", separator)
-    records = read_records(create_manifest(tmp_path, text, "Müller.png", "b.png", encoding=encoding))
+    options = ManifestOptions(encoding=encoding.removesuffix("-sig"))
+    records = read_records(create_manifest(tmp_path, text, "Müller.png", "b.png", encoding=encoding), options)
     assert [(record.path.name, record.group) for record in records] == [("Müller.png", "Müller"), ("b.png", "Ångström")]
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize(
+    ("saved", "named", "line"),
+    [
+        ("cp1252", "utf-8", 3),
+        ("utf-16", "utf-8", 1),
+        ("utf-16-le", "utf-8", 1),
+        ("utf-16-be", "utf-8", 1),
+        ("utf-16", "cp1252", 1),
+        ("utf-8-sig", "cp1252", 1),
+    ],
+)
+def test_error_for_another_encoding_names_the_line_and_both_remedies(tmp_path, saved, named, line, newline, strict):
+    text = newline.join(["file,label,patient", "a.png,x,Meier", "b.png,y,Müller"])
+    path = create_manifest(tmp_path, text, "a.png", "b.png", encoding=saved)
+    options = ManifestOptions(classes=Classes(("x", "y")), encoding=named, strict=strict)
+    with pytest.raises(UnreadableData, match=rf"manifest.csv: line {line} is not .*CSV UTF-8 or .xlsx.*data.encoding"):
+        ImageDataset.read(path, options)
+
+
+@pytest.mark.parametrize("encoding", ["ansi-german", "hex", ""])
+def test_unknown_encoding_is_named(tmp_path: Path, encoding: str) -> None:
+    with pytest.raises(UnreadableData, match=f"'{encoding}' is no known encoding.*data.encoding"):
+        read_records(create_manifest(tmp_path, "file,label\na.png,x", "a.png"), ManifestOptions(encoding=encoding))
 
 
 def test_one_hot_columns_require_exactly_one_class_per_row(tmp_path: Path) -> None:
@@ -213,14 +241,14 @@ def test_duplicate_rows_are_read_once(tmp_path: Path) -> None:
         ("file,label,split\na.png,x,train\nb.png,x,evaluation\n", "row 3: the split is unknown"),
         ("file,label\na.png,x\n\nlost.png,x\n", "row 4: the file does not exist"),
         ("file,label\na.png\n", "row 2: there is no label"),
-        ("file,label\n,x\n", "row 2: no file is named"),
+        ("file,label,patient\n,x,P1\n", "row 2: no file is named"),
         ("file,label\na.png,x\na.png,y\n", "row 3: it contradicts an earlier row for this image"),
         ("file,label\na.doc,x\n", "row 2: the file does not have an image extension"),
         ("file,label\na.nii.gz,x\n", r"row 2: the file is a volume \(NIfTI\)"),
         ("file,label,frame\na.png,x,first\n", "row 2: the frame is not a positive integer"),
         ("file,label\nlost.png,x\na.png,\n" + "lost.png,x\n" * 6, "rows 2, 4, 5, 6, 7 and 2 more: .*; row 3: there"),
         ('file,label\n"a.png,x\n', "cannot be read"),
-        ("PK\0", "it is not a text file"),
+        ("PK\0", "line 1 is not UTF-8 text"),
     ],
 )
 def test_invalid_manifest_error_gives_row_numbers_but_no_file_names(tmp_path: Path, text: str, message: str) -> None:

@@ -158,7 +158,7 @@ def test_padchest_layout_parses_python_list_labels(tmp_path: Path) -> None:
     )
     path = create_dataset(tmp_path, text, "0/1_a.png", "0/1_b.png", *(f"3/1_{name}.png" for name in "cdef"))
     label_map = {"pleural effusion": "effusion", "normal": "", "exclude": "unknown"}
-    options = replace(OPTIONS, labels=label_map, filters={"Projection": "PA|AP"}, blank="unknown")
+    options = replace(OPTIONS, labels=label_map, select={"Projection": "PA|AP"}, blank="unknown")
     assert labels_by_stem(path, options) == {
         "1_a": "effusion|nodule",
         "1_c": "no effusion|no nodule",

@@ -1,4 +1,4 @@
-"""A row that fails `data.filter` excludes its images, whatever other rows say."""
+"""A row without an answer for `data.consent` excludes its images, whatever other rows say."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from datavector.labels import Classes, multilabel_classes
 from tests.files.dicom import write_dicom
 
 CASES = Classes(("x", "y"), max_images=9)
-DEFAULTS = {"classes": Classes(("x", "y")), "filters": {"consent": "yes"}}
+DEFAULTS = {"classes": Classes(("x", "y")), "consent": {"consent": "yes"}}
 HEADER = "file,label,patient,consent"
 ACCEPTED = ("p/a.png,x,P1,yes", "q/c.png,y,P2,yes")
 also_for_guests = pytest.mark.parametrize("strict", [False, True])
@@ -54,7 +54,7 @@ def warnings(dataset):
 )
 def test_refusal_wins_in_any_spelling(read, tmp_path, name, strict):
     (tmp_path / "link").symlink_to("p")
-    dataset = read(HEADER, *ACCEPTED, f"{name.format(tmp_path)},,P1,no", strict=strict)
+    dataset = read(HEADER, *ACCEPTED, f"{name.format(tmp_path)},,P1,", strict=strict)
     assert kept(dataset) == "c"
     (warning,) = warnings(dataset)
     assert "row 4 overrides row 2" in warning
@@ -64,7 +64,7 @@ def test_refusal_wins_in_any_spelling(read, tmp_path, name, strict):
 @also_for_guests
 @pytest.mark.parametrize("name", ["p/b.png", "gone/a.png", "rows.csv", "", "a", "/", "n" * 300 + "/a.png"])
 def test_invalid_or_unrelated_refusal_changes_nothing(read, name, strict):
-    dataset = read(HEADER, *ACCEPTED, f"{name},nonsense,,no", strict=strict)
+    dataset = read(HEADER, *ACCEPTED, f"{name},nonsense,,", strict=strict)
     assert kept(dataset) == "a c"
     assert not warnings(dataset)
 
@@ -81,13 +81,13 @@ def test_invalid_or_unrelated_refusal_changes_nothing(read, name, strict):
     ],
 )
 def test_accepted_rows_alone_decide_how_paths_resolve(read, tmp_path, accepted, refused, expected):
-    rows = [f"{name},x,yes" for name in accepted.split()] + [f"{name},x,no" for name in refused.split()]
-    assert kept(read("file,label,consent", *rows, root=tmp_path)) == expected
+    rows = [f"{name},x,P1,yes" for name in accepted.split()] + [f"{name},x,P1," for name in refused.split()]
+    assert kept(read(HEADER, *rows, root=tmp_path)) == expected
 
 
 def test_ambiguous_name_excludes_every_match(read, write_image):
     write_image("p/a.jpg")
-    assert kept(read(HEADER, *ACCEPTED, "p/a.jpg,x,P1,yes", "p/a,x,P1,no")) == "c"
+    assert kept(read(HEADER, *ACCEPTED, "p/a.jpg,x,P1,yes", "p/a,x,P1,")) == "c"
 
 
 @also_for_guests
@@ -95,7 +95,7 @@ def test_ambiguous_name_excludes_every_match(read, write_image):
     ("accepted", "refused", "expected"), [(1, 2, "a1 c"), (1, 1, "c"), (1, "", "c"), ("", 2, "c"), (1, "two", "c")]
 )
 def test_only_different_frames_do_not_conflict(read, accepted, refused, expected, strict):
-    rows = f"p/a.png,x,P1,no,{refused}", f"p/a.png,x,P1,yes,{accepted}", "q/c.png,y,P2,yes,"
+    rows = f"p/a.png,x,P1,,{refused}", f"p/a.png,x,P1,yes,{accepted}", "q/c.png,y,P2,yes,"
     assert kept(read(f"{HEADER},frame", *rows, strict=strict)) == expected
 
 
@@ -108,12 +108,12 @@ def test_only_different_frames_do_not_conflict(read, accepted, refused, expected
         ("PatientID", "0123456 8", "1.23E+05", "3"),
         ("PatientID", "0123456 8", "501 502 503", "1 2 3"),
         ("AccessionNumber", "501 502 503", "502", "1 3"),
-        ("StudyInstanceUID", "1.1 1.2", "1.2", "1"),
-        ("study", "501 502", "1.2", "1"),
+        ("StudyInstanceUID", "1.1 1.2 1.3", "1.2", "1 3"),
+        ("study", "501 502 503", "1.2", "1 3"),
     ],
 )
 def test_refusal_wins_in_a_list_of_ids(read, column, accepted, refused, expected):
-    rows = [f"{name},x,yes" for name in accepted.split()] + [f"{name},,no" for name in refused.split()]
+    rows = [f"{name},x,yes" for name in accepted.split()] + [f"{name},," for name in refused.split()]
     dataset = read(f"{column},label,consent", *rows)
     assert kept(dataset) == expected
     assert len(warnings(dataset)) == (expected != "1 2 3")
@@ -133,7 +133,7 @@ def test_refusal_wins_in_a_list_of_ids(read, column, accepted, refused, expected
     ],
 )
 def test_only_a_study_date_limits_a_refusal(read, accepted, other_patient, refused, expected):
-    rows = f"0123456,x,yes,{accepted}", f"8,y,yes,{other_patient}", f"0123456,x,no,{refused}"
+    rows = f"0123456,x,yes,{accepted}", f"8,y,yes,{other_patient}", f"0123456,x,,{refused}"
     assert kept(read("PatientID,label,consent,date", *rows)) == expected
 
 
@@ -141,69 +141,52 @@ def test_only_a_study_date_limits_a_refusal(read, accepted, other_patient, refus
 @pytest.mark.parametrize("accepted", ["d", "d/1.dcm"])
 @pytest.mark.parametrize(("study", "expected"), [("1.2", "1 c"), ("501", "c"), ("1.9", "c"), ("", "c")])
 def test_only_a_study_in_the_folder_limits_its_refusal(read, accepted, study, expected):
-    rows = f"{accepted},x,P1,yes,1.1", "q,y,P2,yes,", f"d,x,P1,no,{study}"
+    rows = f"{accepted},x,P1,yes,1.1", "q,y,P2,yes,", f"d,x,P1,,{study}"
     assert kept(read(f"{HEADER},study", *rows, classes=CASES)) == expected
 
 
 @also_for_guests
 def test_case_keeps_its_other_images(read, strict):
-    assert kept(read(HEADER, "p,x,P1,yes", "p/a.png,x,P1,no", classes=CASES, strict=strict)) == "b"
+    assert kept(read(HEADER, "p,x,P1,yes", "p/a.png,x,P1,", classes=CASES, strict=strict)) == "b"
 
 
 @pytest.mark.usefixtures("studies")
 def test_files_of_refused_paths_are_not_opened(read, monkeypatch):
     monkeypatch.delattr(dicom_headers, "read_dicom_info")
-    assert kept(read(HEADER, *ACCEPTED, "d,x,P3,no", "d/1.dcm,x,P3,no", classes=CASES)) == "a c"
+    assert kept(read(HEADER, *ACCEPTED, "d,x,P3,", "d/1.dcm,x,P3,", classes=CASES)) == "a c"
 
 
 @also_for_guests
 @pytest.mark.parametrize(("column", "columns"), [("reader", {}), ("rad_id", {}), ("Arzt", {"reader": "Arzt"})])
-def test_reader_filter_chooses_a_row_but_hides_no_refusal(read, column, columns, strict):
-    rows = "p/a.png,x,P1,yes,R1", "p/a.png,y,P1,no,R2", "q/c.png,x|no y,P2,yes,R1", "q/c.png,y,P2,yes,R2"
-    options = {"filters": {column: "R1", "consent": "yes"}, "classes": multilabel_classes(("x", "y"))}
+def test_selected_reader_chooses_a_row_but_hides_no_refusal(read, column, columns, strict):
+    rows = "p/a.png,x,P1,yes,R1", "p/a.png,y,P1,,R2", "q/c.png,x|no y,P2,yes,R1", "q/c.png,y,P2,yes,R2"
+    options = {"select": {column: "R1"}, "classes": multilabel_classes(("x", "y"))}
     (record,) = read(f"{HEADER},{column}", *rows, columns=columns, strict=strict, **options)
     assert (record.path.stem, record.label) == ("c", "x|no y")
 
 
-@also_for_guests
-@pytest.mark.parametrize("column", ["consent", "Research_Consent", "PatientConsented"])
-@pytest.mark.parametrize("filters", [{}, {"label": "x|y"}])
-def test_consent_column_without_a_filter_causes_a_warning(read, column, filters, strict):
-    dataset = read(f"file,label,patient,{column}", *ACCEPTED, "p/b.png,x,P3,no", filters=filters, strict=strict)
-    assert kept(dataset) == "a b c"
-    (warning,) = warnings(dataset)
-    assert f"{column!r} excludes nobody" in warning
-
-
-@also_for_guests
-def test_filter_on_consent_leaves_a_warning_of_its_withdrawal_but_not_of_its_date(read, strict):
-    rows = (f"{row},2026-01-02,no" for row in ACCEPTED)
-    (warning,) = warnings(read(f"{HEADER},consent_date,consent_withdrawn", *rows, strict=strict))
-    assert "'consent_withdrawn'" in warning
-
-
-def test_error_for_a_missing_column_of_a_filter_names_the_setting(read):
+def test_error_for_a_missing_column_for_consent_names_the_setting(read):
     with pytest.raises(DataError, match=r"'consent' is missing, found are .*Patient Consent") as error:
         read("file,label,patient,Patient Consent", *ACCEPTED)
-    assert "data.filter" in error.value.remedy
+    assert "data.consent" in error.value.remedy
 
 
 def test_warning_is_bounded(read):
-    (warning,) = warnings(read(HEADER, *ACCEPTED * 500, "p,x,P1,no"))
+    (warning,) = warnings(read(HEADER, *ACCEPTED * 500, "p,x,P1,"))
     assert len(warning) < 400
 
 
 @also_for_guests
 def test_excluding_every_image_is_an_error_that_names_the_rows(read, strict):
     with pytest.raises(DataError, match=r"no image left.*row 3 overrides row 2"):
-        read(HEADER, ACCEPTED[0], ".,x,P1,no", strict=strict)
+        read(HEADER, ACCEPTED[0], ".,x,P1,", strict=strict)
 
 
-@pytest.mark.parametrize("refusal", ["p/a.png,x,P2,no", "p,x,P3,no", "p/a.png,x,,no"])
+@pytest.mark.parametrize("refusal", ["p/a.png,x,P2,", "p,x,P3,", "p/a.png,x,,"])
 def test_guest_refuses_a_conflict_between_patients(read, refusal):
     with pytest.raises(DataError, match=r"row 4 fails.*row 2 lists"):
         read(HEADER, *ACCEPTED, refusal, strict=True)
 
 
 def test_missing_file_of_a_guest_is_not_taken_for_that_of_another_patient(read):
-    assert kept(read(HEADER, *ACCEPTED, "a.png,x,P3,no", strict=True)) == "a c"
+    assert kept(read(HEADER, *ACCEPTED, "a.png,x,P3,", strict=True)) == "a c"

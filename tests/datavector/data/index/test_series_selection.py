@@ -141,7 +141,7 @@ def test_series_filter_matches_japanese_description(tmp_path: Path, write_series
     write_series("a", 3, "1", "T1")
     for path in write_series("a", 3, "1", "T2", SpecificCharacterSet=["", "ISO 2022 IR 87"], SeriesDescription="造影"):
         assert b"\x1b$B" in path.read_bytes()
-    (case,) = read_records(tmp_path, ManifestOptions(classes=CASES.classes, filters={"SeriesDescription": "造影"}))
+    (case,) = read_records(tmp_path, ManifestOptions(classes=CASES.classes, select={"SeriesDescription": "造影"}))
     assert series_names(case) == {"T2"}
 
 

@@ -144,7 +144,7 @@ def test_overlapping_acquisitions_are_joined_over_full_range(tmp_path: Path) -> 
 def test_series_selected_by_filter_is_reduced_to_one_stack(tmp_path: Path) -> None:
     localizer = stack("localizer", [0], ImageOrientationPatient=SAGITTAL)
     write_stacks(tmp_path, 1, stack("long", EchoTime=90), stack("short", EchoTime=10), localizer)
-    options = ManifestOptions(classes=CASES.classes, filters={"SeriesDescription": "S1"})
+    options = ManifestOptions(classes=CASES.classes, select={"SeriesDescription": "S1"})
     assert read_cases(tmp_path, options)[0] == [[*stack("short")]]
 
 

@@ -1,11 +1,10 @@
-"""Spreadsheet manifests (.xlsx, .xls, .ods): hidden sheets, rows and columns, and merged cells."""
+"""Workbooks as manifests: other sheets, hidden rows and columns, merged cells, and formulas."""
 
 from __future__ import annotations
 
-import base64
+import io
 import re
 import zipfile
-import zlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -15,25 +14,14 @@ import pytest
 
 from datavector.data import ManifestOptions
 from datavector.data.index.loader import read_records
-from datavector.errors import UnreadableData
+from datavector.errors import DataError, UnreadableData
 from datavector.labels import Classes
 from tests.datavector.data.index.manifests import create_manifest
-from tests.files.workbooks import EMPTY_RESULT, ERROR_VALUE, FAILED_FORMULA, NO_RESULT, SUFFIXES, write_workbook
+from tests.files.workbooks import EMPTY_RESULT, ERROR_VALUE, FAILED_FORMULA, NO_RESULT, ZERO_RESULT, write_workbook
 
 SCHEMAS = "http://schemas.openxmlformats.org"
 ROWS = [["file", "patient", "label"], ["1.png", "P1", "x"], ["2.png", None, "x"], ["3.png", "P2", "y"]]
 Rows = Sequence[Sequence[object]]
-XLS = (  # ROWS in an .xls file, from B3 on, with P1 merged over its rows, and the last row hidden; b85 of zlib
-    "c-rk)O=uHA6#iy^l1AG!t*y`sB^0b$i;&iXmo_SB4`PX46cIEvtAvImgdD6Ft2IYK@T7Pt^x~!J#UB*Wn+Kty2SE^0#givN!9$w$"
-    "y|<f~Xbuh3(#n2e-n@A;-_Fl_GdtNgiyg(e2fa)917pxpwgd3h*c7Eer4Rzu+cv9}yoHkOVM8I%LXPyAc-r>b&pu>-FG0h7<0VPp"
-    "6Q$G0Vj`2a!fS|wGKRR~F^npMVo$>zN<s9<xH?6i6S+m?J!$()<bJVS7dc98i|P~>qZ5Ps+&Dg|^-Eolq{1WNd=N_n-FU@ueEEiQ"
-    "+L}0!OU6^{v!c&v#XQJ!<5t?r#ZyIekqhVX!wv)AD|_`t*t4&#U4iUB>+Svq_M4gk%)maYI1meTyq0vw!SMn%W3P`@9hp?3gd=1C"
-    "Hc=wZ`DDr>w`b$|q?OK_Kq@|Ir6`Z=$)+z*kX$5vn03lWIH%~24O7K5D-nK-v-d-Fd%sO~L@UVz+C}e>eG#J5y>$26+oO}Q=ozuh"
-    "$a(L)6}Iy<VB-oih#Zs_KB?uJK`HMRc~zdeP4r%oT@=lf55&4%<?yVuxhAy()X#|EU35o{zLWIA*JF?S3ZJ99NM9IVy41DsK01ef"
-    "TE+zN`8SIpHKcCeVmygfa^;>MA4T^3b(XYfA;}Hc?yIjI%e3^)dN7=lMkQ4(>F!!FTW`SDg{`~obzujpC1x8g+i1WxgiYSWbDFIo"
-    "Y|X8y<(f6zu*)@t>vQ`uh3l`Dn9aWYLM4tiLuNLnb>bmUhfdSqSiQJG!?>x(MvEI+Gc;N=4<0;t@ZiCNhxG!!z4Fb)xvxTQk9?o="
-    "yWe$|DV4p?B>ydrBSXJD{VhF&H03!=Hx)lyVXDfr)CxJ3?}dyL)O!w7n3Qo$H66cnA6K>WSuruRdRwU3{>#mb^B?#B3l<aqvj"
-)
 
 
 def write_xlsx(
@@ -44,6 +32,7 @@ def write_xlsx(
     merged: Sequence[str] = (),
     columns: Collection[int] = (),
     before: Mapping[str, Rows] | None = None,
+    after: Mapping[str, Rows] | None = None,
     state: str = "visible",
 ) -> Path:
     """Write a minimal .xlsx file.
@@ -52,7 +41,7 @@ def write_xlsx(
         hidden: numbers of hidden rows, from 1.
         merged: ranges of cells, such as B2:B3.
         columns: numbers of hidden columns, from 1.
-        before: sheets that precede the one with `rows`, by name. Their visibility is `state`.
+        before, after: the sheets around the one with `rows`, by name. Their visibility is `state`.
     """
 
     def cell(value: object) -> str:
@@ -77,6 +66,7 @@ def write_xlsx(
     main = f'xmlns="{SCHEMAS}/spreadsheetml/2006/main"'
     office = f"{SCHEMAS}/officeDocument/2006/relationships"
     sheets = {name: sheet(rows) for name, rows in (before or {}).items()} | {"Bilder": sheet(rows, hidden, merged)}
+    sheets |= {name: sheet(rows) for name, rows in (after or {}).items()}
     links = f'<Relationships xmlns="{SCHEMAS}/package/2006/relationships">{{}}</Relationships>'
     link = f'<Relationship Id="r{{}}" Type="{office}/{{}}" Target="{{}}"/>'
     with zipfile.ZipFile(path, "w") as file:
@@ -131,21 +121,21 @@ def test_two_row_header_with_merged_cells_is_read(path: Path) -> None:
     assert [(record.label, record.group) for record in read_records(path)] == [("x", "P1"), ("y", "P2")]
 
 
-def test_hidden_row_that_fails_the_filter_excludes_its_image(path: Path) -> None:
-    rows = [["file", "label", "consent"], ["1.png", "x", "yes"], ["2.png", "y", "yes"], ["1.png", None, "no"]]
+def test_hidden_row_without_an_answer_excludes_its_image(path: Path) -> None:
+    rows = [["file", "label", "consent"], ["1.png", "x", "yes"], ["2.png", "y", "yes"], ["1.png", None, None]]
     write_xlsx(path, rows, hidden=[4])
-    (record,) = read_records(path, ManifestOptions(filters={"consent": "yes"}))
+    (record,) = read_records(path, ManifestOptions(consent={"consent": "yes"}))
     assert record.path.name == "2.png"
 
 
-def test_hidden_rows_are_rejected_unless_filter_excludes_them(path: Path) -> None:
+def test_hidden_rows_are_rejected_unless_they_are_not_selected(path: Path) -> None:
     rows = [[*row, sure] for row, sure in zip(ROWS, ["sure", "yes", "yes", "no"], strict=True)]
     write_xlsx(path, [["title"], *rows], hidden=[1, 5])
     with pytest.raises(
         UnreadableData, match=r"row 5: hidden, by a filter or by hand; save the visible rows as a new sheet"
     ):
         read_records(path)
-    assert len(read_records(path, ManifestOptions(filters={"sure": "yes"}))) == 2
+    assert len(read_records(path, ManifestOptions(select={"sure": "yes"}))) == 2
 
 
 def test_visible_column_takes_precedence_over_hidden_column_of_same_name(path: Path) -> None:
@@ -161,9 +151,6 @@ def test_hidden_sheet_is_ignored(path: Path) -> None:
         notes = list[str]()
         assert [record.label for record in read_records(path, add_note=notes.append)] == ["x", "x", "y"]
         assert notes == []
-    write_xlsx(path, ROWS, before={"2025": old})
-    assert [record.label for record in read_records(path, add_note=notes.append)] == ["wrong"]
-    assert notes == ["Of several sheets '2025' is read."]
 
 
 def test_sheet_name_is_replaced_by_number_in_note_when_there_are_many_sheets(path: Path) -> None:
@@ -186,44 +173,76 @@ def test_legend_sheet_before_manifest_sheet_is_skipped(path: Path) -> None:
         read_records(path)
 
 
-def test_xls_merged_cells_are_expanded_and_hidden_rows_rejected(path: Path) -> None:
-    path = path.with_suffix(".xls")
-    path.write_bytes(zlib.decompress(base64.b85decode(XLS)))
-    with pytest.raises(UnreadableData, match="row 6: hidden"):
-        read_records(path)
-    assert [record.group for record in read_records(path, ManifestOptions(filters={"label": "x"}))] == ["P1", "P1"]
+@pytest.mark.parametrize("suffix", [".xls", ".ods", ".xlsx", ".csv"])
+@pytest.mark.parametrize("start", [bytes.fromhex("d0cf11e0a1b11ae1"), b""], ids=["xls with a theme", "ods"])
+def test_other_workbook_formats_are_refused_by_their_content(path: Path, start, suffix) -> None:
+    package = io.BytesIO()
+    with zipfile.ZipFile(package, "w") as file:
+        file.writestr("content.xml", "<document/>")
+    path.with_suffix(suffix).write_bytes(start + package.getvalue())
+    with pytest.raises(UnreadableData, match=r"save as \.xlsx"):
+        read_records(path.with_suffix(suffix))
 
 
-def test_ods_merged_cells_are_expanded_and_hidden_rows_rejected(path: Path) -> None:
-    def row(*cells: str, attributes: str = "") -> str:
-        return f"<table:table-row{attributes}>{''.join(cells)}</table:table-row>"
+def test_xlsx_under_another_extension_is_read(path: Path) -> None:
+    assert len(read_records(write_xlsx(path.with_suffix(".xls"), ROWS))) == 3
 
-    def cell(text: str, attributes: str = "") -> str:
-        return f'<table:table-cell office:value-type="string"{attributes}><text:p>{text}</text:p></table:table-cell>'
 
-    names = ("office", "table", "text")
-    namespaces = " ".join(f'xmlns:{name}="urn:oasis:names:tc:opendocument:xmlns:{name}:1.0"' for name in names)
-    rows = [
-        row(*map(cell, ("file", "patient", "label"))),
-        row(cell("1.png"), cell("P1", ' table:number-rows-spanned="2"'), cell("x")),
-        row(cell("2.png"), "<table:covered-table-cell/>", cell("x")),
-        row(*map(cell, ("3.png", "P2", "y"))),
-    ]
-    path = path.with_suffix(".ods")
-
-    def write(*rows: str) -> None:
-        table = f'<table:table table:name="a">{"".join(rows)}</table:table>'
-        with zipfile.ZipFile(path, "w") as file:
-            file.writestr("mimetype", "application/vnd.oasis.opendocument.spreadsheet")
-            file.writestr("META-INF/manifest.xml", "<manifest/>")
-            body = f"<office:body><office:spreadsheet>{table}</office:spreadsheet></office:body>"
-            file.writestr("content.xml", f"<office:document-content {namespaces}>{body}</office:document-content>")
-
-    write(*rows)
-    assert [record.group for record in read_records(path)] == ["P1", "P1", "P2"]
-    write(*rows[:3], rows[3].replace("row>", 'row table:visibility="filter">', 1))
+@pytest.mark.parametrize(("old", "new"), [("/", "\\"), ("xl/", "")], ids=["backslashes", "no folder"])
+def test_parts_are_found_where_other_programs_put_them(path: Path, old, new) -> None:
+    usual = write_xlsx(path.with_name("usual.xlsx"), ROWS, hidden=[4])
+    with zipfile.ZipFile(usual) as source, zipfile.ZipFile(path, "w") as file:
+        for name in source.namelist():
+            file.writestr(name.replace(old, new), source.read(name).replace(b"xl/", b"xl/" if new else b""))
     with pytest.raises(UnreadableData, match="row 4: hidden"):
         read_records(path)
+
+
+WITH_CONSENT = [["file", "patient", "label", "ok"], ["1.png", "P1", "x", "yes"], ["2.png", "P2", "y", "yes"]]
+CONSENT = ManifestOptions(consent={"ok": "yes"})
+
+
+@pytest.mark.parametrize("is_later", [False, True])
+@pytest.mark.parametrize(
+    ("name", "rows", "content"),
+    [
+        ("2025", [["label", "Extra", "File"], ["x", "", "3.png"]], "has labels too"),
+        ("2025", [["Title"], ["patient", "OK"], ["P8", "yes"], ["P9", "no"]], "may record refusals"),
+        ("2025", [["MRN", "Widerspruch"], ["p-01", "ja"]], "may record refusals"),
+        ("2025", [["Patients who have withdrawn from the study"], ["P1"]], "may record refusals"),
+        ("Opt-outs", [["P1"]], "may record refusals"),
+    ],
+)
+def test_other_sheet_with_consent_or_labels_is_an_error_unless_ignored(path: Path, name, rows, content, is_later):
+    write_xlsx(path, WITH_CONSENT, **{"after" if is_later else "before": {name: rows}})
+    with pytest.raises(DataError, match=rf"sheet '{name}' {content}.*data\.ignore_sheets"):
+        read_records(path, CONSENT)
+    assert len(read_records(path, replace(CONSENT, ignore_sheets=[name]))) == 2
+
+
+def test_refusal_on_a_hidden_sheet_is_an_error(path: Path) -> None:
+    write_xlsx(path, WITH_CONSENT, after={"old": [WITH_CONSENT[0], ["", "P1", "", "no"]]}, state="hidden")
+    with pytest.raises(DataError, match="hidden sheet 'old' may record refusals"):
+        read_records(path, CONSENT)
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        [["column", "meaning"], ["patient", "the ID under which consent is recorded"], ["consent", "yes or no"], ["a"]],
+        [["label", "count"], ["x", 1], ["y", 1]],
+        [["patient", "age"], ["P1", 50]],
+        WITH_CONSENT[:1],
+    ],
+    ids=["legend", "statistics", "demographics", "template"],
+)
+def test_other_sheet_without_consent_and_labels_is_harmless(path: Path, rows) -> None:
+    assert len(read_records(write_xlsx(path, WITH_CONSENT, after={"Other": rows}), CONSENT)) == 2
+
+
+def test_ignoring_every_sheet_is_an_error(path: Path) -> None:
+    with pytest.raises(UnreadableData, match="has no sheet to read"):
+        read_records(write_xlsx(path, ROWS), ManifestOptions(ignore_sheets=["bilder"]))
 
 
 @pytest.mark.parametrize("suffix", [".csv", ".xlsx"])
@@ -254,7 +273,9 @@ def test_empty_rows_and_columns_before_a_stray_space_do_not_count(path: Path, ce
 
 @pytest.mark.parametrize(("column", "row"), [("XFD", 3000), ("Z", 1048576), ("XFD", 1048576)])
 def test_stray_cell_that_would_fill_the_memory_is_named(path: Path, column, row) -> None:
-    with pytest.raises(UnreadableData, match=f"sheet 1 is nearly empty, and reaches to {column}{row};"):
+    with pytest.raises(
+        UnreadableData, match=f"sheet 'Bilder' has a stray .* nearly empty, and reaches to {column}{row};"
+    ):
         read_records(write_with_stray_space(path, column, row), ManifestOptions())
 
 
@@ -269,18 +290,6 @@ def test_list_far_to_the_right_of_another_sheet_is_no_stray_cell(path: Path) -> 
     assert len(read_records(path, ManifestOptions())) == 3
 
 
-def test_stray_cell_of_an_ods_file_is_named(path: Path) -> None:
-    with zipfile.ZipFile(path.with_suffix(".ods"), "w") as file:
-        file.writestr(
-            "content.xml",
-            '<table:table><table:table-row><table:table-cell office:value-type="string"/></table:table-row>'
-            '<table:table-row table:number-rows-repeated="2998"/><table:table-row>'
-            '<table:table-cell table:number-columns-repeated="16383"/><table:table-cell office:value-type="string"/>',
-        )
-    with pytest.raises(UnreadableData, match="reaches to XFD3000;"):
-        read_records(path.with_suffix(".ods"), ManifestOptions())
-
-
 def write_errors(path: Path, error: object, column: str) -> Path:
     """Write a table from B2 on, with `error` in row 4 of `column`."""
     header = ["file", "patient", "withdrawn", "x", "y", "age", "date", "notes"]
@@ -290,34 +299,42 @@ def write_errors(path: Path, error: object, column: str) -> Path:
 
 
 ALLOWS_EMPTY = ManifestOptions(consent={"withdrawn": "|no"}, classes=Classes(("x", "y")))
-ERRORS = [(suffix, ERROR_VALUE) for suffix in SUFFIXES] + [(suffix, FAILED_FORMULA) for suffix in SUFFIXES]
-ERRORS += [(".xlsx", NO_RESULT), (".ods", NO_RESULT)]
+ERRORS = [ERROR_VALUE, FAILED_FORMULA, NO_RESULT]
 
 
-@pytest.mark.parametrize(("suffix", "error"), ERRORS)
+@pytest.mark.parametrize("error", ERRORS)
 @pytest.mark.parametrize(
     ("column", "cell"), [("file", "B4"), ("patient", "C4"), ("withdrawn", "D4"), ("y", "F4"), ("age", "G4")]
 )
-def test_error_in_a_column_that_is_read_names_its_cell(path: Path, suffix, error, column, cell) -> None:
+def test_error_in_a_column_that_is_read_names_its_cell(path: Path, error, column, cell) -> None:
     with pytest.raises(UnreadableData, match=rf"column '{column}' has an error value.* in {cell};.*IFERROR"):
-        read_records(write_errors(path.with_suffix(suffix), error, column), ALLOWS_EMPTY)
+        read_records(write_errors(path, error, column), ALLOWS_EMPTY)
 
 
-@pytest.mark.parametrize(("suffix", "error"), ERRORS)
+@pytest.mark.parametrize("error", ERRORS)
 @pytest.mark.parametrize("column", ["notes", "date"])
-def test_error_in_another_column_is_ignored(path: Path, suffix, error, column) -> None:
-    assert len(read_records(write_errors(path.with_suffix(suffix), error, column), ALLOWS_EMPTY)) == 2
+def test_error_in_another_column_is_ignored(path: Path, error, column) -> None:
+    assert len(read_records(write_errors(path, error, column), ALLOWS_EMPTY)) == 2
 
 
-@pytest.mark.parametrize("suffix", SUFFIXES)
-def test_stored_empty_result_is_empty(path: Path, suffix) -> None:
-    write_errors(path := path.with_suffix(suffix), EMPTY_RESULT, "withdrawn")
+def test_stored_empty_result_is_empty(path: Path) -> None:
+    write_errors(path, EMPTY_RESULT, "withdrawn")
     assert len(read_records(path, ALLOWS_EMPTY)) == 2
     assert len(read_records(path, replace(ALLOWS_EMPTY, consent={"withdrawn": "no"}))) == 1
 
 
-@pytest.mark.parametrize("suffix", SUFFIXES)
-def test_row_with_nothing_but_errors_is_not_skipped(path: Path, suffix) -> None:
-    rows = [["file", "label", "patient", "withdrawn"], ["1.png", "x", "P1", ""], ["", "", FAILED_FORMULA, ""]]
+@pytest.mark.parametrize("calculation", ['fullCalcOnLoad="1"', 'calcMode="manual" calcOnSave="0"'])
+@pytest.mark.parametrize(("cells", "cell"), [((ZERO_RESULT, "0"), "C2"), (("0", ZERO_RESULT), "D2")])
+def test_result_that_was_never_calculated_is_an_error(path: Path, calculation, cells, cell) -> None:
+    rows = [["file", "patient", "label", "opt_out"], ["1.png", "P1", *cells]]
+    options = ManifestOptions(consent={"opt_out": "0"})
+    assert len(read_records(write_workbook(path, rows, calculation='calcMode="manual"'), options)) == 1
+    with pytest.raises(UnreadableData, match=f"never calculated, in {cell};"):
+        read_records(write_workbook(path, rows, calculation=calculation), options)
+
+
+def test_error_below_the_table_counts_only_in_place_of_an_id(path: Path) -> None:
+    rows = [["file", "label", "patient", "withdrawn"], ["1.png", "x", "P1", ""]]
+    assert len(read_records(write_workbook(path, [*rows, ["", FAILED_FORMULA, "", FAILED_FORMULA]]), ALLOWS_EMPTY)) == 1
     with pytest.raises(UnreadableData, match="in C3;"):
-        read_records(write_workbook(path.with_suffix(suffix), rows), ALLOWS_EMPTY)
+        read_records(write_workbook(path, [*rows, ["", "", FAILED_FORMULA, ""]]), ALLOWS_EMPTY)

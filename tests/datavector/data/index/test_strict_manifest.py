@@ -39,7 +39,7 @@ def read_strict(path: Path, options: ManifestOptions) -> list[ImageRecord]:
 
 MANIFESTS = {
     "one label": (
-        ManifestOptions(classes=SINGLE_LABEL, labels={"MEL": "mel", "*": "nv", "?": ""}, filters={"site": "arm|leg"}),
+        ManifestOptions(classes=SINGLE_LABEL, labels={"MEL": "mel", "*": "nv", "?": ""}, select={"site": "arm|leg"}),
         "file,label,patient,split,site",
         [
             "a.png,MEL,7,,arm",
@@ -95,7 +95,7 @@ def test_non_dicom_files_in_dicom_case_folder_are_skipped(tmp_path, create_manif
 def test_series_description_filter_applies_to_manifest_column_of_that_name(create_manifest):
     lines = ["file,label,patient,SeriesDescription", "a.png,mel,1,T1", "b.png,nv,2,T2"]
     (record,) = read_strict(
-        create_manifest(*lines), ManifestOptions(classes=SINGLE_LABEL, filters={"SeriesDescription": "T2"})
+        create_manifest(*lines), ManifestOptions(classes=SINGLE_LABEL, select={"SeriesDescription": "T2"})
     )
     assert record.group == "2"
 
@@ -129,7 +129,7 @@ def test_strict_manifest_requires_utf8_csv_with_exactly_one_patient_column(creat
         read_strict(
             create_manifest("file,label,patient,patient", "a.png,mel,7,8"), ManifestOptions(classes=SINGLE_LABEL)
         )
-    with pytest.raises(UnreadableData, match="is not in UTF-8"):
+    with pytest.raises(UnreadableData, match="line 2 is not UTF-8"):
         read_strict(
             create_manifest("file,label,patient", "a.png,mel,Müller", encoding="cp1252"),
             ManifestOptions(classes=SINGLE_LABEL),

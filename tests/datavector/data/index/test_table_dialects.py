@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import random
+from dataclasses import replace
 
 import pytest
 
@@ -11,7 +12,7 @@ from datavector.apps.simulation.inputs.partition import Sources, read_partition
 from datavector.apps.simulation.options import load_agent_settings
 from datavector.data import ImageDataset, ManifestOptions
 from datavector.data.index.class_list import read_classes
-from datavector.errors import DataError
+from datavector.errors import DataError, UsageError
 from datavector.labels import Classes
 from datavector.utils.names import normalize_label
 
@@ -77,11 +78,7 @@ def test_dialect_changes_neither_classes_nor_patients_nor_splits(write, seed):
     respelled = {respell(name): cells if name == "file" else [*map(respell, cells)] for name, cells in shuffled}
     encoding = rng.choice(["utf-8", "utf-8-sig", "utf-16", code_page])
     path = write(respelled, encoding=encoding, delimiter=rng.choice(",;\t"))
-    if encoding in ("gbk", "shift_jis", "cp1251"):
-        with pytest.raises(DataError, match="UTF-8"):
-            meaning(path, options)
-    else:
-        assert meaning(path, options) == expected
+    assert meaning(path, replace(options, encoding=encoding)) == expected
 
 
 @pytest.mark.parametrize(
@@ -100,13 +97,8 @@ def test_agent_and_guest_match_numbers_with_classes(write, strict):
 
 def test_file_of_classes_in_a_local_code_page_is_refused(tmp_path):
     (tmp_path / "classes.txt").write_text("良性\n恶性\n", encoding="gbk")
-    with pytest.raises(DataError, match="UTF-8"):
+    with pytest.raises(UsageError, match="line 1 is not UTF-8"):
         read_classes(tmp_path / "classes.txt")
-
-
-def test_local_code_page_in_an_unused_column_is_harmless(write):
-    path = write(table(label="ab", remark=["良性"]), encoding="gbk")
-    assert not ImageDataset.read(path, ManifestOptions()).notes
 
 
 @pytest.mark.parametrize(

@@ -54,16 +54,16 @@ def test_shared_images_are_filtered_only_with_a_manifest(images, tmp_path, capsy
     )
     sources = Sources([north, south], **{role: shared if has_manifest else images / "test/scans"})
     settings = load_agent_settings(None, {"data.test": "0.4"})
-    partition = read_partition(sources, ManifestOptions(filters={"consent": "yes"}), settings)
+    partition = read_partition(sources, ManifestOptions(consent={"consent": "yes"}), settings)
     assert [*map(len, partition.hospitals.values())] == [44, 44]
     assert len(getattr(partition, role)) == (44 if has_manifest else 45)
     assert capsys.readouterr().out.count("'consent' is not applied") == (0 if has_manifest else 1)
 
 
-def test_filter_refuses_a_hospital_without_a_manifest(images):
+def test_consent_refuses_a_hospital_without_a_manifest(images):
     sources = Sources([images / "North/scans", images / "south/scans"])
-    with pytest.raises(DataError, match=r"cannot be applied.*settings file without the filter"):
-        read_partition(sources, ManifestOptions(filters={"consent": "yes"}), AGENT_SETTINGS)
+    with pytest.raises(DataError, match=r"cannot be applied.*settings file without it"):
+        read_partition(sources, ManifestOptions(consent={"consent": "yes"}), AGENT_SETTINGS)
 
 
 def test_fifth_of_patients_is_held_out_without_a_test_source(images):
