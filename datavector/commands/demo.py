@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from datavector.commands.groups import START_PANEL, DeviceOption, OutputOption, app
+from datavector.commands.table_options import EncodingOption, IgnoreColumnOption, IgnoreSheetOption, table_options
 from datavector.errors import DataVectorError
 from datavector.utils.choices import STORED_PIXEL_TYPES, PixelTypeChoice
 
@@ -25,6 +26,9 @@ def demo(
     reference_value: Annotated[
         str, typer.Option(help="Value of that column for the aggregator's images. Default: rows without a value.")
     ] = "",
+    encoding: EncodingOption = None,
+    ignore_column: IgnoreColumnOption = None,
+    ignore_sheet: IgnoreSheetOption = None,
     pixel_type: Annotated[
         PixelTypeChoice, typer.Option(help="Kind of pixel values. Raw ones are windowed to percentiles 1 and 99.")
     ] = "rgb",
@@ -59,6 +63,7 @@ def demo(
         method=method,
         withdrawal=withdrawal,
         device=device or "auto",
+        table=table_options(encoding, ignore_column, ignore_sheet),
     )
     user_images = validate(options)
     start_fork_server()

@@ -27,6 +27,7 @@ from datavector.commands.groups import (
     parse_assignments,
     parse_model_args,
 )
+from datavector.commands.table_options import EncodingOption, IgnoreColumnOption, IgnoreSheetOption, table_options
 from datavector.errors import UsageError
 from datavector.utils.choices import STORED_FLIPS, STORED_PIXEL_TYPES, FlipChoice, PixelTypeChoice, ResizeChoice
 
@@ -97,6 +98,9 @@ def base_create(
         list[str] | None,
         typer.Option(metavar="NAME=YOURS", help="Your name for a manifest column, such as label=diagnosis."),
     ] = None,
+    encoding: EncodingOption = None,
+    ignore_column: IgnoreColumnOption = None,
+    ignore_sheet: IgnoreSheetOption = None,
     consent: Annotated[
         list[str] | None,
         typer.Option(
@@ -149,6 +153,7 @@ def base_create(
             blank=blank,
             columns=parse_assignments(column, "--column"),
             consent=parse_assignments(consent, "--consent"),
+            **table_options(encoding, ignore_column, ignore_sheet),
         ),
         seed=seed,
         epochs=epochs,
@@ -201,7 +206,11 @@ def merge_models(
         Path | None, typer.Option(help="The checkpoint or base model that the models were fine-tuned from.")
     ] = None,
     method: Annotated[
-        str, typer.Option(help="Merge method; --methods lists them. Default: a base model's own, or scaled-sum.")
+        str,
+        typer.Option(
+            help="Merge method; --methods lists them. Default: a base model's own; mean if BatchNorm statistics "
+            "changed; else scaled-sum."
+        ),
     ] = "",
     param: Annotated[
         list[str] | None, typer.Option(metavar="NAME=NUMBER", help="Parameter of the method; may be repeated.")

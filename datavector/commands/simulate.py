@@ -25,6 +25,7 @@ from datavector.commands.groups import (
     parse_model_args,
     parse_settings,
 )
+from datavector.commands.table_options import EncodingOption, IgnoreColumnOption, IgnoreSheetOption, table_settings
 from datavector.utils.choices import FlipChoice, PixelTypeChoice, ResizeChoice
 
 IMAGES = "Images"
@@ -124,12 +125,16 @@ def simulate(
     images_per_case: ImagesPerCaseOption = 1,
     uncertain: UncertainOption = "",
     blank: BlankOption = "",
+    encoding: EncodingOption = None,
+    ignore_column: IgnoreColumnOption = None,
+    ignore_sheet: IgnoreSheetOption = None,
 ) -> None:
     """Try federated learning on your images, in one process: print the merged model beside its baselines."""
     from datavector.apps.simulation.api import simulate as run_simulation
     from datavector.inference.standalone_onnx import EXPORT_FILE
 
     shortcuts = {"training.device": device, "data.uncertain": uncertain, "data.blank": blank}
+    shortcuts |= table_settings(encoding, ignore_column, ignore_sheet)
     result = run_simulation(
         data,
         test=test,
