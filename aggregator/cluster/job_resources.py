@@ -17,12 +17,6 @@ MEMORY_STEP_MIB = 256  # the default request is rounded up to a multiple of this
 MIN_MEMORY_REQUEST_MIB = 1024
 MIN_MEMORY_LIMIT_MIB = 4096
 
-# Up to DataVector 0.13.0, the API server stored this default as `job.resources` of a MergePolicy. Existing policies
-# still have it, so it is treated as unset.
-STORED_DEFAULT = Resources(
-    requests={"cpu": "500m", "memory": "1Gi", "ephemeral-storage": "256Mi"}, limits={"memory": "4Gi"}
-)
-
 
 def job_resources(configured: Resources | None, weight_bytes: int) -> Resources:
     """Fill in the requests and limits that a policy leaves unset. A default never conflicts with a configured value.
@@ -31,7 +25,7 @@ def job_resources(configured: Resources | None, weight_bytes: int) -> Resources:
         configured: the policy's `job.resources`.
         weight_bytes: size of the base model's weights; 0 if unknown.
     """
-    if configured is None or configured == STORED_DEFAULT:
+    if configured is None:
         configured = Resources()
 
     steps = math.ceil(MEMORY_PER_WEIGHT_BYTE * weight_bytes / MIB / MEMORY_STEP_MIB)

@@ -50,7 +50,7 @@ from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import Phase, served_by_policy
 from aggregator.store.disk_reserve import ensure_reserve
-from aggregator.store.files import Store
+from aggregator.store.files import NotMigrated, Store
 from aggregator.store.inbox import VIEW_FILE, Inbox, View, Withdrawal, effective_withdrawals
 from aggregator.store.result_withdrawals import ResultWithdrawals
 from datavector.errors import (
@@ -149,8 +149,6 @@ class Reconciler:
             When the next round is due if nothing changes.
         """
         with self.metrics.measure_round() as errors:
-            with _isolate_errors(errors, "an older outbox"):  # the first DataVector release's form of the inbox
-                self._inbox.migrate_outbox(utc_now())
             with suppress(ApiUnavailable), _isolate_errors(errors, "of an altered write"):
                 self.registry.check_altered_writes()
             snapshot = self._take_snapshot(errors)
@@ -220,6 +218,8 @@ class Reconciler:
     def _check_store(self, errors: ErrorsByScope) -> None:
         try:
             self.store.check()
+            if not self.store.is_migrated():
+                raise NotMigrated(self.store.root)
         except StoreMissing as error:
             errors[STORE_SCOPE] = error
 

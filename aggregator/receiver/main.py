@@ -11,6 +11,7 @@ from typing import Any
 from aggregator.receiver.service import Receiver
 from aggregator.settings import ClusterReceiverSettings
 from aggregator.store.files import Store, lock_store
+from aggregator.store.migrations import migrate
 from datavector.utils.console import print_line
 from datavector.utils.fs import remove_temporary_files
 from datavector.utils.log import configure_logging
@@ -31,6 +32,7 @@ def run(settings: ClusterReceiverSettings) -> None:
     with lock_store(store.root, wait=True):  # waits until the Pod that this one replaces has exited
         for folder in ("uploads", "inbox"):  # the operator and its Jobs may be writing in the other folders
             remove_temporary_files(store.root / folder)
+        migrate(store)
         asyncio.run(serve(Receiver(store, settings, wake=lambda: None), settings.metrics_port))
 
 

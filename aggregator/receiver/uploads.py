@@ -435,8 +435,6 @@ class Uploads:
 
     def _record_vector(self, vector: DataVector) -> DataVector:
         """Add a vector whose blob exists to the inbox, and remove its upload folder."""
-        if vector.spec.start:
-            self._store.upgrade_format_for_generations()
         recorded = self._resources.add(_with_timestamps(vector))
         self._wake()
         shutil.rmtree(self._store.upload(*vector.blob_key), ignore_errors=True)

@@ -28,10 +28,6 @@ class PolicyMetadata(Metadata):
 
 Parameters = dict[str, float]
 
-# Fields that only the first DataVector release (commit 609bb02) used. They are still accepted so that old policies stay
-# valid, and the policy's status lists those that are set.
-IGNORED_DESCRIPTION = "Deprecated and ignored."
-IgnoredField = Annotated[dict[str, Any] | None, Field(description=IGNORED_DESCRIPTION)]
 AUTO = "auto"
 NO_PURPOSE_MESSAGE = (
     "its reports cannot say what the model is for: state the intended use in spec.about.purpose, such as "
@@ -45,7 +41,6 @@ class MethodChoice(FrozenModel):
         description="Merge method; `datavector merge --methods` lists them. auto selects the base model's default.",
     )
     parameters: Parameters = Field(default={}, description="Numeric parameters of the method, such as scale.")
-    candidates: tuple[dict[str, Any], ...] | None = Field(default=None, description=IGNORED_DESCRIPTION)
 
     def resolve(self, default_method: str) -> dict[str, Any]:
         """Return the method's name and parameters, with `auto` replaced by the base model's `default_method`."""
@@ -57,6 +52,8 @@ class MethodChoice(FrozenModel):
         """Raise ConfigError if the method or one of its parameters is unknown."""
         if self.name != AUTO:
             configure_method(self.name, self.parameters)
+        elif self.parameters:
+            raise ConfigError("method.parameters are set, but method.name is auto", remedy="name their method")
 
 
 class Trigger(FrozenModel):
@@ -186,7 +183,6 @@ class JobSettings(FrozenModel):
     node_selector: dict[str, str] = Field(default={}, description="Node selector of the Job's Pod.")
     tolerations: tuple[Toleration, ...] = Field(default=(), max_length=32, description="Tolerations of the Job's Pod.")
     priority_class_name: str | None = Field(default=None, description="PriorityClass of the Job's Pod.")
-    parallelism: int | None = Field(default=None, description=IGNORED_DESCRIPTION)
     backoff_limit: int = Field(default=3, ge=0, le=20, description="Number of retries before the Job is marked failed.")
     ttl_seconds_after_finished: int = Field(
         default=86400, ge=60, le=10 * 365 * 86400, description="How long a finished Job and its logs are kept."
@@ -223,10 +219,6 @@ class PolicySpec(FrozenModel):
         description="How long the resources of erased vectors and of Superseded, Failed or Revoked versions are kept.",
     )
     suspend: bool = Field(default=False, description="If true, no new version is started.")
-    calibration: IgnoredField = None
-    evaluation: IgnoredField = None
-    head: IgnoredField = None
-    export: IgnoredField = None
 
     def check(self) -> None:
         """Raise ConfigError if the merge method is unknown, or is incompatible with the rest of the policy."""
@@ -284,19 +276,3 @@ class MergePolicy(Resource):
     def approved_version(self) -> str | None:
         """The name of the manually approved version, which is served regardless of the gate's criteria."""
         return self.spec.gate.approved if self.spec.gate else None
-
-    @property
-    def ignored_fields_notice(self) -> str:
-        """A notice that lists the fields which are set but have no effect; empty if there are none."""
-        spec = self.spec
-        values = {
-            "calibration": spec.calibration,
-            "evaluation": spec.evaluation,
-            "head": spec.head,
-            "export": spec.export,
-            "method.parameters": spec.method.parameters if spec.method.name == AUTO else None,
-            "method.candidates": spec.method.candidates,
-            "job.parallelism": spec.job.parallelism,
-        }
-        paths = [f"spec.{name}" for name, value in values.items() if value]
-        return f"ignored, and can be removed: {', '.join(paths)}" if paths else ""

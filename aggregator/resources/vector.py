@@ -52,7 +52,6 @@ class VectorSpec(FrozenModel):
     accepted: bool = Field(
         default=False, description="Set to true after a manual review to merge the vector although it is quarantined."
     )
-    released: bool | None = Field(default=None, description="Deprecated alias of accepted.")
     consent: Consent = Field(
         default=Consent.GRANTED,
         description="Withdrawn revokes every version that contains the vector. It cannot be undone.",
@@ -105,14 +104,9 @@ class DataVector(Resource):
         return self.spec.top_up_of or self.spec.sequence
 
     @property
-    def accepted(self) -> bool:
-        """Whether the vector was accepted manually, so that it is merged even if it is an outlier."""
-        return self.spec.accepted or bool(self.spec.released)
-
-    @property
     def quarantine_reason(self) -> str:
         """Why the vector is excluded from merges as an outlier; empty if it never was, or has been accepted."""
-        return "" if self.accepted else self.condition(QUARANTINED).message
+        return "" if self.spec.accepted else self.condition(QUARANTINED).message
 
     @property
     def is_usable(self) -> bool:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
 from operator import add
-from typing import Any, ClassVar, Literal, Self
+from typing import Any, ClassVar, Literal
 
 from pydantic import Field
 
@@ -188,12 +188,6 @@ class ModelVersion(Resource):
     spec: VersionSpec
     status: VersionStatus = VersionStatus()
 
-    @classmethod
-    def parse(cls, content: dict[str, Any], *, unknown: Literal["forbid", "ignore"] = "forbid") -> Self:
-        if not content.get("spec", {}).get("body"):  # only the first DataVector release wrote no backbone digest
-            return super().parse(_upgrade_legacy_version(content), unknown="ignore")
-        return super().parse(content, unknown=unknown)
-
     @property
     def is_served(self) -> bool:
         """Whether the version is Ready and not held back. Of several such versions, clients get `newest_served`."""
@@ -334,31 +328,6 @@ def current_vectors(versions: Iterable[ModelVersion]) -> set[str]:
         for entry in version.summed_inputs
         if entry.generation == generation
     }
-
-
-def _upgrade_legacy_version(content: dict[str, Any]) -> dict[str, Any]:
-    """Convert a ModelVersion of the first DataVector release (commit 609bb02) to the current schema.
-
-    Its release stays unchanged, and hospitals are not asked to evaluate it. An unfinished version is superseded by the
-    version that the current code builds from the same vectors.
-    """
-    spec = content.get("spec", {})
-    legacy_status = content.get("status", {})
-    status = {key: legacy_status[key] for key in ("message", "weightsSha256", "readyAt") if key in legacy_status}
-    phase = legacy_status.get("phase")
-    if phase == "Rejected":
-        phase = Phase.FAILED
-    if phase not in (Phase.READY, *TERMINAL_PHASES):
-        phase = Phase.PENDING
-        status["message"] = "started by an older DataVector"
-    status["phase"] = phase
-    status["conditions"] = [
-        condition for condition in legacy_status.get("conditions", ()) if condition["type"] in ("Ready", "Revoked")
-    ]
-    if phase is Phase.PENDING:
-        stuck = {"type": "Ready", "status": "False", "reason": "OlderVersion", "message": status["message"]}
-        status["conditions"] = [{**stuck, "lastTransitionTime": UNIX_EPOCH}]
-    return {**content, "spec": {**spec, "body": spec.get("inputsHash")}, "status": status}
 
 
 @dataclass(frozen=True)

@@ -60,7 +60,7 @@ class WithdrawnData:
     def covers_path(self, path: str) -> bool:
         """Return True if a file holds such data. `path` is relative to the store."""
         match path.split("/"):
-            case ["blobs" | "statistics", hospital, file_name]:  # only the first release wrote `statistics`
+            case ["blobs" | "statistics", hospital, file_name]:  # an old backup may have `statistics`
                 return self.covers_vector(hospital, f"sha256:{file_name.partition('.')[0]}")
             case ["versions" | "releases", version, *_]:
                 return version in self.versions

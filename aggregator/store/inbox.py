@@ -54,9 +54,8 @@ class View(FrozenModel):
         return cls.model_validate_json((store / VIEW_FILE).read_bytes(), by_alias=True, by_name=False)
 
     def write(self, store: Path) -> None:
-        newer_fields = {"policies": {"__all__": {"status": {"update"}}}}  # older releases reject a view with these
         with atomic_write(store / VIEW_FILE, mode=0o600) as file:
-            file.write(self.model_dump_json(by_alias=True, exclude_none=True, exclude=newer_fields).encode())
+            file.write(self.model_dump_json(by_alias=True, exclude_none=True).encode())
 
 
 class Withdrawal(FrozenModel):
@@ -144,31 +143,6 @@ class Inbox:
     def remove(self, name: str) -> None:
         (self._inbox_folder / f"{name}.json").unlink(missing_ok=True)
         fsync(self._inbox_folder)
-
-    def migrate_outbox(self, now: datetime) -> None:
-        """Import `outbox/`, where the first release (commit 609bb02) queued changes for the Kubernetes API.
-
-        Withdrawals are imported before vectors.
-
-        Raises:
-            UsageError: A file is unreadable. All other files have been imported.
-        """
-        queued: dict[Path, DataVector] = {}
-        read_error: UsageError | None = None
-        for path in sorted((self._store / "outbox").glob("*.json")):
-            try:
-                queued[path] = _parse_file(path, DataVector.parse)
-            except UsageError as error:
-                read_error = error
-        for path in sorted(queued, key=lambda path: queued[path].has_consent):  # False, or withdrawn, sorts first
-            vector = queued[path]
-            if vector.has_consent:
-                self.add(vector)
-            else:
-                self.withdraw(Withdrawal.from_vector(vector, now))
-            path.unlink(missing_ok=True)
-        if read_error:
-            raise read_error
 
     def withdrawn(self) -> Mapping[str, Withdrawal]:
         """Return all withdrawals ever made, by digest. A damaged file still counts, and applies to every hospital."""

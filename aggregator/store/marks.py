@@ -2,8 +2,7 @@
 
     marks/<hospital>.json   written by the receiver
 
-A mark is no field of its DataVector, because DataVector 0.21 rejects a view or an inbox with unknown fields. If a file
-is lost or damaged, its vectors count as ordinary new data, and the hospital still withdraws at its deadline.
+If a file is lost or damaged, its vectors count as ordinary new data, and the hospital still withdraws at its deadline.
 """
 
 from __future__ import annotations

@@ -102,6 +102,7 @@ _LIMIT = "self.limits[name]"
 CLASS_RULES: dict[type, list[Json]] = {
     BaseModelSpec: [immutable_rule("the spec of a BaseModel", "create one under another name")],
     VersionSpec: [immutable_rule("the spec of a ModelVersion", "change its MergePolicy, which makes a new version")],
+    VectorSpec: [rule("!has(self.released) || has(oldSelf.released)", "set accepted instead", field=".released")],
     Trigger: [
         rule(
             "self.maxWaitSeconds >= self.quietPeriodSeconds",
@@ -178,6 +179,11 @@ FIELD_KEYS: dict[tuple[type, str], Json] = {
     (Resources, "requests"): _QUANTITIES,
     (Resources, "limits"): _QUANTITIES,
     (MethodChoice, "name"): {"enum": [*method_names(), AUTO]},
+}
+# Fields that only stored objects have, by class name. The API server would prune them before `migrations.decode` sees
+# them, since the CRDs are upgraded before the operator.
+STORED_FIELDS: dict[str, Json] = {
+    "VectorSpec": {"released": {"description": "Read as accepted. It cannot be set any more.", "type": "boolean"}}
 }
 # Lists of type map (x-kubernetes-list-type), with the field that is their unique key.
 LIST_KEYS = {"conditions": "type", "inputs": "dataVector", "visits": "hospital", "guests": "digest"}
@@ -373,7 +379,7 @@ class _SchemaTranslator:
             if name in LIST_KEYS and "items" in result:
                 result |= {"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": [LIST_KEYS[name]]}
             properties[name] = result
-        return properties
+        return properties | STORED_FIELDS.get(source["title"], {})
 
     def _resolve(self, source: Json) -> tuple[Json, list[Json]]:
         """Inline a `$ref` and drop the null alternative (None is written as absent). Also return the class's rules."""

@@ -260,7 +260,7 @@ class PolicyState:
     def admin_choices(self) -> AdminChoices:
         spec = self.policy.spec
         minimums = (self.min_cohort_size, spec.trigger.min_hospitals, spec.generations.min_hospitals)
-        accepted = (vector for vector in self.admission.vectors.usable if vector.accepted)
+        accepted = (vector for vector in self.admission.vectors.usable if vector.spec.accepted)
         return AdminChoices(
             settings=json.dumps([self.method, self.table.last_generation, *minimums], sort_keys=True),
             accepted=frozenset(vector.name for vector in accepted if vector.condition(QUARANTINED).reason),

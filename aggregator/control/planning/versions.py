@@ -341,7 +341,7 @@ def _quarantine(outliers: Mapping[str, str], state: PolicyState, now: datetime) 
     return [
         SaveStatus(mark_quarantined(vector, outliers[vector.name], now))
         for vector in state.vectors
-        if vector.name in outliers and not vector.accepted
+        if vector.name in outliers and not vector.spec.accepted
     ]
 
 

@@ -53,7 +53,6 @@ CONSENT_CONFIRMED = "ConsentConfirmed"  # no withdrawal of consent can have been
 # Reasons of a policy's ModelAvailable and ConsentConfirmed conditions.
 NO_READY_VERSION = "NoReadyVersion"
 AT_GATE = "AtGate"  # a version is Ready, but held back: see `release_gate`
-RESTORED = "Restored"
 HOSPITALS_NOT_HEARD = "HospitalsNotHeard"  # the withdrawals of some have not arrived since the restore
 
 # Reasons of the cohort condition of a policy that enforces cohorts.
@@ -358,7 +357,7 @@ def _policy_readiness(state: PolicyState) -> ConditionChanges:
     if state.spec_error:
         return not_ready_conditions("InvalidMethod", state.spec_error, stalled=True)
     warning = f"warning: {exposure_warning(state)}" if state.method_exposure else ""
-    return ready_conditions("Reconciled", _join(warning, state.policy.ignored_fields_notice))
+    return ready_conditions("Reconciled", warning)
 
 
 def _consent_condition(state: PolicyState) -> ConditionChanges:

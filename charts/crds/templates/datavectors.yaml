@@ -162,9 +162,6 @@ spec:
                 description: Set to true after a manual review to merge the vector although it is quarantined.
                 type: boolean
                 default: false
-              released:
-                description: Deprecated alias of accepted.
-                type: boolean
               consent:
                 description: Withdrawn revokes every version that contains the vector. It cannot be undone.
                 type: string
@@ -175,6 +172,13 @@ spec:
                 x-kubernetes-validations:
                 - rule: oldSelf == 'Granted' || self == 'Withdrawn'
                   message: consent that was withdrawn cannot be granted again; the hospital sends a new vector
+              released:
+                description: Read as accepted. It cannot be set any more.
+                type: boolean
+            x-kubernetes-validations:
+            - rule: '!has(self.released) || has(oldSelf.released)'
+              message: set accepted instead
+              fieldPath: .released
           status:
             description: Observed state, written by the aggregator.
             type: object

@@ -113,12 +113,6 @@ spec:
                     default: {}
                     additionalProperties:
                       type: number
-                  candidates:
-                    description: Deprecated and ignored.
-                    type: array
-                    items:
-                      type: object
-                      x-kubernetes-preserve-unknown-fields: true
               trigger:
                 description: When uploads are merged into a new version.
                 type: object
@@ -454,9 +448,6 @@ spec:
                   priorityClassName:
                     description: PriorityClass of the Job's Pod.
                     type: string
-                  parallelism:
-                    description: Deprecated and ignored.
-                    type: integer
                   backoffLimit:
                     description: Number of retries before the Job is marked failed.
                     type: integer
@@ -485,22 +476,6 @@ spec:
                 description: If true, no new version is started.
                 type: boolean
                 default: false
-              calibration:
-                description: Deprecated and ignored.
-                type: object
-                x-kubernetes-preserve-unknown-fields: true
-              evaluation:
-                description: Deprecated and ignored.
-                type: object
-                x-kubernetes-preserve-unknown-fields: true
-              head:
-                description: Deprecated and ignored.
-                type: object
-                x-kubernetes-preserve-unknown-fields: true
-              export:
-                description: Deprecated and ignored.
-                type: object
-                x-kubernetes-preserve-unknown-fields: true
           status:
             description: Observed state, written by the aggregator.
             type: object
@@ -599,8 +574,8 @@ spec:
                 description: 'Ready: the policy is being reconciled. Stalled: its spec must be corrected. ModelAvailable:
                   a version is served. Company: cohorts prevent versions from revealing a single hospital''s vector.
                   StoreHasRoom: the store has room for another vector. Described: the intended use is stated. Guarded:
-                  the deny list is valid. ConsentConfirmed: every hospital has confirmed its consent since the last
-                  restore.'
+                  the deny list is valid. ConsentConfirmed: every contributor''s withdrawals have arrived since
+                  the last restore.'
                 type: array
                 items:
                   description: A standard Kubernetes condition (https://kubernetes.io/docs/reference/using-api/,

@@ -118,12 +118,6 @@ spec:
                     default: {}
                     additionalProperties:
                       type: number
-                  candidates:
-                    description: Deprecated and ignored.
-                    type: array
-                    items:
-                      type: object
-                      x-kubernetes-preserve-unknown-fields: true
               generation:
                 description: Generation of the newest vectors in the version.
                 type: integer

@@ -9,7 +9,7 @@ import pytest
 
 from aggregator.cluster.api_client import JOBS, PODS
 from aggregator.cluster.job_manifests import JobDefaults, merge_job
-from aggregator.cluster.job_resources import MIB, STORED_DEFAULT, job_resources
+from aggregator.cluster.job_resources import MIB, job_resources
 from aggregator.cluster.jobs import ClusterJobs
 from aggregator.cluster.metrics import OperatorMetrics
 from aggregator.cluster.registry import ClusterRegistry
@@ -77,7 +77,6 @@ SMALL, VIT_B = 84 * MIB, 327 * MIB  # weights of base models
     [
         ({}, SMALL, "500m", "1Gi", {"memory": "4Gi"}),
         ({}, VIT_B, "500m", "2304Mi", {"memory": "4608Mi"}),
-        (STORED_DEFAULT.model_dump(), VIT_B, "500m", "2304Mi", {"memory": "4608Mi"}),
         ({"limits": {"memory": "6Gi"}}, SMALL, "500m", "1Gi", {"memory": "6Gi"}),
         ({"limits": {"memory": "300M", "cpu": 0.25}}, SMALL, "0.25", "300M", {"memory": "300M", "cpu": "0.25"}),
         ({"requests": {"memory": "5Gi", "cpu": 2}}, SMALL, "2", "5Gi", {"memory": "10Gi"}),

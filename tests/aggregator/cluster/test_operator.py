@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import shutil
 
-from aggregator.cluster.registry import decode
 from aggregator.resources.version import ModelVersion
+from aggregator.store.migrations import decode
 from datavector.release.verify import verify_release
 from devcluster.ports import free_port
 from tests.aggregator.images import simulate_evaluations

@@ -108,10 +108,7 @@ def test_nobody_gets_a_model_until_every_contributor_has_repeated_its_withdrawal
     assert re.search("arrived: north.*unconfirmed/HOSPITAL", capsys.readouterr().out, re.DOTALL)
     for client in (south, west):
         reply = client.poll("small", [version])
-        assert not (reply.version)
-        assert not (reply.network.version)
-        assert not (reply.revoked)
-        assert not (reply.awaits_withdrawals)
+        assert (reply.version, reply.revoked, reply.awaits_withdrawals) == ("", [], False)
         with pytest.raises(NotReady, match="north"):
             client.describe_release("small", allow_none=True)
         for name, source in (("weights.safetensors", "weights_of"), ("release.json", "release")):
@@ -123,8 +120,7 @@ def test_nobody_gets_a_model_until_every_contributor_has_repeated_its_withdrawal
     assert awaited(restored) == []
     assert is_served(restored.store)
     assert south.describe_release("small").version == version
-    reply = south.poll("small")
-    assert reply.version == reply.network.version == version
+    assert south.poll("small").version == version
 
 
 def test_only_a_replay_for_the_base_model_confirms_a_hospital(restored, small_base, connect):

@@ -16,12 +16,11 @@ from agent.transport.client import Client
 from agent.transport.upload import upload
 from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion
-from aggregator.store.files import Store
 from aggregator.store.private_statistics import GuestStore
 from aggregator.store.updates import UpdateRecords
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.vector import open_vector
-from datavector.errors import NotReady, ProtocolError, Replaced, UsageError
+from datavector.errors import NotReady, ProtocolError, Replaced
 from datavector.head.private_statistics import ClippingFrame
 from datavector.wire.v1.exchange_pb2 import Network, VectorInfo
 from tests.peers.serving import DEFAULT_RECIPE, Serving, announce, make_base, policy_for_base, write_random_vector
@@ -214,14 +213,15 @@ def test_partial_upload_retrained_from_revoked_version_is_removed(start):
     assert federation.receiver.store.all_uploads() == []
 
 
-def test_store_with_generations_is_rejected_by_software_without_that_format(start, monkeypatch):
+def test_nobody_retrains_from_a_model_that_is_withheld_after_a_restore(start):
     federation = start()
     federation.send(*HOSPITALS)
     federation.receiver.release()
-    federation.retrain("north")
-    monkeypatch.setattr("datavector.utils.fs.NEWEST_FOLDER_FORMATS", {})
-    with pytest.raises(UsageError, match=r"datavector-aggregator/2.*needs DataVector 0\.2\.0 or newer"):
-        Store(federation.receiver.store.root)
+    restored = federation.receiver.store.root / "restored"
+    restored.touch()
+    assert federation.start_model("north") is None
+    restored.unlink()
+    assert federation.start_model("north")
 
 
 def test_poll_succeeds_after_policy_is_removed(start):

@@ -127,9 +127,9 @@ def test_altered_status_is_reported_until_it_is_written_again(backend, start_agg
 @in_kubernetes
 def test_altered_spec_is_reported_until_the_resource_is_deleted(backend, start_aggregator):
     aggregator = start_aggregator(backend)
-    with changed_crd(backend, "datavectors", default=("spec", "released", True)):
+    with changed_crd(backend, "datavectors", default=("spec", "topUpOf", 1)):
         aggregator.upload("north")
-        assert_reported(aggregator, "ApiRejected", "other values for spec.released")
+        assert_reported(aggregator, "ApiRejected", "other values for spec.topUpOf")
     backend.delete(*backend.registry.vectors())
     backend.refresh()
     aggregator.check_settled()

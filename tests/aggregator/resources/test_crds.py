@@ -17,9 +17,10 @@ from aggregator.resources.base_model import BaseModelResource, BaseModelSpec
 from aggregator.resources.common import Condition as StatusCondition
 from aggregator.resources.common import FrozenModel, Metadata, Resource
 from aggregator.resources.policy import PolicySpec, PolicyStatus
+from aggregator.resources.vector import DataVector
 from aggregator.resources.version import Phase
+from aggregator.store.migrations import decode
 from devcluster.client import Cluster, KubectlFailed
-from tests.aggregator.resources.legacy_samples import OLDER_POLICY
 from tests.aggregator.samples import (
     BASE,
     PROVISIONAL_HEAD,
@@ -371,12 +372,14 @@ def test_job_resource_quantity_may_be_a_number(empty_space: CrdNamespace):
     assert parse(created).spec.job.resources.requests == {"cpu": "2"}
 
 
-def test_api_server_accepts_deprecated_policy_fields(empty_space: CrdNamespace):
-    document = yaml.safe_load(OLDER_POLICY)
-    created = empty_space.create(document)["spec"]
-    assert {name: created[name] for name in document["spec"]} | {"job": created["job"]["parallelism"]} == {
-        **document["spec"], "method": {**document["spec"]["method"], "parameters": {}}, "job": 4,
-    }  # fmt: skip
+def test_released_of_a_stored_vector_is_kept_and_cannot_be_set_anew(empty_space: CrdNamespace):
+    stored = empty_space.create(changed(vector("north").dump(), "spec.released", True))
+    assert decode(DataVector, stored).spec.accepted
+    other = empty_space.create(vector("south").dump())
+    with pytest.raises(KubectlFailed, match="set accepted instead"):
+        empty_space.patch(f"datavectors/{other['metadata']['name']}", {"spec": {"released": True}})
+    withdrawn = empty_space.patch(f"datavectors/{stored['metadata']['name']}", {"spec": {"consent": "Withdrawn"}})
+    assert withdrawn["spec"]["released"]
 
 
 @pytest.mark.parametrize("part", ["method", "trigger", "job"])

@@ -6,21 +6,35 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+import yaml
 
 from aggregator.control.planning.policy_state import PolicyState
 from aggregator.control.planning.revocation import revoke_affected
 from aggregator.control.planning.versions import plan_versions
-from aggregator.control.status.policy_status import with_policy_status
 from aggregator.embedded.policy_file import load_policies
-from aggregator.resources.policy import MergePolicy, MethodChoice
+from aggregator.resources.policy import MergePolicy, MethodChoice, PolicySpec
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase
+from aggregator.store.migrations import STORED_JOB_DEFAULT, decode
 from datavector.artifacts.training_recipe import CNN_RECIPE, LAST_BLOCKS_RECIPE
-from tests.aggregator.resources.legacy_samples import OLDER_POLICY
+from datavector.errors import ConfigError
 from tests.aggregator.samples import BASE, START, at, policy, vector
 
 NORTH = vector("north")
 SOUTH = vector("south")
+OLDER_POLICY = """
+apiVersion: datavector.dev/v1alpha1
+kind: MergePolicy
+metadata: {name: brain}
+spec:
+  baseModelRef: efficientnet_lite0
+  method: {name: auto, candidates: [{name: sum}, {name: ties, parameters: {scale: 2}}]}
+  calibration: {mode: visit, quorum: 2}
+  evaluation: {allowWorse: true}
+  head: {mode: merged}
+  export: {opset: 19}
+  job: {parallelism: 4}
+"""
 
 
 def old_version(phase: str = "Ready", **status: Any) -> dict[str, Any]:
@@ -68,7 +82,7 @@ def old_version(phase: str = "Ready", **status: Any) -> dict[str, Any]:
 
 
 def test_legacy_ready_version_stays_ready_while_its_replacement_is_built():
-    legacy = ModelVersion.parse(old_version())
+    legacy = decode(ModelVersion, old_version())
     assert (legacy.status.phase, legacy.hospitals) == (Phase.READY, ("north", "south"))
     assert ModelVersion.parse(legacy.dump()) == legacy
     state = PolicyState(
@@ -79,13 +93,13 @@ def test_legacy_ready_version_stays_ready_while_its_replacement_is_built():
 
 
 def test_withdrawal_revokes_legacy_version():
-    (revoked,) = revoke_affected({NORTH.spec.artifact.digest}, [ModelVersion.parse(old_version())], START)
+    (revoked,) = revoke_affected({NORTH.spec.artifact.digest}, [decode(ModelVersion, old_version())], START)
     assert revoked.status.phase is Phase.REVOKED
 
 
 @pytest.mark.parametrize("phase", ["Pending", "Measuring", "Calibrating", "Restoring", "Evaluating", "Releasing"])
 def test_unfinished_legacy_version_is_superseded(phase):
-    legacy = ModelVersion.parse(old_version(phase))
+    legacy = decode(ModelVersion, old_version(phase))
     state = PolicyState(
         policy(), BASE, (NORTH, SOUTH), versions=(legacy,), feature_statistics={legacy.spec.backbone_id: {}}
     )
@@ -94,7 +108,7 @@ def test_unfinished_legacy_version_is_superseded(phase):
 
 
 def test_legacy_rejected_phase_parses_as_failed():
-    assert ModelVersion.parse(old_version("Rejected")).status.phase is Phase.FAILED
+    assert decode(ModelVersion, old_version("Rejected")).status.phase is Phase.FAILED
 
 
 def test_legacy_released_flag_lifts_quarantine():
@@ -104,21 +118,27 @@ def test_legacy_released_flag_lifts_quarantine():
         {"type": "Quarantined", "status": "True", "reason": "OutOfLine", "message": "too long",
          "lastTransitionTime": "2029-12-01T00:00:00Z"}
     ]  # fmt: skip
-    assert DataVector.parse(content).quarantine_reason == "too long"
+    assert decode(DataVector, content).quarantine_reason == "too long"
     content["spec"]["released"] = True
-    assert DataVector.parse(content).quarantine_reason == ""
+    assert decode(DataVector, content).quarantine_reason == ""
 
 
-def test_legacy_policy_loads_and_reports_ignored_fields(tmp_path):
+def test_stored_policy_opens_without_its_ignored_fields():
+    stored = decode(MergePolicy, yaml.safe_load(OLDER_POLICY))
+    assert stored.spec == PolicySpec(base_model_ref="efficientnet_lite0")
+
+
+def test_policy_file_with_ignored_fields_points_to_the_upgrade_table(tmp_path):
     (tmp_path / "policy.yaml").write_text(OLDER_POLICY)
-    (legacy,) = load_policies(tmp_path / "policy.yaml")
-    legacy.spec.method.check()
-    ready = with_policy_status(PolicyState(legacy, BASE), START).condition("Ready")
-    assert ready.message == (
-        "ignored, and can be removed: spec.calibration, spec.evaluation, spec.head, spec.export, "
-        "spec.method.candidates, spec.job.parallelism"
-    )
-    assert MergePolicy.parse(legacy.dump()) == legacy
+    with pytest.raises(ConfigError, match=r"spec\.calibration is not a known field;.*upgrade table") as caught:
+        load_policies(tmp_path / "policy.yaml")
+    assert "remove" not in str(caught.value)
+
+
+def test_job_resources_that_the_api_server_once_stored_as_its_default_are_unset():
+    content = policy().dump()
+    content["spec"]["job"]["resources"] = STORED_JOB_DEFAULT
+    assert decode(MergePolicy, content).spec.job.resources is None
 
 
 def test_auto_method_uses_base_models_merge_method():
@@ -129,9 +149,5 @@ def test_auto_method_uses_base_models_merge_method():
     assert names[0] == names[1], "the default for base models that name no method"
     transformer = replace(BASE, recipe=LAST_BLOCKS_RECIPE)
     assert PolicyState(policy(method="auto"), transformer, (NORTH, SOUTH)).desired_version.spec.method.name == "mean"
-    auto_policy = policy(method="auto")
-    auto_policy = auto_policy.model_copy(
-        update={"spec": auto_policy.spec.model_copy(update={"method": MethodChoice(parameters={"scale": 2})})}
-    )
-    assert auto_policy.ignored_fields_notice == "ignored, and can be removed: spec.method.parameters"
-    assert PolicyState(auto_policy, cnn, (NORTH, SOUTH)).desired_version.name == names[0]
+    with pytest.raises(ConfigError, match="name their method"):
+        MethodChoice(parameters={"scale": 2}).check()

@@ -21,7 +21,7 @@ from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
 from datavector.release import DESCRIPTION_FILE, LABELS_FILE, MODEL_FILE, PROBES_FILE, TRITON_CONFIG_FILE
-from datavector.release.lineage import RELEASE_4
+from datavector.release.formats import RELEASE_FORMAT
 from datavector.release.write import update_reports
 from datavector.utils.fs import atomic_write, write_json
 from tests.aggregator.samples import SCORE
@@ -61,7 +61,7 @@ def merge_steps(store: Store, name: str) -> Iterator[None]:
         (partial / MODEL_FILE).write_bytes(name.encode() + tags)
         for file_name in (PROBES_FILE, LABELS_FILE, TRITON_CONFIG_FILE):
             (partial / file_name).write_text(file_name)
-        write_json(partial / DESCRIPTION_FILE, {"format": RELEASE_4, "version": name, "evaluation": None})
+        write_json(partial / DESCRIPTION_FILE, {"format": RELEASE_FORMAT, "version": name, "evaluation": None})
         update_reports(partial)
         yield
         partial.rename(release)

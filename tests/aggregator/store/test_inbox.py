@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -16,7 +15,7 @@ from aggregator.receiver.resource_view import ResourceView
 from aggregator.resources.version import Phase
 from aggregator.store.files import ESSENTIAL_RELEASE_FILES, Store
 from aggregator.store.inbox import VIEW_FILE, Inbox, View, Withdrawal
-from datavector.errors import ApiRejected, ApiUnavailable, UsageError
+from datavector.errors import ApiRejected, ApiUnavailable
 from datavector.wire.v1.exchange_pb2 import SentVector, WithdrawRequest
 from tests.aggregator.samples import BASE, at, policy, vector, version
 
@@ -232,17 +231,3 @@ def test_hospital_cannot_preemptively_withdraw_another_hospitals_vector(store, r
     assert [resource.has_consent for resource in ResourceView(store.root).vectors()] == [True]
     view.withdraw("south", WithdrawRequest())
     assert view.blocking_withdrawal("west", sent_vector.sha256), "the aggregator has now received this vector"
-
-
-def test_outbox_of_older_receiver_is_migrated(store):
-    inbox = Inbox(store.root)
-    outbox = store.root / "outbox"
-    outbox.mkdir()
-    for resource in (NORTH, vector("south", withdrawn=True)):
-        (outbox / f"{resource.name}.json").write_text(json.dumps(resource.dump()))
-    (outbox / "damaged.json").write_text("{")
-    with pytest.raises(UsageError, match="damaged"):
-        inbox.migrate_outbox(at(9))
-    assert (inbox.read(NORTH.name), inbox.names()) == (NORTH, {NORTH.name})
-    assert inbox.withdrawn().keys() == {SOUTH.spec.artifact.digest}
-    assert list(outbox.iterdir()) == [outbox / "damaged.json"]

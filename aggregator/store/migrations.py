@@ -1,0 +1,142 @@
+"""Upgrades the store and the resources of an older DataVector. Upgrades go one way: the older one then refuses them.
+
+`migrate` is run by the store's owner, which holds its lock: the standalone aggregator, or in a cluster the receiver.
+The operator waits meanwhile, and so starts no Job. A restored store is migrated like any other, at the owner's start.
+Every step can be repeated, and the marker is raised last, so the next start completes a migration that was killed.
+
+Kubernetes objects are not rewritten. The operator parses each with `decode`, as `migrate` does with the files.
+
+Tests: tests/aggregator/store/test_migrations.py, tests/aggregator/resources/test_legacy_resources.py.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import shutil
+import sqlite3
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+from aggregator.resources.common import UNIX_EPOCH, Resource, utc_now
+from aggregator.resources.policy import MergePolicy
+from aggregator.resources.vector import DataVector
+from aggregator.resources.version import TERMINAL_PHASES, ModelVersion, Phase
+from aggregator.store.backup_layout import REGISTRY_FILE
+from aggregator.store.disk_reserve import release_reserve_if_full
+from aggregator.store.files import Store
+from aggregator.store.inbox import VIEW_FILE, Inbox, View, Withdrawal
+from datavector.errors import TryAgain, UsageError
+
+logger = logging.getLogger(__name__)
+
+ResourceT = TypeVar("ResourceT", bound=Resource)
+
+KINDS: dict[str, type[Resource]] = {kind.kind_name: kind for kind in (MergePolicy, DataVector, ModelVersion)}
+# Up to 0.13.0, the API server stored this default as `job.resources` of every MergePolicy.
+STORED_JOB_DEFAULT = {
+    "requests": {"cpu": "500m", "memory": "1Gi", "ephemeral-storage": "256Mi"},
+    "limits": {"memory": "4Gi"},
+}
+
+
+def decode(kind: type[ResourceT], content: dict[str, Any]) -> ResourceT:
+    """Parse a resource that any DataVector has stored. Fields that this one lacks are dropped.
+
+    Raises:
+        pydantic.ValidationError: A field has an invalid value.
+    """
+    spec = dict(content.get("spec", {}))
+    if kind is DataVector and spec.get("released"):  # the former name of `accepted`
+        spec["accepted"] = True
+    if kind is MergePolicy and spec.get("job", {}).get("resources") == STORED_JOB_DEFAULT:
+        spec["job"] = {**spec["job"], "resources": None}
+    if kind is ModelVersion and not spec.get("body"):  # only the first release (commit 609bb02) wrote none
+        spec["body"] = spec.get("inputsHash")
+        content = {**content, "status": _upgrade_first_status(content.get("status", {}))}
+    return kind.parse({**content, "spec": spec}, unknown="ignore")
+
+
+def _upgrade_first_status(stored: dict[str, Any]) -> dict[str, Any]:
+    """Convert the status of a ModelVersion of the first release.
+
+    Its release stays unchanged, and hospitals are not asked to evaluate it. An unfinished version is superseded by the
+    version that the current code builds from the same vectors.
+    """
+    phase = Phase.FAILED if stored.get("phase") == "Rejected" else stored.get("phase")
+    if phase not in (Phase.READY, *TERMINAL_PHASES):
+        message = "started by an older DataVector"
+        stuck = {"type": "Ready", "status": "False", "reason": "OlderVersion", "message": message}
+        return {"message": message, "conditions": [{**stuck, "lastTransitionTime": UNIX_EPOCH}]}
+    status = {key: stored[key] for key in ("message", "weightsSha256", "readyAt") if key in stored}
+    conditions = [condition for condition in stored.get("conditions", ()) if condition["type"] in ("Ready", "Revoked")]
+    return {**status, "phase": phase, "conditions": conditions}
+
+
+def migrate(store: Store) -> None:
+    """Bring a store to the current format, if it has an older one. The caller holds the store's lock."""
+    if store.is_migrated():
+        return
+    release_reserve_if_full(store.root)
+    _migrate_registry(store.root / REGISTRY_FILE)
+    _migrate_view(store.root)
+    _migrate_queued_vectors(store.root)
+    with suppress(FileNotFoundError):  # the first release stored statistics for each vector, which nothing reads
+        shutil.rmtree(store.root / "statistics")
+    store.mark_migrated()
+    logger.info("%s is migrated to the current format; an older DataVector now refuses it", store.root)
+
+
+def _migrate_registry(path: Path) -> None:
+    """Rewrite the resources of a standalone aggregator, in one transaction."""
+    if not path.is_file():
+        return
+    try:
+        with closing(sqlite3.connect(path)) as connection, connection:
+            if not connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'objects'").fetchone():
+                return
+            for row, kind, body in connection.execute("SELECT rowid, kind, body FROM objects").fetchall():
+                resource = _parse_json(KINDS[kind], body, path)
+                connection.execute("UPDATE objects SET body = ? WHERE rowid = ?", (json.dumps(resource.dump()), row))
+    except sqlite3.OperationalError as error:
+        raise TryAgain(f"{path} cannot be migrated ({error})", remedy="check its disk and its permissions") from error
+    except sqlite3.DatabaseError:  # it is damaged, and the aggregator recovers it from the view
+        return
+
+
+def _migrate_view(root: Path) -> None:
+    try:
+        stored = json.loads((root / VIEW_FILE).read_bytes())
+        view = View(
+            policies=tuple(decode(MergePolicy, content) for content in stored["policies"]),
+            vectors=tuple(decode(DataVector, content) for content in stored["vectors"]),
+            versions=tuple(decode(ModelVersion, content) for content in stored["versions"]),
+        )
+    except (FileNotFoundError, ValueError):  # the reconciler writes it from the registry
+        return
+    view.write(root)
+
+
+def _migrate_queued_vectors(root: Path) -> None:
+    """Rewrite the inbox, and import `outbox/`, where the first release queued vectors and withdrawals."""
+    inbox = Inbox(root)
+    for path in root.glob("inbox/*.json"):
+        with suppress(UsageError):  # the receiver reports a damaged one
+            inbox.add(_parse_json(DataVector, path.read_bytes(), path))
+    for path in sorted(root.glob("outbox/*.json")):
+        vector = _parse_json(DataVector, path.read_bytes(), path)  # a damaged one may be a withdrawal
+        if vector.has_consent:
+            inbox.add(vector)
+        else:
+            inbox.withdraw(Withdrawal.from_vector(vector, utc_now()))
+        path.unlink()
+
+
+def _parse_json(kind: type[ResourceT], text: str | bytes, source: Path) -> ResourceT:
+    try:
+        return decode(kind, json.loads(text))
+    except ValueError as error:
+        raise UsageError(
+            f"a {kind.kind_name} in {source} cannot be migrated ({error})", remedy="restore that file from a backup"
+        ) from error

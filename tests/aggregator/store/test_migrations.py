@@ -1,0 +1,151 @@
+"""The stores of released versions migrate without a loss, also when the migration is killed at any write."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from aggregator.control.reconciler import Reconciler
+from aggregator.embedded.main import open_registry
+from aggregator.resources.vector import DataVector
+from aggregator.store.backup import restore
+from aggregator.store.files import STORE_MARKER, Store
+from aggregator.store.inbox import Inbox, View
+from aggregator.store.marks import read_marks
+from aggregator.store.migrations import migrate
+from datavector.errors import UsageError
+from datavector.utils.fs import remove_temporary_files, sha256_file, write_json
+from tests.aggregator.samples import vector
+from tests.peers.serving import ROOT, InProcessJobRunner
+from tests.released.recording import unpack
+
+FIRST_RELEASE = "609bb02"
+QUEUED = vector("centre")
+QUEUED_WITHDRAWAL = vector("guest", withdrawn=True)
+KEPT_FOLDERS = ("bases", "blobs", "marks", "released", "releases", "updates", "versions", "visits", "withdrawn")
+
+
+def recorded_store(name: str, folder: Path) -> Path:
+    """Unpack a recording, and add what no recording has: removed fields, and queued vectors."""
+    unpack(name, folder)
+    root = folder / "site/store"
+    changes = {"DataVector": ("$.spec.released", "true"), "MergePolicy": ("$.spec.head", '{"mode": "merged"}')}
+    with closing(sqlite3.connect(root / "registry.sqlite")) as registry, registry:
+        for kind, change in changes.items():
+            registry.execute("UPDATE objects SET body = json_set(body, ?, json(?)) WHERE kind = ?", (*change, kind))
+    if name == FIRST_RELEASE:
+        for queued in (QUEUED, QUEUED_WITHDRAWAL):
+            write_json(root / "outbox" / f"{queued.name}.json", queued.dump())
+        return root
+    view = json.loads((root / "view.json").read_bytes())
+    view["policies"][0]["spec"]["head"] = {"mode": "merged"}
+    for content in view["vectors"]:
+        content["spec"]["released"] = True
+    write_json(root / "view.json", view)
+    queued_content = QUEUED.dump()
+    queued_content["spec"]["released"] = False
+    write_json(root / "inbox" / f"{QUEUED.name}.json", queued_content)
+    return root
+
+
+def kept_files(root: Path) -> dict[Path, tuple[str, int]]:
+    """Return each file's digest, and its time, by which withdrawn evaluation results are recognised."""
+    paths = (path for name in KEPT_FOLDERS for path in (root / name).rglob("*") if path.is_file())
+    return {path.relative_to(root): (sha256_file(path), path.stat().st_mtime_ns) for path in paths}
+
+
+def stored_names(root: Path) -> list[tuple[str, str]]:
+    with closing(sqlite3.connect(root / "registry.sqlite")) as registry:
+        return registry.execute("SELECT kind, name FROM objects ORDER BY rowid").fetchall()
+
+
+def contents(root: Path) -> dict[str, Any]:
+    """Read a migrated store as the aggregator does."""
+    inbox = Inbox(root)
+    with closing(open_registry(root)) as registry:
+        return {
+            "registry": View(policies=registry.policies(), vectors=registry.vectors(), versions=registry.versions()),
+            "view": View.read(root) if (root / "view.json").exists() else None,
+            "inbox": {name: inbox.read(name) for name in inbox.names()},
+            "withdrawn": set(inbox.withdrawn()),
+            "marks": read_marks(Store(root)),
+        }
+
+
+@pytest.mark.parametrize("name", [FIRST_RELEASE, "0d774f8", "7a039ed", "7a039ed-erasures"])
+def test_migration_loses_nothing_when_killed_at_any_write(name: str, tmp_path: Path):
+    original = recorded_store(name, tmp_path)
+    files = kept_files(original)
+    names = stored_names(original)
+    command = [sys.executable, "-m", "tests.aggregator.store.killing", original, tmp_path / "copies"]
+    subprocess.run(command, cwd=ROOT, check=True)
+    *killed, finished = sorted((tmp_path / "copies").iterdir(), key=lambda root: int(root.name))
+    assert len(killed) > len(names), "each row is a write"
+
+    expected = contents(finished)
+    assert all(stored.spec.accepted for stored in expected["registry"].vectors)
+    assert expected["inbox"] == {QUEUED.name: QUEUED}
+    assert bool(expected["marks"]) == ("erasures" in name)
+    if name == FIRST_RELEASE:
+        assert QUEUED_WITHDRAWAL.spec.artifact.digest in expected["withdrawn"]
+    else:
+        assert expected["view"].vectors == expected["registry"].vectors
+    for root in (*killed, finished):
+        store = Store(root)
+        assert store.is_migrated() == (root == finished)
+        remove_temporary_files(root)
+        migrate(store)
+        assert (contents(root), stored_names(root)) == (expected, names), root.name
+        assert kept_files(root).items() >= files.items(), root.name
+        assert not (root / "statistics").exists(), "no withdrawal reaches them any more"
+
+
+def test_restored_backup_is_not_reconciled_until_it_is_migrated(tmp_path: Path):
+    unpack("7a039ed", tmp_path)
+    restore(str(tmp_path / "backup"), tmp_path / "restored", at=None, if_empty=False)
+    store = Store(tmp_path / "restored")
+    view = (store.root / "view.json").read_bytes()
+    with closing(open_registry(store.root)) as registry:
+        registry.set_policies(View.read(store.root).policies)
+        reconciler = Reconciler(store, registry, InProcessJobRunner(store.root))
+        reconciler.reconcile()
+        assert registry.policies()[0].condition("Ready").reason == "NotMigrated"
+        assert (store.root / "view.json").read_bytes() == view
+        migrate(store)
+        reconciler.reconcile()
+        assert registry.policies()[0].condition("Ready").reason == "Reconciled"
+
+
+def test_damaged_registry_is_recovered_from_the_migrated_view(tmp_path: Path):
+    root = recorded_store("7a039ed", tmp_path)
+    (root / "registry.sqlite").write_bytes(b"damaged" * 1000)
+    migrate(Store(root))
+    with closing(open_registry(root)) as registry:
+        assert {stored.spec.accepted for stored in registry.all(DataVector)} == {True}
+
+
+def test_damaged_file_in_the_outbox_stops_the_migration_as_it_may_be_a_withdrawal(tmp_path: Path):
+    store = Store(recorded_store(FIRST_RELEASE, tmp_path))
+    (store.root / "outbox/damaged.json").write_text("{")
+    with pytest.raises(UsageError, match=r"damaged\.json"):
+        migrate(store)
+    assert not store.is_migrated()
+
+
+def test_new_and_migrated_stores_are_refused_by_the_previous_format(tmp_path: Path, monkeypatch):
+    new = Store(tmp_path / "new")
+    shutil.copytree(new.root, tmp_path / "old")
+    (tmp_path / "old" / STORE_MARKER).write_bytes(b"")
+    migrate(Store(tmp_path / "old"))
+    monkeypatch.setattr("datavector.utils.fs.NEWEST_FOLDER_FORMATS", {"aggregator": 2})
+    for name in ("new", "old"):
+        with pytest.raises(UsageError, match=r"datavector-aggregator/3.*needs DataVector 0\.23\.0"):
+            Store(tmp_path / name, read_only=True)
