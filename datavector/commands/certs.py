@@ -37,10 +37,9 @@ def certs_init(
     The aggregator's certificate is also valid for localhost.
     """
     from datavector.pki.authority import init_authority, issue_aggregator, issue_releases, validate_server_names
-    from datavector.pki.helm_values import LOOPBACK_NAMES, SERVICE_NAME
+    from datavector.pki.helm_values import LOOPBACK_NAMES
 
-    default_names = [*LOOPBACK_NAMES, SERVICE_NAME] if server_name else [*LOOPBACK_NAMES]
-    names = _combine_names(default_names, server_name)
+    names = _combine_names([*LOOPBACK_NAMES], server_name)
     validate_server_names(names)  # before anything is written: the CA cannot be created twice
     init_authority(output, trust_domain=trust_domain)
     typer.echo(f"{output / 'ca.crt'}: CA of {trust_domain}")

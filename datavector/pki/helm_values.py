@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from datavector.errors import UsageError
 
 LOOPBACK_NAMES = ("localhost", "127.0.0.1")
-# The receiver's Service in earlier manuals. Scripts that follow them rely on every certificate having this name.
-SERVICE_NAME = "site-receiver.datavector.svc"
+# Certificates from `certs init` of 0.22.0 and before have this name, although nobody asked for it.
+_UNASKED_NAME = "site-receiver.datavector.svc"
 PORT = 8443
 
 _ADDRESS = re.compile(r"([A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?|\[[0-9a-fA-F:.]+\]):[1-9][0-9]{0,4}")
@@ -78,6 +78,6 @@ def default_address(server_names: Sequence[str]) -> str:
         return ""
     host = min(
         server_names,
-        key=lambda name: (name in LOOPBACK_NAMES, name == SERVICE_NAME, name.endswith((".svc", ".cluster.local"))),
+        key=lambda name: (name in LOOPBACK_NAMES, name == _UNASKED_NAME, name.endswith((".svc", ".cluster.local"))),
     )
     return f"[{host}]:{PORT}" if ":" in host else f"{host}:{PORT}"

@@ -11,7 +11,6 @@ from typer.testing import CliRunner, Result
 
 from datavector.commands.main import app
 from datavector.errors import CertificateError, UsageError
-from datavector.pki.authority import server_names
 from datavector.pki.helm_values import default_address
 
 DIGEST = "sha256:" + "a" * 64
@@ -38,7 +37,6 @@ def test_helm_values_contain_public_address_and_secret_name():
     assert sign().exit_code == 0
     expected = {"aggregator": "merge.example.org:8443", "hospital": "north", "tls": {"secret": "north-tls"}}
     assert yaml.safe_load(VALUES.read_text()) == expected
-    assert "site-receiver.datavector.svc" in server_names(Path("certs/aggregator.crt"))
 
 
 @pytest.mark.parametrize(
@@ -84,6 +82,7 @@ def test_sign_requires_given_fingerprint_to_match_csr(fingerprint: str):
     [
         (["localhost", "site-receiver.datavector.svc", "127.0.0.1"], "site-receiver.datavector.svc:8443"),
         (["localhost", "site-receiver.datavector.svc", "2001:db8::1"], "[2001:db8::1]:8443"),
+        (["site-receiver.datavector.svc", "a.datavector.svc"], "a.datavector.svc:8443"),
         ([], ""),
     ],
 )
