@@ -221,12 +221,11 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: After a restore, hospitals have not confirmed their consent.
+          summary: After a restore, models wait for hospitals' withdrawals.
           description: >-
-            The store of namespace {{ $labels.namespace }} was restored, and hospitals of policy {{ $labels.policy }}
-            have not connected since the backup was made. If one of them withdrew after the backup, a revoked model is
-            served; if one of them is denied, no model is. The condition ConsentConfirmed names them, and says what to
-            do: `kubectl -n {{ $labels.namespace }} describe mergepolicy {{ $labels.policy }}`.
+            The store of namespace {{ $labels.namespace }} was restored, and nobody gets a model of policy
+            {{ $labels.policy }} until each of its contributors has connected. The condition ConsentConfirmed names
+            them, and says what to do: `kubectl -n {{ $labels.namespace }} describe mergepolicy {{ $labels.policy }}`.
           runbook: docs/backup-and-restore.md#what-a-restore-loses
       - alert: DataVectorStoreHasNoRoom
         expr: max by (namespace, job) (datavector_policy_trouble{reason="DiskFull"}) == 1

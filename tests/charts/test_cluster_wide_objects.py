@@ -1,5 +1,6 @@
 """CRDs and volumes outlive a Helm release, and the next one copes with them. HELM_VERSION chooses the Helm."""
 
+import copy
 import os
 import shutil
 from contextlib import closing
@@ -45,8 +46,8 @@ def test_documented_upgrade_adopts_older_crds(cluster, helm, terminal, creator):
         return crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["x-kubernetes-validations"]
 
     crd = yaml.safe_load((CHARTS / "crds/templates/datavectors.yaml").read_text())
-    current = list(rules(crd))
-    rules(crd).pop()
+    current = copy.deepcopy(rules(crd))
+    rules(crd)[0]["message"] = "an older rule"
     old_charts = shutil.copytree(CHARTS, terminal.folder / "old/charts")
     for file in old_charts.rglob("datavectors.yaml"):
         file.write_text(yaml.safe_dump(crd))

@@ -11,7 +11,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from aggregator.store.files import RESTORED_MARKER
+from aggregator.store.files import RESTORED_MARKER, UNCONFIRMED_FOLDER
 from datavector.apps.serving.server import GRACE_SECONDS, MAX_CONNECTION_AGE_SECONDS
 from datavector.pki.authority import issue
 from datavector.pki.certificate import READER as READER_ROLE
@@ -204,14 +204,15 @@ def test_server_is_not_ready_during_an_outage_or_a_restore_or_for_a_mistyped_pol
     replica.process.wait_for("is not reachable")
     assert not replica.is_ready()
 
-    hold = consortium.folder / "aggregator/store" / RESTORED_MARKER
-    hold.touch()
+    store = consortium.folder / "aggregator/store"
+    (store / RESTORED_MARKER).touch()
     start_receiver(objects, consortium, address)
     replica.process.wait_for("no release is offered")
     replica.process.wait_for("polling succeeds again")
     assert not replica.is_ready()
 
-    hold.unlink()
+    for mark in (store / UNCONFIRMED_FOLDER).iterdir():
+        mark.unlink()
     mistyped = Replica(objects, consortium, address, DATAVECTOR_AGENT_POLICY="trail")
     replica.wait_until_ready()
     assert (replica.predict(), replica.metric("serving_ready")) == (200, 1)

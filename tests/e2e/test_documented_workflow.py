@@ -218,7 +218,7 @@ def test_denied_hospital_stays_denied_after_helm_rollback(platform: Terminal, ho
     aggregator.until(lambda: ": brain-mri-" in hospital.type(f"{fetch} || true"))
 
 
-def test_lost_volume_is_restored_from_backup(platform: Terminal, aggregator: Space):
+def test_lost_volume_is_restored_from_backup(platform: Terminal, aggregator: Space, north: Space):
     all_pods = "kubectl -n datavector scale deployment --all --replicas=0; kubectl -n datavector delete pods --all"
     replacements = {
         "kubectl delete node NODE": all_pods,  # as Kubernetes does once a Node is gone
@@ -235,15 +235,15 @@ def test_lost_volume_is_restored_from_backup(platform: Terminal, aggregator: Spa
     aggregator.wait("jobs/now", "condition=Complete")
     before = {version["metadata"]["name"]: version["spec"] for version in aggregator.items("modelversions")}
     old_uid = aggregator.get("pvc/aggregator-store")["metadata"]["uid"]
+    north.kubectl("scale", "deployment/north", "--replicas=0")
+    north.until(lambda: not north.get("pods", "--selector=app.kubernetes.io/component=agent")["items"])
     platform.follow(section(doc, "Restore in Kubernetes"))
     assert aggregator.get("pvc/aggregator-store")["metadata"]["uid"] != old_uid
     assert "/store is as it was at 20" in aggregator.kubectl(
         "logs", "deployment/aggregator-receiver", "--container=restore"
     )
-    aggregator.wait(
-        "mergepolicies/brain-mri", 'jsonpath={.status.conditions[?(@.type=="ConsentConfirmed")].reason}=Restored'
-    )
-    skip_hold(aggregator)
+    wait_for_reason(aggregator, "ModelAvailable", "HospitalsNotHeard")
+    north.kubectl("scale", "deployment/north", "--replicas=1")
     aggregator.wait("mergepolicies/brain-mri", "condition=ModelAvailable")
     assert {version["metadata"]["name"]: version["spec"] for version in aggregator.items("modelversions")} == before
 
@@ -268,9 +268,7 @@ def test_emptied_volume_serves_again_from_a_backup_taken_during_a_merge(platform
     aggregator.until(lambda: not in_receiver(aggregator, "find /store -mindepth 1 -delete; ls -A /store"))
     wait_for_reason(aggregator, "ModelAvailable", "StoreMissing")
     aggregator.kubectl("delete", "pods", "--selector=app.kubernetes.io/name=datavector-receiver")
-    wait_for_reason(aggregator, "ModelAvailable", "Restored")
     aggregator.kubectl("rollout", "status", "deployment/aggregator-receiver")
-    skip_hold(aggregator)
     wait_for_predictions(aggregator, previous)
     aggregator.wait(POLICY, "condition=ConsentConfirmed")  # by an agent that has fetched a release, and never retrains
     aggregator.patch(POLICY, resume_jobs)
@@ -303,7 +301,6 @@ def test_restore_after_a_mistyped_target_holds_back_the_model_of_a_denied_hospit
     assert "/store is as it was at 20" in aggregator.kubectl(
         "logs", "deployment/aggregator-receiver", "--container=restore"
     )
-    skip_hold(aggregator)
     wait_for_reason(aggregator, "ModelAvailable", "HospitalsNotHeard")
     assert served in versions_in_phase(aggregator, "Ready")
     assert predicting_version(aggregator) is None
@@ -385,12 +382,6 @@ def in_receiver(aggregator: Space, script: str) -> str:
 def back_up(aggregator: Space, job: str) -> None:
     aggregator.kubectl("create", "job", job, "--from=cronjob/aggregator-backup")
     aggregator.wait(f"jobs/{job}", "condition=Complete")
-
-
-def skip_hold(aggregator: Space) -> None:
-    """Skip the three-minute hold after a restore."""
-    aggregator.until(lambda: "unconfirmed" in in_receiver(aggregator, "ls /store"))
-    in_receiver(aggregator, "rm /store/restored /store/came-back")
 
 
 def wait_for_reason(aggregator: Space, condition: str, reason: str) -> None:

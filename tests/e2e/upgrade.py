@@ -27,7 +27,6 @@ from tests.e2e.test_documented_workflow import (
     commands,
     in_receiver,
     sign_request,
-    skip_hold,
     wait_for_reason,
 )
 from tests.integration.conftest import draw_images
@@ -119,7 +118,8 @@ def test_model_survives_upgrade_and_restore(cluster, helm, old_checkout, shell_e
     no_pods = "kubectl -n datavector scale deployment --all --replicas=0; kubectl -n datavector delete pods --all"
     doc = page("docs/backup-and-restore.md", {"kubectl delete node NODE": no_pods})
     platform.follow(section(doc, "Restore in Kubernetes"))
-    wait_for_reason(space, "ModelAvailable", "Restored")
-    skip_hold(space)
+    wait_for_reason(space, "ModelAvailable", "HospitalsNotHeard")
+    space.until(lambda: "north" in in_receiver(space, "ls /store/unconfirmed").split())
+    in_receiver(space, "rm /store/unconfirmed/north")  # the team releases the hospital, whose agent is gone
     assert_serves(first, is_upgraded=True)
     space.wait(f"datavectors/{first}", "condition=Ready")

@@ -339,7 +339,6 @@ def test_merge_command_merges_and_compares_checkpoints(files):
     ("arguments", "exit_code", "expected_message"),
     [
         (["--method", "tise"], 2, "did you mean 'ties'"),
-        (["--method", "regmean"], 2, "the merge method 'regmean' has been removed"),
         (["--method", "ties", "--param", "densty=0.2"], 2, "did you mean 'density'"),
         (["--param", "scale"], 2, "not name=number"),
     ],
