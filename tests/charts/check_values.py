@@ -64,8 +64,6 @@ def fields(
 ) -> Iterator[tuple[str, FieldInfo]]:
     """Yield the dotted name and field of every setting. The sections named in `whole` are not expanded."""
     for name, field in schema.model_fields.items():
-        if field.deprecated:  # of an older version
-            continue
         path = f"{prefix}{field.alias or name}"
         inner = [kind for kind in (field.annotation, *get_args(field.annotation)) if isclass(kind)]
         groups = [kind for kind in inner if issubclass(kind, BaseModel)]
@@ -108,10 +106,6 @@ def insert_settings(text: str, schema: Json, group: str, kind: type[BaseModel], 
         schema["properties"][group]["properties"][to_camel(name)] = constraints
     pattern = rf"^({group}:\n(?:  .*\n)*?)(?:  #.*\n)*  {to_camel(first)}:.*\n(?:  .*\n)*"
     return re.sub(pattern, lambda match: match[1] + lines, text, flags=re.MULTILINE)
-
-
-def value_name(setting: str) -> str:
-    return ".".join(map(to_camel, setting.split(".")))
 
 
 def align_schema(schema: Json, values: Json, path: str = "") -> None:

@@ -446,7 +446,7 @@ def test_receiver_limits_are_chart_values_with_matching_defaults(helm: Path):
     prefix = "DATAVECTOR_RECEIVER_LIMITS__"
     variables = environment(pod(render(helm, "aggregator", AGGREGATOR), "north-receiver"))
     limits = {name.removeprefix(prefix).lower(): value for name, value in variables.items() if name.startswith(prefix)}
-    assert limits.keys() == {name for name, field in Limits.model_fields.items() if not field.deprecated}
+    assert limits.keys() == Limits.model_fields.keys()
     assert Limits.model_validate(limits) == Limits()
     changed = environment(pod(render(helm, "aggregator", AGGREGATORS["limits"]), "north-receiver"))
     assert (changed[f"{prefix}CALLS"], changed[f"{prefix}POLL_SECONDS"]) == ("1000000", "0.5")
