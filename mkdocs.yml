@@ -8,8 +8,6 @@ hooks: [docs/site/hook.py]
 exclude_docs: |
   /site/hook.py
   __pycache__/
-not_in_nav: |
-  /old-names.md
 extra_css: [site/style.css]
 watch: [README.md, CHANGELOG.md]
 
