@@ -118,7 +118,7 @@ def test_every_way_to_hear_of_a_revocation_ends_every_kind_of_model(north, membe
 
 def test_own_withdrawal_ends_every_kind_of_model_of_its_base_model(north):
     assert north.survivors_of(lambda: north.command("withdraw", f"--base=sha256:{64 * '0'}"))[-1] == PERSONALISED
-    assert north.survivors_of(lambda: north.command("withdraw", "--set=visits.a_day=1")) == []
+    assert north.survivors_of(lambda: north.command("withdraw", "--yes", "--set=visits.a_day=1")) == []
 
 
 def test_own_withdrawal_ends_the_personalised_model_of_a_release_that_stays(members, consenting, tmp_path, caplog):

@@ -173,7 +173,7 @@ def test_predict_raises_eagerly_for_missing_or_corrupt_model(release_copy: Path,
         predict(tmp_path / "nowhere", [])
     (release_copy / "1/model.onnx").write_bytes(b"damaged")
     write_checksums(release_copy)
-    with pytest.raises(ReleaseError, match="cannot load"):
+    with pytest.raises(ReleaseError, match="is no ONNX model"):
         predict(release_copy, [])
 
 
