@@ -183,7 +183,7 @@ FIELD_KEYS: dict[tuple[type, str], Json] = {
 # Fields that only stored objects have, by class name. The API server would prune them before `migrations.decode` sees
 # them, since the CRDs are upgraded before the operator.
 STORED_FIELDS: dict[str, Json] = {
-    "VectorSpec": {"released": {"description": "Read as accepted. It cannot be set any more.", "type": "boolean"}}
+    "VectorSpec": {"released": {"description": "Deprecated: read as accepted, and cannot be set.", "type": "boolean"}}
 }
 # Lists of type map (x-kubernetes-list-type), with the field that is their unique key.
 LIST_KEYS = {"conditions": "type", "inputs": "dataVector", "visits": "hospital", "guests": "digest"}

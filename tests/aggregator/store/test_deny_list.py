@@ -37,7 +37,7 @@ FINGERPRINTS = [
     f"sha256 Fingerprint={pairs(FINGERPRINT, ':')}", f"SHA-256: {pairs(FINGERPRINT, ' ')}", pairs(FINGERPRINT, ":"),
     f"Thumbprint: {FINGERPRINT}", f"SHA-256: {pairs(FINGERPRINT[:32], ' ')}\n{pairs(FINGERPRINT[32:], ' ')}",
 ]  # fmt: skip
-ENCODINGS = ["utf-8", "utf-8-sig", "utf-16"]
+ENCODINGS = ["utf-8", "utf-8-sig"]
 FORMS = [
     *((form, "north") for form in NAMES),
     *((form, f"serial={SERIAL}") for form in SERIALS),

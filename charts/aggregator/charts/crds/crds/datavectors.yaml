@@ -173,7 +173,7 @@ spec:
                 - rule: oldSelf == 'Granted' || self == 'Withdrawn'
                   message: consent that was withdrawn cannot be granted again; the hospital sends a new vector
               released:
-                description: Read as accepted. It cannot be set any more.
+                description: 'Deprecated: read as accepted, and cannot be set.'
                 type: boolean
             x-kubernetes-validations:
             - rule: '!has(self.released) || has(oldSelf.released)'
