@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from datavector.evaluation.patient_counts import PatientIndex, softmax
-from datavector.evaluation.roc import MIN_PATIENTS, Estimate, StratifiedScores, stratified_auroc
+from datavector.evaluation.roc import MIN_AUROC_PATIENTS, Estimate, StratifiedScores, stratified_auroc
 from datavector.labels import Classes, Labels, competing_classes
 
 Scores = NDArray[np.float64]
@@ -90,7 +90,10 @@ class PairedTest:
     def missing_patients(self) -> dict[str, tuple[int, int]]:
         """Return how many positives and negatives each shared class lacks for an AUROC; (0, 0) if it has one."""
         return {
-            self.classes[index]: (max(MIN_PATIENTS - positives.sum(), 0), max(MIN_PATIENTS - negatives.sum(), 0))
+            self.classes[index]: (
+                max(MIN_AUROC_PATIENTS - positives.sum(), 0),
+                max(MIN_AUROC_PATIENTS - negatives.sum(), 0),
+            )
             for index, negatives, positives in self._sides()
             if self.is_shared[index]
         }
@@ -154,7 +157,7 @@ class PairedTest:
     def _ranked_classes(self) -> Iterator[tuple[int, NDArray[np.bool_], NDArray[np.bool_]]]:
         """Yield each class of the AUROC, with its negative and its positive entries."""
         for index, negatives, positives in self._sides():
-            if self.is_shared[index] and min(negatives.sum(), positives.sum()) >= MIN_PATIENTS:
+            if self.is_shared[index] and min(negatives.sum(), positives.sum()) >= MIN_AUROC_PATIENTS:
                 yield index, negatives, positives
 
     def _sides(self) -> Iterator[tuple[int, NDArray[np.bool_], NDArray[np.bool_]]]:

@@ -15,7 +15,7 @@ from datavector.apps.simulation.inputs.deal import patient_id
 from datavector.apps.simulation.inputs.hospital_column import HOSPITAL_COLUMN
 from datavector.apps.simulation.options import RowKind
 from datavector.apps.simulation.report.results import HospitalGain, Row, SimulationResult
-from datavector.apps.simulation.report.within_hospitals import MIN_SCORED_PATIENTS, StratifiedSamples
+from datavector.apps.simulation.report.within_hospitals import StratifiedSamples
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.backbones.factory import build_model, load_weights
@@ -23,6 +23,7 @@ from datavector.data import DecodedImages
 from datavector.evaluation.bootstrap import Bootstrap, bootstrap
 from datavector.evaluation.class_pairs import ClassPair, find_unranked_pairs
 from datavector.evaluation.patient_ids import PatientIds
+from datavector.evaluation.roc import MIN_AUROC_PATIENTS
 from datavector.head.case_pooling import pool_logits
 from datavector.head.linear import LinearHead
 from datavector.training.activation_cache import compute_shared_activations
@@ -89,7 +90,7 @@ class Evaluator:
             Row(
                 kind,
                 kind.value,
-                bootstrap(logits[indices], part.labels, part.patients, min_patients=MIN_SCORED_PATIENTS),
+                bootstrap(logits[indices], part.labels, part.patients, min_patients=MIN_AUROC_PATIENTS),
             )
             for kind, logits in ((RowKind.ALONE, alone), (RowKind.MERGED, merged))
         )
@@ -100,7 +101,7 @@ class Evaluator:
         return [index for index, name in enumerate(self.samples.hospitals) if name == hospital]
 
     def bootstrap_part(self, logits: FloatArray, indices: list[int]) -> Bootstrap:
-        return self.samples.subset(indices).bootstrap_all_metrics(logits[indices], min_patients=MIN_SCORED_PATIENTS)
+        return self.samples.subset(indices).bootstrap_all_metrics(logits[indices], min_patients=MIN_AUROC_PATIENTS)
 
     def outputs(self, weights: Path, images: DecodedImages) -> ModelOutputs:
         """Compute a network's logits and features.

@@ -65,7 +65,7 @@ def test_histogram_auroc_matches_exact_auroc(seed: int):
     assert estimate.low < estimate.value < estimate.high
 
 
-@pytest.mark.parametrize(("positives", "negatives"), [(10, 30), (40, 200)])
+@pytest.mark.parametrize(("positives", "negatives"), [(5, 5), (5, 40), (10, 30), (40, 200)])
 def test_auroc_confidence_interval_has_95_percent_coverage(positives: int, negatives: int):
     """Over 400 draws, a true coverage of 0.95 gives an observed coverage above 0.92."""
     true_auroc = exact_auroc(*sample_scores(4000, 4000, seed=1000))
@@ -83,26 +83,27 @@ def test_perfect_auroc_on_few_patients_has_wide_interval():
     assert wilson_estimate(10, 10).low < 0.75
 
 
-def test_no_auroc_or_thresholds_below_min_patients():
-    histogram = histograms(*sample_scores(MIN_PATIENTS - 1, 100))
-    assert auroc(*histogram) is None
-    assert operating_points(*histogram) == {}
-    assert mean_auroc(histogram[None]) is None
+@pytest.mark.parametrize(
+    ("positives", "has_auroc", "has_thresholds"),
+    [(4, False, False), (5, True, False), (9, True, False), (10, True, True)],
+)
+def test_auroc_needs_five_patients_and_thresholds_ten(positives, has_auroc, has_thresholds):
+    histogram = histograms(*sample_scores(positives, 100))
+    assert bool(auroc(*histogram)) == bool(mean_auroc(histogram[None])) == has_auroc
+    assert bool(operating_points(*histogram)) == has_thresholds
 
 
 def test_operating_points_meet_sensitivity_and_specificity_targets():
     histogram = histograms(*sample_scores(200, 1000))
     points = operating_points(*histogram)
-    assert list(points) == ["sensitivity95", "specificity90", "specificity98", "screening", "confirming"]
+    assert list(points) == ["sensitivity95", "specificity90", "specificity98"]
     assert points["sensitivity95"].sensitivity.value >= 0.95
     assert points["specificity90"].specificity.value >= 0.90
     assert points["specificity98"].specificity.value >= 0.98
-    assert points["screening"] == points["sensitivity95"], "the name that older clients use"
-    assert points["confirming"] == points["specificity90"]
-    assert points["screening"].threshold < points["confirming"].threshold < points["specificity98"].threshold
+    assert points["sensitivity95"].threshold < points["specificity90"].threshold < points["specificity98"].threshold
     for point in points.values():
         assert at_threshold(*histogram, point.threshold) == point
-    next_threshold = BIN_EDGES[np.searchsorted(BIN_EDGES, points["screening"].threshold) + 1]
+    next_threshold = BIN_EDGES[np.searchsorted(BIN_EDGES, points["sensitivity95"].threshold) + 1]
     assert at_threshold(*histogram, next_threshold).sensitivity.value < 0.95
 
 
@@ -117,7 +118,6 @@ def test_operating_point_thresholds_stay_ordered_for_near_perfect_model():
         assert points["sensitivity95"].sensitivity.value >= 0.95
         assert points["specificity90"].specificity.value >= 0.9
         assert num_points == 2 or points["specificity98"].specificity.value >= 0.98
-        assert (points["screening"], points["confirming"]) == (points["sensitivity95"], points["specificity90"])
 
 
 def test_wilson_interval_contains_estimate_at_0_and_100_percent():

@@ -19,12 +19,11 @@ from datavector.apps.simulation.report.abstentions import Abstentions
 from datavector.apps.simulation.report.cross_site import CrossSite, MatrixRow
 from datavector.apps.simulation.report.curves import CurvePoint
 from datavector.apps.simulation.report.tables import Table
-from datavector.apps.simulation.report.within_hospitals import MIN_SCORED_PATIENTS
 from datavector.apps.simulation.schedule import format_time
 from datavector.evaluation.bootstrap import AUROC_WITHIN, METRICS, Bootstrap
 from datavector.evaluation.class_pairs import ClassPair
 from datavector.evaluation.patient_ids import PatientIds
-from datavector.evaluation.roc import Estimate
+from datavector.evaluation.roc import MIN_AUROC_PATIENTS, Estimate
 
 FORMAT = "datavector-simulation/1"
 METRIC_TITLES = {"accuracy": "Accuracy", "balanced_accuracy": "Balanced accuracy", "auroc": "AUROC"}
@@ -313,8 +312,8 @@ class SimulationResult:
                 line.insert(-1, pooled.get(line[0], ""))
         caption = (
             f"AUROC in % on each hospital's test {samples}. The last column has all hospitals, and a 95% interval.\n"
-            f"* marks a model at home. A class is scored if at least {MIN_SCORED_PATIENTS} {samples} have it, and "
-            f"{MIN_SCORED_PATIENTS} do not."
+            f"* marks a model at home. A class is scored if at least {MIN_AUROC_PATIENTS} {samples} have it, and "
+            f"{MIN_AUROC_PATIENTS} do not."
         )
         return Table(caption, header, lines)
 

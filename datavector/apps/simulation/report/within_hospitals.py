@@ -21,10 +21,8 @@ from datavector.evaluation.bootstrap import (
     resample_patients,
 )
 from datavector.evaluation.patient_counts import softmax
+from datavector.evaluation.roc import MIN_AUROC_PATIENTS
 from datavector.labels import UNKNOWN, Labels
-
-# With a class, and without it. A smaller class would move the mean over classes by tens of points.
-MIN_SCORED_PATIENTS = 5
 
 
 class RankedClass(NamedTuple):
@@ -82,7 +80,7 @@ class StratifiedSamples:
             strata = [mask for mask in labelled if 0 < is_positive[mask].sum() < mask.sum()]
             is_ranked = np.any(strata, axis=0)
             patients = min(self.count_patients(is_ranked & side) for side in (is_positive, ~is_positive))
-            if patients >= MIN_SCORED_PATIENTS:
+            if patients >= MIN_AUROC_PATIENTS:
                 ranked.append(RankedClass(column, is_positive, [*map(np.flatnonzero, strata)], patients))
         return ranked
 
