@@ -20,7 +20,6 @@ from torchvision.models.vision_transformer import EncoderBlock
 from datavector.artifacts.layer_scale import scaled_layers
 
 PATCH_PIXELS = 14
-DEFAULT_INPUT_PIXELS = 224  # the published weights were trained at 518
 CPU_INPUT_PIXELS = 126  # a third of the work
 BLOCK_NAME = "encoder.layers.encoder_layer_{}"
 BLOCK_INDEX = re.compile(re.escape(BLOCK_NAME.format("")) + r"(\d+)\.")

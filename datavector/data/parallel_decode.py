@@ -5,26 +5,29 @@ Tests: tests/datavector/data/test_decoded_cache.py.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from itertools import chain, groupby, islice
+from itertools import islice
 from pathlib import Path
 from threading import Condition
+from typing import TYPE_CHECKING
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 
 from datavector.artifacts.base_model import Input
 from datavector.data.decode import MAX_IMAGE_PIXELS
 from datavector.data.input_errors import DecodeFailure
-from datavector.data.mapped_tensor import stack_on_disk
 from datavector.data.preprocess import read_pixels
 from datavector.data.records import ImageRef
 from datavector.errors import UnreadableData
 from datavector.utils.console import ProgressCallback
 from datavector.utils.cpu_memory import available_cores
+
+if TYPE_CHECKING:
+    import torch
 
 DECODE_BATCH_SIZE = 256  # images in memory at once while a file is written
 
@@ -43,6 +46,10 @@ def decode_all(
     Returns:
         The images, and the failures. Images are uint8, shape (images, 3, size, size), RGB.
     """
+    import torch  # `datavector check` uses the rest of this module, and the import takes seconds
+
+    from datavector.data.mapped_tensor import stack_on_disk
+
     shape = (3, input.size, input.size)
     failures: Failures = []
 
@@ -74,8 +81,11 @@ def iter_decoded(image_refs: Sequence[ImageRef], input: Input) -> Iterator[NDArr
     pending = iter(image_refs)
     with ThreadPoolExecutor(available_cores()) as pool:
         while batch := list(islice(pending, DECODE_BATCH_SIZE)):
-            refs_per_file = [list(file_refs) for _, file_refs in groupby(batch, key=lambda image_ref: image_ref[0])]
-            yield from chain.from_iterable(pool.map(load, refs_per_file))
+            refs_by_file = defaultdict[Path, list[ImageRef]](list)  # a file is opened once for all its frames
+            for image_ref in batch:
+                refs_by_file[image_ref[0]].append(image_ref)
+            results = dict(zip(refs_by_file, map(iter, pool.map(load, refs_by_file.values())), strict=True))
+            yield from (next(results[path]) for path, _ in batch)
 
 
 class _PixelBudget:
