@@ -5,46 +5,27 @@ It needs no certificate and no network, so a hospital can start with it. The che
 
 from __future__ import annotations
 
-import resource
-import sys
-import tempfile
-from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from math import ceil
 from pathlib import Path
-from time import monotonic
 from typing import Unpack
 
-import torch
 from rich.table import Table
 
-from agent.data.splits import split_for_training
+from agent.data.splits import all_for_testing, split_for_training
 from agent.settings import Data
 from agent.state_folder import StateFolder
-from datavector.artifacts.base_model import BaseModelFolder, Input, InputOptions
-from datavector.backbones.dinov2 import DEFAULT_INPUT_PIXELS
-from datavector.backbones.factory import IMAGENET_MEAN, IMAGENET_STD
-from datavector.base_creation.create_base import create_base
-from datavector.base_creation.pretrained import RANDOM_WEIGHTS
-from datavector.data import CheckResult, DataSummary, ImageDataset, ImageRecord, check_dataset, is_image_folder
+from datavector.artifacts.base_model import DEFAULT_INPUT_PIXELS, BaseModelFolder, InputOptions
+from datavector.data import CheckResult, DataSummary, ImageDataset, check_dataset, is_image_folder
 from datavector.data.checks.csv_report import require_writable_report_path, write_csv_report
 from datavector.data.checks.html_report import write_html_report
 from datavector.data.checks.shareable_summary import build_shareable_summary, require_summary_options
-from datavector.data.image_identity import KnownFiles
+from datavector.data.image_identity import ANY_INPUT, KnownFiles
 from datavector.data.index.class_list import read_classes
 from datavector.errors import GpuBusy
-from datavector.labels import Classes, encode_labels, multilabel_classes
-from datavector.training.activation_cache import count_batches
-from datavector.training.cpu_time import LONG_SECONDS, faster_options
-from datavector.training.device import choose_device
-from datavector.training.disk_usage import activation_cache_bytes, estimate_state_bytes, retraining_bytes
-from datavector.training.head_init import Probe
-from datavector.training.inference import inference_batch_size
-from datavector.training.lr_schedule import BatchSchedule
+from datavector.labels import Classes, multilabel_classes
 from datavector.training.settings import TrainSettings
-from datavector.training.train import train
-from datavector.utils.console import format_duration, progress, wide_console
+from datavector.utils.console import wide_console
 from datavector.utils.fs import atomic_write
 
 
@@ -61,6 +42,7 @@ def run_check(
     summary_file: Path | None = None,
     state: StateFolder | None = None,
     min_patients: int = 1,
+    trains: bool = True,
     **preprocessing: Unpack[InputOptions],
 ) -> CheckResult:
     """Check the images, print the results, and optionally write the HTML and CSV reports.
@@ -76,6 +58,7 @@ def run_check(
             printed too. If this is given without `page`, the cost of training is not estimated.
         state: the agent's state folder. Its training history keeps earlier training patients out of the test split.
         min_patients: the fewest patients that a class needs to be trained on (`privacy.min_class_size`).
+        trains: False if the hospital only evaluates. All its images are then test images.
         preprocessing: how to read the pixels: their type, and the intensities that map to black and white.
     """
     base_model = BaseModelFolder.load(base) if base else None
@@ -90,13 +73,13 @@ def run_check(
         require_writable_report_path(table, data.path, effective_classes)
     if summary_file:
         require_summary_options(summary_file, effective_classes)
-    input_spec = (
-        base_model.input if base_model else Input(DEFAULT_INPUT_PIXELS, IMAGENET_MEAN, IMAGENET_STD, **preprocessing)
-    )
+    input_spec = base_model.input if base_model else replace(ANY_INPUT, size=DEFAULT_INPUT_PIXELS, **preprocessing)
     recipe = base_model.recipe if base_model else None
     files = KnownFiles.load(state.known_files, read_only=True) if state else KnownFiles()
 
     def split(images: ImageDataset) -> ImageDataset:
+        if not trains:
+            return all_for_testing(images)
         return split_for_training(images.identified(input_spec, files), data, training.seed, recipe, state)
 
     result = check_dataset(
@@ -106,11 +89,15 @@ def run_check(
         split=split,
         max_unusable=data.max_corrupt,
         min_patients=min_patients,
+        trains=trains,
     )
     print_results(result)
     if result.summary and not effective_classes:
         print(result.summary.classes.describe())
-    if result.summary and result.decode_report and result.verdict != "failed" and (page or not summary_file):
+    estimates_cost = trains and result.verdict != "failed" and (page or not summary_file)
+    if result.summary and result.decode_report and estimates_cost:
+        from agent.data.training_cost import estimate_training_cost  # imports torch, which takes seconds
+
         readable = ImageDataset(result.decode_report.cases or result.decode_report.records, result.summary.classes)
         try:
             result = replace(result, costs=estimate_training_cost(readable, base_model, training, **preprocessing))
@@ -148,7 +135,7 @@ def _write_table(table: Path, result: CheckResult, source: Path, classes: Classe
 
 
 def print_results(result: CheckResult) -> None:
-    """Print the dataset summary and the problems, the most severe first. A "fault" prevents training."""
+    """Print the dataset summary and the problems, the most severe first."""
     if result.summary:
         print(result.summary)
         if result.summary.classes.is_multilabel:
@@ -170,83 +157,3 @@ def print_finding_counts(summary: DataSummary) -> None:
             finding, *cells, f"{summary.patients_per_class.get(finding, 0):,}" if summary.patients else "unknown"
         )
     wide_console().print(table)
-
-
-def estimate_training_cost(
-    images: ImageDataset, base: BaseModelFolder | None, training: TrainSettings, **preprocessing: Unpack[InputOptions]
-) -> str:
-    """Train for a few steps, and extrapolate the time, memory and disk space of a full training on this machine.
-
-    Without a base model, the default backbone is measured. It gets random weights, because the weights do not affect
-    the speed.
-    """
-    train_set = images.subset("train")
-    device = choose_device(training.device)
-    step_times: list[float] = []
-    with tempfile.TemporaryDirectory() as folder, progress("measuring a few steps"):
-        model = base or create_base(
-            Path(folder, "base"), classes=images.classes, weights=RANDOM_WEIGHTS, **preprocessing
-        )
-        min_steps = training.min_steps(model.recipe)
-        training = training.with_recipe_defaults(model.recipe)
-        # Take two batches of images, so that the trial run can measure the time between two steps.
-        records = _sample_records(train_set.records, 2 * max(training.batch_size, inference_batch_size(device)))
-        if model.classes.is_multilabel:
-            # Time a multi-label model as if it were single-label, so that each image needs only one label.
-            model = replace(model, classes=Classes(model.classes, is_multilabel=False))
-        # Labels do not affect the step time. Alternate between two classes, so that each has enough images to be
-        # trained on.
-        records = [replace(record, labels=(model.classes[index % 2],)) for index, record in enumerate(records)]
-        sample = ImageDataset(records, model.classes).decode(model.input, max_corrupt=1)
-        two_epochs = training.model_copy(update={"epochs": 2, "processes": 1})
-        result = train(
-            model, sample, None, two_epochs, Path(folder, "training"), on_step=lambda *_: step_times.append(monotonic())
-        )
-    image_count = len(images.image_refs)
-    case_sizes = [len(record.image_refs) for record in train_set] if model.classes.is_case_level else []
-    schedule = BatchSchedule(len(train_set), training.with_case_batch_size(model.recipe, case_sizes), min_steps)
-    passes = schedule.total_steps / schedule.steps_per_pass
-    seconds = passes * len(train_set.image_refs) / result.history[-1].images_per_second
-    # Add the time of the forward-only batches. If a training has any, it runs them first, so the gap between the trial
-    # run's first two `step_times` is the duration of one such batch.
-    seconds += _count_forward_batches(model, images, training.epochs, device) * (step_times[1] - step_times[0])
-    # Peak memory of this process. ru_maxrss is in bytes on macOS, and in KiB on Linux.
-    memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
-    disk = estimate_state_bytes(
-        model.layout.size, image_count, model.input.size, trainable_bytes=model.trainable_layout.size
-    )
-    disk += activation_cache_bytes(model, image_count) + retraining_bytes(model)
-    advice = f"; {faster_options(model)}" if device.type == "cpu" and seconds >= LONG_SECONDS else ""
-    return (
-        f"{format_duration(seconds)} for {passes:.0f} passes of {model.architecture} at {model.input.size} pixels "
-        f"(a few steps were measured), {memory / 2**30:.1f} GiB of memory and {disk / 2**30:.1f} GiB of disk{advice}"
-    )
-
-
-def _count_forward_batches(base: BaseModelFolder, images: ImageDataset, epochs: int, device: torch.device) -> int:
-    """Count the batches of a training that need only a forward pass, for the estimate of the training time.
-
-    If the base model caches its frozen layers' outputs, count the batches that fill the cache. Without that cache, a
-    head that is fitted by ridge regression needs batches for the fit and for each validation. Other models need none.
-    """
-    if base.caches_activations:
-        return count_batches(len(images.image_refs), device)
-    if not base.recipe.rules.has_ridge_head:
-        return 0
-    records = images.subset("train").records
-    labels = encode_labels([record.labels for record in records], images.classes)
-    probe = Probe.draw(labels, [len(record.image_refs) for record in records])
-    return count_batches(len(probe.image_indices) + (epochs + 1) * len(images.subset("val").image_refs), device)
-
-
-def _sample_records(records: Sequence[ImageRecord], image_count: int) -> Sequence[ImageRecord]:
-    """Pick records with about `image_count` images in total, for a short run that measures the training speed.
-
-    If records hold several images each (cases), pick at least two records. Take those with the most images, because
-    they determine peak memory.
-    """
-    if not any(record.extra_images for record in records):
-        return records[:image_count]
-    largest_first = sorted(records, key=lambda record: -len(record.extra_images))
-    max_case_size = 1 + len(largest_first[0].extra_images)
-    return largest_first[: max(2, ceil(image_count / max_case_size))]

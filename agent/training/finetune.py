@@ -25,13 +25,12 @@ from typing import TYPE_CHECKING
 import numpy as np
 from google.protobuf.json_format import MessageToDict
 
-from agent.compat.peers import announced_counts, was_sent_whole
 from agent.consent.restarts import reset_restarts
-from agent.consent.roster import record_training, record_vector
-from agent.data.training_history import TrainingHistory
+from agent.consent.roster import ALL_SPLITS, record_training, record_vector
+from agent.data.training_history import TrainingHistory, was_sent_whole
 from agent.erasures import withdraw_due_erasures
 from agent.runtime import Agent
-from agent.state_folder import StateFolder
+from agent.state_folder import StateFolder, announced_counts
 from agent.training.time_window import StopOrWindowEnd
 from agent.transport.erasure_request import erasure_mark, is_listed
 from agent.transport.upload import Delivery, upload
@@ -173,9 +172,6 @@ def train_and_subtract(
             remedy="repair or remove those images; `datavector check` lists them",
         )
     is_first_training = files.training == agent.state.training
-    if is_first_training and agent.checked_images != inputs.images:
-        _log_dataset_problems(agent, base, [training_images, validation_images])
-        agent.checked_images = inputs.images
     labelled_images = without_suppressed_labels(training_images, base, min_patients)
     _log_suppressed_classes(base, training_images, labelled_images, min_patients)
     has_trained = False
@@ -219,7 +215,7 @@ def train_and_subtract(
         )
     # 3. Subtract the start weights, and write the vector. Layers that must stay at the hospital are left out.
     tuned = result.tensors(base)
-    if not was_sent_whole(agent.state.ledger, base, tuned):
+    if not was_sent_whole(agent.state, base, tuned):
         tuned = withhold_local_layers(files.vector, base, tuned)
     sha256 = write_vector(files.vector, base, tuned)
     samples = format_count(result.num_samples, base.classes.unit)
@@ -248,7 +244,7 @@ def _build_announcement(
     # For an unchanged vector, the aggregator keeps the counts of the first upload. So a class that was hidden then, by
     # a count of 0, stays at 0 here, even if `privacy.min_class_size` has been lowered since.
     if is_unchanged:
-        class_counts = [min(pair) for pair in zip(class_counts, announced_counts(earlier, base), strict=True)]
+        class_counts = [min(pair) for pair in zip(class_counts, announced_counts(earlier, base.classes), strict=True)]
     last_sequence = max(inputs.policy.last_sequence, previous.sequence, agent.state.ledger.last_sequence(base.digest))
     return VectorInfo(
         base_digest=base.digest,
@@ -277,7 +273,7 @@ def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:
     mark = erasure_mark(agent.state.ledger, info.base_digest)
     # To erase a patient, the hospital must withdraw its vectors up to the sequence number `mark`. A later vector that
     # was trained from the base model (generation 0) replaces them, so its `erases_through` asks for a model without
-    # them. Set that field on a copy of `info`, because older agents could not read it if it were saved in vector.json.
+    # them. Set that field on a copy of `info`, since vector.json outlasts the erasure.
     if not info.generation and 0 < mark < info.sequence:
         info = copy(info)
         info.erases_through = mark
@@ -355,40 +351,53 @@ def _log_suppressed_classes(
 
 
 def load_images(agent: Agent, inputs: TrainingInputs, splits: Sequence[str]) -> list[DecodedImages]:
-    """Decode the images of each split through the cache, and evict stale cache entries.
+    """Return the decoded images of each of `splits`, without the corrupt ones.
 
-    Corrupt images are logged and skipped.
+    Every task gets its images here. So whenever they have changed, all splits are first checked as by
+    `datavector check`.
 
     Raises:
-        DataError: the fraction of corrupt images, over all of `splits`, exceeds `data.max_corrupt`.
+        DataError: the images fail that check.
         Interrupted: the agent is stopped.
     """
-    base = inputs.base
-    cache = agent.state.images
+    images = inputs.images
+    fingerprint = hash((inputs.base.digest, *images, *(image.key for record in images for image in record.ids)))
+    is_checked = fingerprint == agent.checked_images
+    images.prune_cache(inputs.base.input, agent.state.images)
+    decoded = {split: _decode_split(agent, inputs, split) for split in (splits if is_checked else ALL_SPLITS)}
     max_corrupt = agent.settings.require_data().max_corrupt
-    inputs.images.prune_cache(base.input, cache)
-    datasets: list[DecodedImages] = []
-    for split in splits:
-        subset = inputs.images.subset(split)
-        with progress(f"decoding {split} images") as on_progress:
-            images = subset.decode(
-                base.input,
-                cache=cache,
-                # Allow any fraction of corrupt images here. The limit is checked below, over all splits together,
-                # because one corrupt image could exceed it in a small split.
-                max_corrupt=1,
+    if is_checked:  # files can become unreadable at any time
+        images.require_few_failures([failure for part in decoded.values() for failure in part.corrupt], max_corrupt)
+    else:
+        with progress("comparing images") as on_progress:
+            remarks = check_decoded_images(
+                images,
+                [*decoded.values()],
+                inputs.base.input,
+                max_unusable=max_corrupt,
                 progress=partial(report_progress, agent, on_progress),
             )
-        for remark in report_decode_failures(
-            subset.split_into_images().records, images.corrupt, max_corrupt, base.classes
-        ):
-            logger.warning("left out: %s", remark)
-        agent.metrics.corrupt_images.labels(split).set(len(images.corrupt))
-        datasets.append(images)
-        # Decoding may have copied images from old cache files into a new one, so prune the cache again.
-        inputs.images.prune_cache(base.input, cache)
-    inputs.images.require_few_failures([corrupt for images in datasets for corrupt in images.corrupt], max_corrupt)
-    return datasets
+        for remark in remarks:
+            if remark.kind != "unreadable":  # `_decode_split` has logged those
+                logger.warning("images: %s", remark)
+        agent.checked_images = fingerprint
+    return [decoded[split] for split in splits]
+
+
+def _decode_split(agent: Agent, inputs: TrainingInputs, split: str) -> DecodedImages:
+    """Decode a split through the cache. Any number of its images may be corrupt, as the limit is for all splits."""
+    cache = agent.state.images
+    subset = inputs.images.subset(split)
+    with progress(f"decoding {split} images") as on_progress:
+        images = subset.decode(
+            inputs.base.input, cache=cache, max_corrupt=1, progress=partial(report_progress, agent, on_progress)
+        )
+    for remark in report_decode_failures(subset.split_into_images().records, images.corrupt, 1, inputs.base.classes):
+        logger.warning("left out: %s", remark)
+    agent.metrics.corrupt_images.labels(split).set(len(images.corrupt))
+    # Decoding may have copied images from old cache files into a new one, so prune the cache again.
+    inputs.images.prune_cache(inputs.base.input, cache)
+    return images
 
 
 def _find_unread(images: ImageDataset, decoded: Sequence[DecodedImages]) -> set[str]:
@@ -399,21 +408,6 @@ def _find_unread(images: ImageDataset, decoded: Sequence[DecodedImages]) -> set[
     affected = (record for record in images if any(path in files for path, _ in record.image_refs))
     read = {pixels for part in decoded for record in part.records for pixels in record.pixels}
     return {pixels for record in affected for pixels in record.pixels} - read
-
-
-def _log_dataset_problems(agent: Agent, base: BaseModelFolder, datasets: Sequence[DecodedImages]) -> None:
-    """Log what `datavector check` would report about the decoded images. None of it stops the training."""
-    max_corrupt = agent.settings.require_data().max_corrupt
-    with progress("comparing images") as on_progress:
-        remarks = check_decoded_images(
-            datasets,
-            base.classes,
-            base.input,
-            max_unusable=max_corrupt,
-            progress=partial(report_progress, agent, on_progress),
-        )
-    for remark in remarks:
-        logger.log(logging.INFO if remark.severity == "note" else logging.WARNING, "images: %s", remark)
 
 
 def report_progress(agent: Agent, on_progress: Callable[[int, int], None], done: int, total: int) -> None:

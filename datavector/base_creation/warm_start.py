@@ -19,7 +19,7 @@ from datavector.artifacts.safetensors_io import FloatArray
 from datavector.artifacts.training_recipe import with_reference_set
 from datavector.backbones.factory import build_model, load_weights
 from datavector.backbones.timm_network import TimmClassifier, compute_probe_features
-from datavector.data import DecodedImages, ImageDataset, ManifestOptions
+from datavector.data import DecodedImages, ImageDataset, ManifestOptions, check_decoded_images
 from datavector.errors import DataError
 from datavector.evaluation.classification import accuracy, balanced_accuracy
 from datavector.head.linear import LinearHead
@@ -36,6 +36,7 @@ from datavector.utils.console import ProgressCallback
 WARM_START_EPOCHS = 16
 RANDOM_HEAD_LEARNING_RATE = 1e-3  # Higher than at hospitals, because the head starts from random weights.
 HELD_OUT_FRACTION = 0.2
+MAX_UNUSABLE = 0.05  # as `data.max_corrupt` is by default
 
 
 @dataclass(frozen=True)
@@ -84,9 +85,12 @@ def with_consent_option(message: str) -> str:
 def read_labelled_split(
     source: Path, options: ManifestOptions, input: Input, *, progress: ProgressCallback | None = None
 ) -> LabelledSplit:
-    """Read and decode the labelled images of a folder or manifest, and hold some out."""
+    """Read, decode and check the labelled images of a folder or manifest, and hold some out."""
     dataset = read_labelled_images(source, options).with_splits(validation=HELD_OUT_FRACTION, seed=0)
-    decoded = dataset.decode(input, progress=progress)
+    decoded = dataset.decode(input, max_corrupt=1, progress=progress)
+    # All held-out images test the model, also those marked "val".
+    records = [record if record.split == "train" else replace(record, split="test") for record in dataset]
+    check_decoded_images(replace(dataset, records=records), [decoded], input, max_unusable=MAX_UNUSABLE)
     is_held_out = np.array([record.split != "train" for record in decoded.records])
     return LabelledSplit(_select_samples(decoded, ~is_held_out), _select_samples(decoded, is_held_out))
 

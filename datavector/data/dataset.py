@@ -135,9 +135,9 @@ class ImageDataset:
         """Raise DataError if a label is not one of `classes`."""
         require_known_labels(self.records, self.classes)
 
-    def summary(self, min_patients: int = 1) -> DataSummary:
-        """Count the records and run the checks that need no decoding."""
-        return summarise(self.records, self.classes, self.source, min_patients)
+    def summary(self, min_patients: int = 1, *, trains: bool = True) -> DataSummary:
+        """Count the records and run the checks that need no decoding. `summarise` describes the arguments."""
+        return summarise(self.records, self.classes, self.source, min_patients, trains=trains)
 
     def with_splits(
         self,

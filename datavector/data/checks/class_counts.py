@@ -10,7 +10,7 @@ from pathlib import Path
 from datavector.data.checks.confounding import check_device_confounding, require_no_series_confounding
 from datavector.data.checks.ignored_files_and_headers import check_files
 from datavector.data.checks.patient_leakage import check_patients
-from datavector.data.checks.remark_type import Remark
+from datavector.data.checks.remark_type import Remark, raise_for_faults
 from datavector.data.records import (
     ImageRecord,
     collect_classes,
@@ -19,13 +19,12 @@ from datavector.data.records import (
     require_known_labels,
 )
 from datavector.errors import DataError
+from datavector.evaluation.roc import MIN_AUROC_PATIENTS
 from datavector.labels import MIN_TRAINING_IMAGES, NEGATIVE_PREFIX, UNNAMED_CLASSES, Classes
 from datavector.utils.console import format_count, format_list
 
-MIN_HELD_OUT_PER_CLASS = 2
 IMBALANCE_WARNING_RATIO = 10  # of the largest to the smallest class
 TOO_FEW_TRAINING_TEXT = f"Fewer than {MIN_TRAINING_IMAGES} training {{unit}}s of {{names}}: too few to train on."
-TOO_FEW_HELD_OUT_TEXT = f"Fewer than {MIN_HELD_OUT_PER_CLASS} {{unit}}s held out of {{names}}: too few to evaluate."
 
 
 @dataclass(frozen=True)
@@ -39,7 +38,6 @@ class DataSummary:
         splits: samples per split.
         patients_per_class: multi-label only: the number of patients per class.
         image_count: the number of images in all samples.
-        faults: the errors that prevent training.
     """
 
     classes: Classes
@@ -49,12 +47,10 @@ class DataSummary:
     splits: Mapping[str, int]
     patients_per_class: Mapping[str, int] = field(default_factory=dict)
     image_count: int = 0
-    faults: Sequence[DataError] = ()
 
     def raise_for_faults(self) -> DataSummary:
         """Raise the first fault, such as no training images, a single class or an unknown label; else return self."""
-        for fault in self.faults:
-            raise fault
+        raise_for_faults(self.remarks)
         return self
 
     @property
@@ -91,6 +87,8 @@ def summarise(
     classes: Classes = UNNAMED_CLASSES,
     source: Path | None = None,
     min_patients: int = 1,
+    *,
+    trains: bool = True,
 ) -> DataSummary:
     """Count the samples, and run the checks that need no decoding.
 
@@ -98,6 +96,7 @@ def summarise(
         classes: the base model's classes; empty if unknown.
         source: the image folder or manifest. If given, its files are checked too.
         min_patients: the setting `privacy.min_class_size`.
+        trains: False if the samples only evaluate models, so that none needs to be in the training split.
     """
     effective_classes = classes or collect_classes(records, classes)
     records_by_split: dict[str, list[ImageRecord]] = {split: [] for split in ("train", "val", "test")}
@@ -117,14 +116,18 @@ def summarise(
         ]
     else:
         warnings = _check_class_counts(counts, effective_classes)
-    faults = _collect_faults(records, effective_classes)
+    faults = _collect_faults(records, effective_classes, trains=trains)
     suppressed = trainable_classes(records, 1) - trainable_classes(records, min_patients) if min_patients > 1 else set()
     text = f"Fewer than {min_patients} training patients (privacy.min_class_size) of {{names}}: too few to train on."
     warnings += _warnings("", ("few patients", [name for name in effective_classes if name in suppressed], text))
-    if not (faults or can_train(records, effective_classes, min_patients)):
+    is_trainable = can_train(records, effective_classes, min_patients)
+    if trains and not (faults or is_trainable):
         minimum = describe_training_minimum(effective_classes, min_patients)
         text = f"This hospital cannot train, as {minimum}. It can evaluate models."
         warnings.append(Remark("warning", "nothing to teach", text))
+    # An agent that cannot train evaluates on all its samples.
+    evaluated = (records_by_split["test"] or records_by_split["val"]) if is_trainable else records
+    warnings += _check_auroc_patients(evaluated, records, effective_classes)
     remarks = (
         *(Remark.from_error(fault, "classes") for fault in faults),
         *warnings,
@@ -142,15 +145,14 @@ def summarise(
     splits = {split: len(records_by_split[split]) for split in counts}
     patient_counts = {label: len(groups) for label, groups in patients_by_class.items()}
     return DataSummary(
-        effective_classes, counts, patient_count, remarks, splits, patient_counts, count_record_images(records), faults
+        effective_classes, counts, patient_count, remarks, splits, patient_counts, count_record_images(records)
     )
 
 
 def trainable_classes(records: Iterable[ImageRecord], min_patients: int) -> set[str]:
     """Return the classes with enough training samples, and `min_patients` patients. A sample without an ID is one."""
     training = [record for record in records if record.split in ("", "train")]
-    pairs = {(label, record.group or index) for index, record in enumerate(training) for label in record.labels}
-    patients = Counter(label for label, _ in pairs)
+    patients = _count_patients(training)
     samples = count_classes(training)
     return {label for label in samples if samples[label] >= MIN_TRAINING_IMAGES and patients[label] >= min_patients}
 
@@ -206,12 +208,10 @@ def _training_counts(records: Iterable[ImageRecord]) -> Counter[str]:
     return count_classes(record for record in records if record.split in ("", "train"))
 
 
-REQUIREMENTS = (require_known_labels, _require_training_samples, _require_two_classes, require_no_series_confounding)
-
-
-def _collect_faults(records: Sequence[ImageRecord], classes: Classes) -> list[DataError]:
+def _collect_faults(records: Sequence[ImageRecord], classes: Classes, *, trains: bool) -> list[DataError]:
+    for_training = (_require_training_samples, _require_two_classes) if trains else ()
     faults = []
-    for requirement in REQUIREMENTS:
+    for requirement in (require_known_labels, *for_training, require_no_series_confounding):
         try:
             requirement(records, classes)
         except DataError as error:
@@ -226,12 +226,8 @@ def _check_class_counts(counts: Mapping[str, Mapping[str, int]], classes: Classe
     training = {label: counts["train"][label] for label in classes if "train" in counts and counts["train"][label]}
     if not training:
         return []
-    held_out = Counter(counts.get("val", {})) + Counter(counts.get("test", {}))
     absent = [label for label in classes if label not in training]
     rare = [f"{label} ({count})" for label, count in training.items() if count < MIN_TRAINING_IMAGES]
-    rarely_held_out = [
-        f"{label} ({held_out[label]})" for label in training if held_out and held_out[label] < MIN_HELD_OUT_PER_CLASS
-    ]
     largest = max(training, key=training.__getitem__)
     smallest = min(training, key=training.__getitem__)
     ratio = training[largest] / training[smallest]
@@ -244,7 +240,6 @@ def _check_class_counts(counts: Mapping[str, Mapping[str, int]], classes: Classe
         classes.unit,
         ("absent classes", absent, "No training {unit} of {names}: this hospital cannot contribute to them."),
         ("rare classes", rare, TOO_FEW_TRAINING_TEXT),
-        ("rare classes", rarely_held_out, TOO_FEW_HELD_OUT_TEXT),
         ("imbalance", imbalance, "Strong imbalance: {names}."),
     )
 
@@ -252,8 +247,9 @@ def _check_class_counts(counts: Mapping[str, Mapping[str, int]], classes: Classe
 def _check_finding_counts(counts: Mapping[str, Mapping[str, int]], classes: Classes) -> list[Remark]:
     """Check the per-finding counts of a multi-label dataset."""
     findings = classes.output_names
-    training = counts.get("train", {})
-    held_out = Counter(counts.get("val", {})) + Counter(counts.get("test", {}))
+    training = counts.get("train")
+    if not training:
+        return []
     present_absent_counts = {
         finding: (training.get(finding, 0), training.get(NEGATIVE_PREFIX + finding, 0)) for finding in findings
     }
@@ -262,10 +258,6 @@ def _check_finding_counts(counts: Mapping[str, Mapping[str, int]], classes: Clas
     never_present = [finding for finding, (present, absent) in present_absent_counts.items() if absent and not present]
     labels = [label for finding in findings for label in (finding, NEGATIVE_PREFIX + finding)]
     rare = [f"{label} ({training[label]})" for label in labels if 0 < training.get(label, 0) < MIN_TRAINING_IMAGES]
-    evaluable = [finding for finding, pair in present_absent_counts.items() if held_out and all(pair)]
-    rarely_held_out = [
-        f"{finding} ({held_out[finding]})" for finding in evaluable if held_out[finding] < MIN_HELD_OUT_PER_CLASS
-    ]
     return _warnings(
         classes.unit,
         (
@@ -285,8 +277,31 @@ def _check_finding_counts(counts: Mapping[str, Mapping[str, int]], classes: Clas
             "No training {unit} shows {names}: the model only learns here what {unit}s without them look like.",
         ),
         ("rare findings", rare, TOO_FEW_TRAINING_TEXT),
-        ("few held out", rarely_held_out, TOO_FEW_HELD_OUT_TEXT),
     )
+
+
+def _check_auroc_patients(
+    evaluated: Sequence[ImageRecord], records: Sequence[ImageRecord], classes: Classes
+) -> list[Remark]:
+    """Name the classes or findings of `records` that get no AUROC on the `evaluated` ones."""
+    patients = _count_patients(evaluated)
+    present = count_classes(records)
+    names = []
+    for name in classes.output_names:
+        without = patients[NEGATIVE_PREFIX + name] if classes.is_multilabel else patients.total() - patients[name]
+        if evaluated and present[name] and min(patients[name], without) < MIN_AUROC_PATIENTS:
+            names.append(f"{name} ({patients[name]} and {without})")
+    text = (
+        f"An AUROC needs {MIN_AUROC_PATIENTS} held-out patients with a class and {MIN_AUROC_PATIENTS} without it, so "
+        f"there is none for {format_list(names, len(names))}: add patients, or hold out more (data.test)."
+    )
+    return [Remark("warning", "few held out", text)] if names else []
+
+
+def _count_patients(records: Iterable[ImageRecord]) -> Counter[str]:
+    """Count the patients of each class. A sample without an ID is a patient."""
+    pairs = {(label, record.group or index) for index, record in enumerate(records) for label in record.labels}
+    return Counter(label for label, _ in pairs)
 
 
 def _warnings(unit: str, *candidates: tuple[str, Sequence[str], str]) -> list[Remark]:

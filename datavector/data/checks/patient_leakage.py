@@ -47,7 +47,6 @@ def check_patients(records: Sequence[ImageRecord], classes: Classes) -> list[Rem
         patients[record.group].append(record)
     unidentified = patients.pop("", [])
     unit = classes.unit
-    leaks = [(images[0],) for images in patients.values() if len({record.split or "train" for record in images}) > 1]
     remarks = []
     if not patients and unidentified:
         text = (
@@ -60,12 +59,7 @@ def check_patients(records: Sequence[ImageRecord], classes: Classes) -> list[Rem
         subject = format_count(len(unidentified), f"{unit} has", f"{unit}s have")
         text = f"{subject} no patient. Each counts as a separate patient."
         remarks.append(Remark("warning", "patients", text, tuple((record,) for record in unidentified)))
-    if leaks:
-        text = (
-            f"{format_count(len(leaks), 'patient has', 'patients have')} {unit}s in more than one split, which makes "
-            f"results look better than they are: give all {unit}s of a patient the same one, or none."
-        )
-        remarks.append(Remark("warning", "torn patients", text, tuple(leaks)))
+    remarks += check_torn_patients(records, unit)
     remarks += _check_id_variants(patients)
     remarks += _check_reused_numbers(patients, unit)
     if classes.is_multilabel:
@@ -75,6 +69,24 @@ def check_patients(records: Sequence[ImageRecord], classes: Classes) -> list[Rem
         *(_check_view_folders(patients, unit) or _check_large_patients(patients, len(records), classes)),
         *([] if classes.is_case_level else _check_study_level_labels(patients)),
     ]
+
+
+def check_torn_patients(records: Iterable[ImageRecord], unit: str) -> list[Remark]:
+    """Find patients in several splits. That is a fault if one is the test split: the others only select an epoch."""
+    patients = defaultdict[str, list[ImageRecord]](list)
+    for record in records:
+        if record.group and record.split:  # an unassigned sample will follow its patient
+            patients[record.group].append(record)
+    leaks = find_split_leaks(patients.values())
+    tested = [leak for leak in leaks if any(record.split == "test" for record in leak)]
+    if not leaks:
+        return []
+    text = (
+        f"{format_count(len(tested or leaks), 'patient has', 'patients have')} {unit}s in both training and "
+        f"{'test' if tested else 'validation'} data, which makes results look better than they are: give all {unit}s "
+        "of a patient the same split, or none. If they are different people, give each their own ID or folder name."
+    )
+    return [Remark("fault" if tested else "warning", "torn patients", text, tuple(tested or leaks))]
 
 
 def find_split_leaks(people: Iterable[Sequence[ImageRecord]]) -> list[tuple[ImageRecord, ...]]:

@@ -30,6 +30,10 @@ MIN_GLASS_LEVEL = 180
 MAX_GLASS_RANGE = 6
 MAX_FRAME_LEVEL = 40  # pixels up to this grey level may belong to a black frame or its edge
 MAX_WHITE_FRACTION = 0.5  # an image with a larger fraction of white pixels is reported
+# Greyscale images are often stored as RGB, with compression noise or a small coloured mark.
+MAX_GREY_CHANNEL_SPREAD = 8
+MIN_COLOURED_FRACTION = 0.05
+COLOUR_SAMPLE_SIDE = 64
 MAX_QUERY_IMAGES = 20_000  # larger sets are subsampled for the near-duplicate search
 
 
@@ -42,12 +46,14 @@ class ImageSignatures:
         thumbnails: uint8, shape (images, THUMBNAIL_SIZE, THUMBNAIL_SIZE): greyscale.
         cropped: the same without black margins.
         histograms: float32, shape (images, HISTOGRAM_BINS): the fraction of pixels per grey-level bin, black first.
+        is_coloured: shape (images,): False for greyscale images, however they are stored.
     """
 
     digests: NDArray[np.uint64]
     thumbnails: NDArray[np.uint8]
     cropped: NDArray[np.uint8]
     histograms: NDArray[np.float32]
+    is_coloured: NDArray[np.bool_]
 
     @cached_property
     def is_constant(self) -> NDArray[np.bool_]:
@@ -90,7 +96,9 @@ def compute_signatures(images: NDArray[np.uint8], progress: ProgressCallback = l
     thumbnails = np.zeros((len(images), THUMBNAIL_SIZE, THUMBNAIL_SIZE), np.uint8)
     cropped = np.zeros_like(thumbnails)
     histograms = np.zeros((len(images), HISTOGRAM_BINS), np.float32)
+    is_coloured = np.zeros(len(images), np.bool_)
     for index, image in enumerate(images):
+        is_coloured[index] = has_colour(image)
         pixels = np.ascontiguousarray(image.transpose(1, 2, 0))
         digests[index] = int.from_bytes(hashlib.blake2b(pixels.data, digest_size=8).digest(), "big")
         grey = Image.fromarray(pixels).convert("L")
@@ -98,7 +106,14 @@ def compute_signatures(images: NDArray[np.uint8], progress: ProgressCallback = l
         for target, box in ((thumbnails, None), (cropped, grey.getbbox())):
             target[index] = np.asarray(grey.resize((THUMBNAIL_SIZE, THUMBNAIL_SIZE), Image.Resampling.BOX, box=box))
         progress(index + 1, len(images))
-    return ImageSignatures(digests, thumbnails, cropped, histograms)
+    return ImageSignatures(digests, thumbnails, cropped, histograms, is_coloured)
+
+
+def has_colour(image: NDArray[np.uint8]) -> bool:
+    """Whether an image of shape (3, height, width) is not greyscale."""
+    step = max(1, min(image.shape[1:]) // COLOUR_SAMPLE_SIDE)
+    is_coloured = np.ptp(np.ascontiguousarray(image[:, ::step, ::step]), axis=0) > MAX_GREY_CHANNEL_SPREAD
+    return bool(is_coloured.mean() >= MIN_COLOURED_FRACTION)
 
 
 def concatenate_signatures(parts: Sequence[ImageSignatures]) -> ImageSignatures:
@@ -107,6 +122,7 @@ def concatenate_signatures(parts: Sequence[ImageSignatures]) -> ImageSignatures:
         np.concatenate([part.thumbnails for part in parts]),
         np.concatenate([part.cropped for part in parts]),
         np.concatenate([part.histograms for part in parts]),
+        np.concatenate([part.is_coloured for part in parts]),
     )
 
 
@@ -164,9 +180,7 @@ def check_pixels(
     non_constant = np.flatnonzero(~signatures.is_constant)
     remarks = _check_window(records, signatures, input)
     remarks += _check_constant(records, signatures, allowed, classes)
-    remarks += _check_duplicates(
-        _find_duplicates(records, signatures, non_constant, classes), input, records, allowed, classes
-    )
+    remarks += _check_duplicates(records, signatures, input, allowed, classes)
     if classes.is_case_level:  # normal slices of different patients look alike
         return remarks
     remarks += [] if classes.is_multilabel else _check_similar_with_other_label(records, signatures, non_constant)
@@ -245,13 +259,31 @@ def _labels_conflict(copies: Sequence[ImageRecord], classes: Classes) -> bool:
     return classes.have_contrast({label for record in copies for label in record.labels})
 
 
+def _has_identical_samples_in_conflict(
+    records: Sequence[ImageRecord], signatures: ImageSignatures, classes: Classes
+) -> bool:
+    """Whether an image has two labels, or a whole case does: different cases can share a title frame.
+
+    An image that more than MAX_EXPORTS samples share is a placeholder, which is merely unusable, as a blank one is.
+    """
+    from datavector.data.image_identity import MAX_EXPORTS  # predictions do without its pydantic
+
+    digests = defaultdict[object, set[int]](set)
+    samples = {}
+    for index in np.flatnonzero(~signatures.is_constant).tolist():
+        key = _sample_key(records[index], classes)
+        samples[key] = records[index]
+        digests[key].add(int(signatures.digests[index]))
+    identical = defaultdict[frozenset[int], list[ImageRecord]](list)
+    for key, record in samples.items():
+        identical[frozenset(digests[key])].append(record)
+    return any(1 < len(copies) <= MAX_EXPORTS and _labels_conflict(copies, classes) for copies in identical.values())
+
+
 def _check_duplicates(
-    copies: Sequence[tuple[ImageRecord, ...]],
-    input: Input,
-    records: Sequence[ImageRecord],
-    allowed: float,
-    classes: Classes,
+    records: Sequence[ImageRecord], signatures: ImageSignatures, input: Input, allowed: float, classes: Classes
 ) -> list[Remark]:
+    copies = _find_duplicates(records, signatures, np.flatnonzero(~signatures.is_constant), classes)
     remarks = []
     window_hint = " Some may only look the same through the window." if input.values == "measured" else ""
     if conflicting := tuple(_each_label_first(group) for group in copies if _labels_conflict(group, classes)):
@@ -260,11 +292,9 @@ def _check_duplicates(
             f"copies), of which only one can be true: correct or remove them.{window_hint}"
         )
         affected_count = _count_samples((record for group in conflicting for record in group), classes)
-        remarks.append(
-            Remark(
-                severity_for(affected_count, _count_samples(records, classes), allowed), "two labels", text, conflicting
-            )
-        )
+        tolerated = 0 if _has_identical_samples_in_conflict(records, signatures, classes) else allowed
+        severity = severity_for(affected_count, _count_samples(records, classes), tolerated)
+        remarks.append(Remark(severity, "two labels", text, conflicting))
     if copies:
         leaked_count = sum(len({_is_held_out(record) for record in group}) > 1 for group in copies)
         leak_text = f", {leaked_count:,} both in training and among those held out" if leaked_count else ""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from datavector.data.records import ImageRecord
@@ -14,7 +14,7 @@ from datavector.utils.names import display_name
 MAX_PRINTED_EXAMPLES = 3
 
 Severity = Literal["fault", "warning", "note"]
-"""A fault prevents training, a warning means worse or less certain results, and a note is for information."""
+"""A fault stops all work on the data, a warning means worse or less certain results, and a note is for information."""
 
 Verdict = Literal["passed", "passed with warnings", "failed"]
 
@@ -27,18 +27,20 @@ class Remark:
         kind: a short category, such as "two labels".
         text: what is wrong, how often, and what to do.
         examples: each is one image, or several that belong together, such as duplicates.
+        error: what a fault was made from, if anything.
     """
 
     severity: Severity
     kind: str
     text: str
     examples: tuple[tuple[ImageRecord, ...], ...] = ()
+    error: DataError | None = field(default=None, compare=False)
 
     @classmethod
     def from_error(cls, error: DataError, kind: str) -> Remark:
         """Create a fault from an error."""
         # Not capitalized, because it may begin with a path.
-        return cls("fault", kind, f"{error.message}; {error.remedy}.")
+        return cls("fault", kind, f"{error.message}; {error.remedy}.", error=error)
 
     def __str__(self) -> str:
         examples = []
@@ -58,6 +60,14 @@ def compute_verdict(remarks: Iterable[Remark]) -> Verdict:
     if "fault" in severities:
         return "failed"
     return "passed with warnings" if "warning" in severities else "passed"
+
+
+def raise_for_faults(remarks: Iterable[Remark]) -> None:
+    """Raise DataError for the first fault, so that whatever fails `datavector check` also stops the caller."""
+    for remark in remarks:
+        if remark.severity == "fault":
+            remedy = "`datavector check --write-manifest FILE` names all these images"
+            raise remark.error or DataError(str(remark), remedy=remedy)
 
 
 def severity_for(unusable_count: int, total_count: int, allowed: float) -> Severity:

@@ -1,4 +1,7 @@
-"""Run every check of `datavector check`, decoding each image, and hold the result.
+"""The one verdict on a dataset. `datavector check` prints it, and any fault in it stops all other work on the data.
+
+`check_dataset` is for the command, and `check_decoded_images` for the agent, `base create` and `simulate`. Faults come
+from the index, from `ImageDataset.summary` and from `_check_images`, which both of them run.
 
 A signature is a compact summary of an image: its hash, thumbnail and histogram.
 
@@ -11,6 +14,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+import numpy as np
+
 from datavector.artifacts.base_model import Input
 from datavector.data.checks.class_counts import DataSummary
 from datavector.data.checks.ignored_files_and_headers import check_dicom_headers
@@ -21,17 +26,16 @@ from datavector.data.checks.pixels import (
     concatenate_signatures,
     report_decode_failures,
 )
-from datavector.data.checks.remark_type import Remark, Verdict, compute_verdict
+from datavector.data.checks.remark_type import Remark, Verdict, compute_verdict, raise_for_faults
 from datavector.data.checks.unlisted_images import check_unlisted_images
 from datavector.data.dataset import DecodedImages, ImageDataset
 from datavector.data.index.loader import is_image_folder
 from datavector.data.input_errors import DecodeFailure, WarningNote
+from datavector.data.parallel_decode import iter_decoded
 from datavector.data.records import ImageRecord, ManifestOptions
-from datavector.errors import DataError
+from datavector.errors import DataError, UnreadableData
 from datavector.labels import LABEL_SEPARATOR, Classes
 from datavector.utils.console import ProgressCallback, progress
-
-MAX_DECODED_BYTES = 64 << 20  # the size of the decoded images that are in memory at once
 
 
 @dataclass(frozen=True)
@@ -48,6 +52,15 @@ class DecodeReport:
     signatures: ImageSignatures
     corrupt: tuple[DecodeFailure, ...]
     cases: tuple[ImageRecord, ...] = ()
+
+    @classmethod
+    def of(
+        cls, sets: Sequence[DecodedImages], classes: Classes, progress: ProgressCallback = lambda *_: None
+    ) -> DecodeReport:
+        """Describe images that are already decoded, without their `cases`."""
+        images = ImageDataset([record for part in sets for record in part.records], classes).split_into_images()
+        signatures = concatenate_signatures([compute_signatures(part.images.numpy(), progress) for part in sets])
+        return cls(tuple(images), signatures, tuple(failure for part in sets for failure in part.corrupt))
 
 
 @dataclass(frozen=True)
@@ -82,6 +95,7 @@ def check_dataset(
     split: Callable[[ImageDataset], ImageDataset],
     max_unusable: float,
     min_patients: int = 1,
+    trains: bool = True,
 ) -> CheckResult:
     """Index and decode all images, and run every check.
 
@@ -92,6 +106,7 @@ def check_dataset(
         split: assigns the splits as the agent will.
         max_unusable: the fraction of images that may be unusable.
         min_patients: the fewest patients of a class on which the agent trains.
+        trains: False if the hospital only evaluates.
     """
     try:
         dataset = ImageDataset.read(source, options)
@@ -99,18 +114,15 @@ def check_dataset(
         return CheckResult((Remark.from_error(error, "data"),))
     classes = dataset.classes
     split_dataset = split(dataset)
-    single_images = replace(
-        split_dataset, classes=Classes(split_dataset.observed_classes, max_images=classes.max_images)
-    ).split_into_images()
     with progress("opening images") as advance:
-        decode_report = _decode_in_batches(single_images, input, advance)
+        decode_report = _decode_signatures(split_dataset.split_into_images().records, input, advance)
     if classes.is_case_level:
         decoded_refs = {(record.path, record.frame) for record in decode_report.records}
         decode_report = replace(
             decode_report,
             cases=tuple(case for case in split_dataset.records if not decoded_refs.isdisjoint(case.image_refs)),
         )
-    summary = split_dataset.summary(min_patients)
+    summary = split_dataset.summary(min_patients, trains=trains)
     if classes.is_case_level:
         note_kind = "cases"
     elif is_image_folder(source):
@@ -122,8 +134,7 @@ def check_dataset(
         *check_unlisted_images(source, options, dataset.records),
         *summary.remarks,
         *check_dicom_headers(split_dataset.records),
-        *report_decode_failures(single_images.records, decode_report.corrupt, max_unusable, classes),
-        *check_pixels(decode_report.records, decode_report.signatures, input, max_unusable, classes),
+        *_check_images(split_dataset, decode_report, input, max_unusable),
     )
     if not classes:
         text = "Every label is accepted as a class. Give the aggregator's classes with --classes or --base."
@@ -137,36 +148,48 @@ def check_dataset(
     return CheckResult(remarks, summary, decode_report, dataset.records, consent=dataset.consent)
 
 
-def _decode_in_batches(single_images: ImageDataset, input: Input, advance: ProgressCallback) -> DecodeReport:
-    """Decode every image, MAX_DECODED_BYTES at a time, and keep only the signatures."""
-    batch_size = max(1, MAX_DECODED_BYTES // (3 * input.size**2))
-    decoded_records: list[ImageRecord] = []
-    signatures: list[ImageSignatures] = []
-    corrupt: list[DecodeFailure] = []
-    for start in range(0, len(single_images), batch_size):
-
-        def report_progress(done: int, _: int, start: int = start) -> None:
-            advance(start + done, len(single_images))
-
-        batch = replace(single_images, records=single_images.records[start : start + batch_size])
-        decoded = batch.decode(input, max_corrupt=1, progress=report_progress)
-        decoded_records += decoded.records
-        corrupt += decoded.corrupt
-        signatures.append(compute_signatures(decoded.images.numpy()))
-    return DecodeReport(tuple(decoded_records), concatenate_signatures(signatures), tuple(corrupt))
-
-
 def check_decoded_images(
-    sets: Sequence[DecodedImages], classes: Classes, input: Input, *, max_unusable: float, progress: ProgressCallback
+    dataset: ImageDataset,
+    sets: Sequence[DecodedImages],
+    input: Input,
+    *,
+    max_unusable: float,
+    progress: ProgressCallback = lambda *_: None,
 ) -> list[Remark]:
-    """Run the pixel checks of `datavector check` on images that are already decoded.
+    """Raise DataError if `datavector check` would fail. Otherwise return its remarks on the decoded images.
 
     Args:
-        sets: the decoded splits.
-        classes: the base model's classes.
-        input: the input specification with which the images were decoded.
+        dataset: with its splits. Without a training split, it is judged as a test set.
+        sets: all its images, decoded with `input`.
         max_unusable: the fraction of images that may be unusable.
     """
-    single_images = ImageDataset([record for images in sets for record in images.records], classes).split_into_images()
-    signatures = concatenate_signatures([compute_signatures(images.images.numpy(), progress) for images in sets])
-    return check_pixels(single_images.records, signatures, input, max_unusable, classes)
+    dataset.summary(trains=bool(dataset.subset("train"))).raise_for_faults()
+    report = DecodeReport.of(sets, dataset.classes, progress)
+    dataset.require_few_failures(report.corrupt, max_unusable)  # it tells a missing drive from damaged files
+    remarks = _check_images(dataset, report, input, max_unusable)
+    raise_for_faults(remarks)
+    return remarks
+
+
+def _check_images(dataset: ImageDataset, report: DecodeReport, input: Input, max_unusable: float) -> list[Remark]:
+    return [
+        *report_decode_failures(dataset.split_into_images().records, report.corrupt, max_unusable, dataset.classes),
+        *check_pixels(report.records, report.signatures, input, max_unusable, dataset.classes),
+    ]
+
+
+def _decode_signatures(records: Sequence[ImageRecord], input: Input, advance: ProgressCallback) -> DecodeReport:
+    """Decode every image, without torch, and keep only the signatures."""
+    decoded: list[ImageRecord] = []
+    corrupt: list[DecodeFailure] = []
+    shape = (3, input.size, input.size)
+    signatures = [compute_signatures(np.zeros((0, *shape), np.uint8))]
+    images = iter_decoded([(record.path, record.frame) for record in records], input)
+    for done, (record, image) in enumerate(zip(records, images, strict=True), 1):
+        if isinstance(image, UnreadableData):
+            corrupt.append(DecodeFailure.from_error(record.path, image))
+        else:
+            decoded.append(record)
+            signatures.append(compute_signatures(image[None]))
+        advance(done, len(records))
+    return DecodeReport(tuple(decoded), concatenate_signatures(signatures), tuple(corrupt))

@@ -18,6 +18,7 @@ import numpy as np
 from PIL import Image
 
 from datavector.artifacts.base_model import Input
+from datavector.data.checks.pixels import COLOUR_SAMPLE_SIDE, has_colour
 from datavector.data.checks.result import DecodeReport
 from datavector.data.decode import read_images, stored_size
 from datavector.data.index.dicom_headers import read_headers
@@ -36,10 +37,6 @@ MODALITIES = frozenset({
     "BMD", "CFM", "CR", "CT", "DMS", "DX", "ES", "GM", "IO", "IVOCT", "IVUS", "MG", "MR", "NM", "OCT", "OP", "OPT",
     "OT", "PT", "PX", "RF", "RG", "RTIMAGE", "SM", "TG", "US", "XA", "XC",
 })  # fmt: skip
-# Greyscale images are often stored as RGB, with compression noise or a small coloured mark.
-MAX_GREY_CHANNEL_SPREAD = 8
-MIN_COLOURED_FRACTION = 0.05
-COLOUR_SAMPLE_SIDE = 64
 
 Patient = str | Path
 """A patient's ID; without one, the file."""
@@ -94,8 +91,12 @@ def build_shareable_summary(
     rows = [("class", name, "hidden" if name in hidden else _format_range(by_class[name], step)) for name in classes]
 
     large_classes = {name for name in classes if by_class[name] >= step} - hidden
-    records = [record for record in decoded.records if large_classes.intersection(record.labels)]
-    for name, counts in _count_image_properties(records, input).items():
+    images = [
+        (record, is_coloured)
+        for record, is_coloured in zip(decoded.records, decoded.signatures.is_coloured.tolist(), strict=True)
+        if large_classes.intersection(record.labels)
+    ]
+    for name, counts in _count_image_properties(images, input).items():
         # Sorted by name, as an order by count would tell more than the ranges.
         values = SIDE_NAMES if name == "shorter side" else sorted(counts)
         rows += [(name, value, _format_range(counts[value], step)) for value in values if counts[value] >= step]
@@ -130,21 +131,26 @@ def _opposites_of_small_classes(by_class: Counter[str], classes: Classes, step: 
                 yield larger
 
 
-def _count_image_properties(records: Sequence[ImageRecord], input: Input) -> dict[str, Counter[str]]:
-    """Count the patients by property and value. Of a patient's images of one size and modality, one is decoded."""
-    headers = read_headers({record.path for record in records})
+def _count_image_properties(images: Sequence[tuple[ImageRecord, bool]], input: Input) -> dict[str, Counter[str]]:
+    """Count the patients by property and value. One of a patient's images of a size and modality gives their colour.
+
+    Args:
+        images: each with whether the network's input is coloured.
+    """
+    headers = read_headers({record.path for record, _ in images})
     read_size = cache(stored_size)
     kinds: set[tuple[Patient, str, str]] = set()
     colours = []
     with progress("summarising images") as advance:
-        for done, record in enumerate(records, 1):
+        for done, (record, is_coloured) in enumerate(images, 1):
             header = headers.get(record.path)
             side = min(header.size if header else read_size(record.path))
             kind = (_patient(record), SIDE_NAMES[bisect_right(SIDE_LIMITS, side) - 1], _modality(header))
             if kind not in kinds:
                 kinds.add(kind)
-                colours.append((_patient(record), "colour" if _has_colour(record, input) else "greyscale"))
-            advance(done, len(records))
+                is_colour = is_coloured if input.values == "colour" else _is_stored_in_colour(record, input)
+                colours.append((_patient(record), "colour" if is_colour else "greyscale"))
+            advance(done, len(images))
     return {
         "shorter side": _count_patients((patient, size) for patient, size, _ in kinds),
         "pixels": _count_patients(colours),
@@ -158,14 +164,12 @@ def _modality(header: DicomInfo | None) -> str:
     return header.modality if header.modality in MODALITIES else "unknown"
 
 
-def _has_colour(record: ImageRecord, input: Input) -> bool:
-    """Decode an image again, because the model's preprocessing may have removed its colour."""
+def _is_stored_in_colour(record: ImageRecord, input: Input) -> bool:
+    """Decode an image again, for a model whose preprocessing removes colour."""
     as_colour = replace(input, values="colour", window=None, percentiles=None)
     (image,) = read_images(record.image_refs, as_colour, min_side=COLOUR_SAMPLE_SIDE)
     if isinstance(image, UnreadableData) and image.code is DataErrorCode.READ_FAILED:
         raise image
     if not isinstance(image, Image.Image):  # the check has decoded it, so it holds raw intensities
         return False
-    pixels = np.asarray(image.resize((COLOUR_SAMPLE_SIDE, COLOUR_SAMPLE_SIDE), Image.Resampling.NEAREST))
-    is_coloured = np.ptp(pixels, axis=2) > MAX_GREY_CHANNEL_SPREAD
-    return bool(is_coloured.mean() >= MIN_COLOURED_FRACTION)
+    return has_colour(np.asarray(image).transpose(2, 0, 1))

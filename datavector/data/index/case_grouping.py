@@ -131,7 +131,7 @@ def require_series(cases: Sequence[ImageRecord], series: str) -> None:
     if not cases:
         raise DataError(
             f"no study has a series called {series!r}",
-            remedy=f"correct {SERIES_FILTER_KEY} under data.select or data.filter",
+            remedy=f"correct {SERIES_FILTER_KEY} under data.select",
         )
 
 

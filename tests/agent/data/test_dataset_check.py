@@ -5,6 +5,8 @@ from __future__ import annotations
 import csv
 import re
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -274,7 +276,7 @@ def test_multilabel_base_model_implies_multilabel_manifest(tmp_path, capsys):
 
 
 def test_check_shows_the_splits_that_the_agent_will_use(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("agent.data.dataset_check.estimate_training_cost", lambda *_, **__: "no time")
+    monkeypatch.setattr("agent.data.training_cost.estimate_training_cost", lambda *_, **__: "no time")
     random = np.random.default_rng(0)
     for number in range(60):
         path = tmp_path / "images" / "ab"[number % 2] / f"{number}.png"
@@ -363,3 +365,13 @@ def test_failed_manifest_gives_no_list_with_the_refused_files(folder, tmp_path):
     list_images(folder, missing=1)
     run_check(Data(path=folder, consent={"consent": "yes"}), TrainSettings(), table=tmp_path / "all.csv")
     assert not (tmp_path / "all.csv").exists()
+
+
+def test_summary_needs_no_torch(folder, tmp_path):
+    (tmp_path / "classes.txt").write_text("red\ngreen\nblue\n")
+    arguments = ["check", folder, "--classes", tmp_path / "classes.txt", "--summary", tmp_path / "north.txt"]
+    command = [sys.executable, "-X", "importtime", "-m", "datavector", *arguments]
+    imports = subprocess.run(command, capture_output=True, text=True).stderr
+    assert (tmp_path / "north.txt").is_file()
+    assert "agent.data.dataset_check" in imports
+    assert " torch\n" not in imports

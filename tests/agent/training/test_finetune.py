@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
 from google.protobuf.json_format import MessageToJson
+from PIL import Image
 
 from agent.data.training_history import TrainingHistory
 from agent.metrics import Metrics
@@ -19,16 +21,24 @@ from tests.agent.conftest import DAMAGED_JSON, make_agent_settings
 from tests.files.damage import damages
 
 
+@pytest.fixture
+def records(records: list[ImageRecord]) -> list[ImageRecord]:
+    """The same, with images that are not blank. The first stays corrupt."""
+    for seed, record in enumerate(records[1:]):
+        Image.fromarray(np.random.default_rng(seed).integers(256, size=(8, 8, 3), dtype=np.uint8)).save(record.path)
+    return records
+
+
 def make_inputs(base: BaseModelFolder, records: list[ImageRecord]) -> TrainingInputs:
     return TrainingInputs(PolicyInfo(), base, ImageDataset(records, base.classes).identified(base.input))
 
 
-def test_only_requested_split_is_decoded(base, records, tmp_path):
+def test_all_splits_are_decoded_but_only_the_requested_one_is_returned(base, records, tmp_path):
     settings = make_agent_settings(tmp_path / "state", tmp_path / "data", max_corrupt=0.5)
     metrics = Metrics()
     (training,) = load_images(Agent(settings, None, metrics), make_inputs(base, records), ("train",))
     assert [record.path for record in training.records] == [record.path for record in records[1:4]]
-    assert len(list(StateFolder(settings.state).images.glob("*.pixels"))) == 1
+    assert len(list(StateFolder(settings.state).images.glob("*.pixels"))) == 2
     assert metrics.registry.get_sample_value("datavector_agent_corrupt_images", {"split": "train"}) == 1
 
 

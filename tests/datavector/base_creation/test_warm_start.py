@@ -163,9 +163,9 @@ def test_interrupted_base_creation_resumes_to_identical_digest(create_warm_base,
 
 def copy_images(images: Path, folder: Path, **counts: int) -> Path:
     """Copy `count` images into each class folder, each under two names."""
-    for label, count in counts.items():
+    for source, (label, count) in zip(CLASSES, counts.items(), strict=False):
         (folder / label).mkdir(parents=True)
-        for path in sorted((images / CLASSES[0]).iterdir())[:count]:
+        for path in sorted((images / source).iterdir())[:count]:
             shutil.copy(path, folder / label)
             shutil.copy(path, folder / label / f"again-{path.name}")
     return folder
@@ -202,3 +202,18 @@ def test_base_create_does_not_overwrite_older_or_corrupted_base(tmp_path, descri
     (tmp_path / "base.json").write_text(description)
     with pytest.raises(UsageError, match="holds an older base model, or a damaged one; give another folder"):
         create_and_warm_start.create_and_warm_start(tmp_path, architecture="efficientnet_lite0")
+
+
+def test_reference_set_that_fails_the_check_is_refused(base, images, tmp_path):
+    copy = shutil.copytree(images, tmp_path / "images")
+    shutil.copy(min((copy / CLASSES[0]).iterdir()), copy / CLASSES[1] / "copy.png")
+    with pytest.raises(DataError, match="1 image has two labels"):
+        read_labelled_split(copy, ManifestOptions(classes=CLASSES), base.input)
+
+
+def test_reference_patient_who_trains_and_is_held_out_is_refused(base, images, tmp_path):
+    rows = [f"{file},{file.parent.name},P{file.stem}," for file in sorted(images.rglob("*.png"))]
+    rows[:2] = (f"{row.rsplit(',', 2)[0]},torn,{split}" for row, split in zip(rows, ("train", "val"), strict=False))
+    (tmp_path / "rows.csv").write_text("\n".join(["file,label,patient,split", *rows]))
+    with pytest.raises(DataError, match="1 patient has images in both"):
+        read_labelled_split(tmp_path / "rows.csv", ManifestOptions(classes=CLASSES), base.input)

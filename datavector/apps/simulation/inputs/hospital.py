@@ -10,12 +10,12 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from agent.data.splits import split_for_training
+from agent.data.splits import all_for_testing, split_for_training
 from agent.settings import AgentSettings
 from agent.training.finetune import disclosable_counts
 from datavector.apps.simulation.inputs.partition import prefix_data_errors
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.data import DecodedImages, ImageDataset, ImageRecord, check_decoded_images, report_decode_failures
+from datavector.data import DecodedImages, ImageDataset, ImageRecord, check_decoded_images
 from datavector.data.mapped_tensor import stack_on_disk
 from datavector.utils.console import print_line, progress
 
@@ -45,6 +45,8 @@ class Hospital:
     ) -> Hospital:
         """Split and decode a hospital's images, and print what the agent's checks remark on them.
 
+        A hospital that cannot train is checked as one that only evaluates.
+
         Args:
             cache: a folder for the decoded pixels.
         """
@@ -52,20 +54,11 @@ class Hospital:
         with prefix_data_errors(name):
             listed = ImageDataset(records, base.classes).identified(base.input)
             images = split_for_training(listed, data, settings.training.seed, base.recipe)
-            images.require_known_labels()
             summary = images.summary()
-            if images.can_train(settings.privacy.min_class_size):
-                summary.raise_for_faults()
             print_line(" ".join((f"{name}: {summary}.", *map(str, summary.remarks))))
-            train = decode(name, images.subset("train"), base, cache, data.max_corrupt)
-            val = decode(name, images.subset("val"), base, cache, data.max_corrupt)
-            images.require_few_failures([*train.corrupt, *val.corrupt], data.max_corrupt)
-        with progress(f"{name}: comparing images") as show:
-            remarks = check_decoded_images(
-                [train, val], base.classes, base.input, max_unusable=data.max_corrupt, progress=show
-            )
-        for remark in remarks:
-            print_line(f"{name}: {remark}")
+            train, val, test = (decode(name, images.subset(split), base, cache) for split in ("train", "val", "test"))
+            can_train = images.can_train(settings.privacy.min_class_size)
+            check(name, images if can_train else all_for_testing(images), [train, val, test], base, data.max_corrupt)
         return cls.from_images(train, val, base, settings)
 
     def can_train(self, base: BaseModelFolder, min_patients: int) -> bool:
@@ -76,15 +69,20 @@ class Hospital:
         return np.array(self.class_counts) > 0
 
 
-def decode(owner: str, images: ImageDataset, base: BaseModelFolder, cache: Path, max_corrupt: float) -> DecodedImages:
-    """Decode images, and print which are left out. The caller decides whether those are too many."""
+def decode(owner: str, images: ImageDataset, base: BaseModelFolder, cache: Path) -> DecodedImages:
+    """Decode images, without the corrupt ones. `check` decides whether those are too many."""
     with progress(f"{owner}: decoding images") as show:
-        decoded = images.decode(base.input, cache=cache, max_corrupt=1, progress=show)
-    for remark in report_decode_failures(
-        images.split_into_images().records, decoded.corrupt, max_corrupt, base.classes
-    ):
-        print_line(f"{owner}: left out: {remark}")
-    return decoded
+        return images.decode(base.input, cache=cache, max_corrupt=1, progress=show)
+
+
+def check(
+    owner: str, images: ImageDataset, decoded: Sequence[DecodedImages], base: BaseModelFolder, max_corrupt: float
+) -> None:
+    """Raise DataError if `datavector check` would fail on the images, and print its remarks on their pixels."""
+    with progress(f"{owner}: comparing images") as show:
+        remarks = check_decoded_images(images, decoded, base.input, max_unusable=max_corrupt, progress=show)
+    for remark in remarks:
+        print_line(f"{owner}: {'left out: ' if remark.kind == 'unreadable' else ''}{remark}")
 
 
 def concatenate(parts: Sequence[DecodedImages], scratch: Path | None = None) -> DecodedImages:

@@ -22,6 +22,8 @@ from datavector.apps.simulation.inputs.hospital_column import (
 )
 from datavector.artifacts.reference_images import MIN_REFERENCE_IMAGES
 from datavector.data import ImageDataset, ImageRecord, ManifestOptions
+from datavector.data.checks.patient_leakage import check_torn_patients
+from datavector.data.checks.remark_type import raise_for_faults
 from datavector.data.image_identity import ANY_INPUT
 from datavector.data.index.label_spelling import Spellings
 from datavector.data.index.loader import is_image_folder
@@ -148,11 +150,17 @@ def read_partition(sources: Sources, options: ManifestOptions, agent: AgentSetti
         print_line(classes.describe())
     with prefix_data_errors("test set"):
         ImageDataset(test, classes).require_known_labels()
+    test = sorted(_with_hospitals(test, hospitals, names))
+    # If the hospitals number their patients alike, a separate test set may do so too.
+    has_own_numbering = sources.test is not None and _count_shared_ids(hospitals)
+    _require_separate_patients(
+        hospitals, [record for record in test if hospital_cell(record) or not has_own_numbering], classes
+    )
     notes = [*_notes_on_patients(hospitals, training, test), *column_notes, *notes_on_names(names)]
     for note in notes:
         print_line(f"note: {note}")
     titles = {name: printable(value) for value, name in names.items() if _loses_letters(value)}
-    return Partition(classes, hospitals, aggregator, sorted(_with_hospitals(test, hospitals, names)), notes, titles)
+    return Partition(classes, hospitals, aggregator, test, notes, titles)
 
 
 @contextmanager
@@ -304,6 +312,17 @@ def _require_disjoint(training: Sequence[ImageRecord], test: Sequence[ImageRecor
         )
 
 
+def _require_separate_patients(
+    hospitals: Mapping[str, Sequence[ImageRecord]], test: Sequence[ImageRecord], classes: Classes
+) -> None:
+    """Reject test patients who also train. One hospital's patients are not compared with another's."""
+    for name, records in hospitals.items():
+        training = [replace(record, split="train") for record in records if record.split != "test"]
+        tested = [replace(record, split="test") for record in test if hospital_cell(record) in (name, "")]
+        with prefix_data_errors(name):
+            raise_for_faults(check_torn_patients([*training, *tested], classes.unit))
+
+
 def _notes_on_patients(
     hospitals: Mapping[str, Sequence[ImageRecord]], training: Sequence[ImageRecord], test: Sequence[ImageRecord]
 ) -> Iterator[str]:
@@ -314,10 +333,13 @@ def _notes_on_patients(
             f"the test set shares {format_count(len(leaked), 'patient ID or file', 'patient IDs or files')} with "
             "training; if these are the same people, all figures are too high"
         )
-    hospital_counts = Counter(patient for records in hospitals.values() for patient in {*map(patient_id, records)})
-    shared = sum(count > 1 for count in hospital_counts.values())
-    if shared:
+    if shared := _count_shared_ids(hospitals):
         yield f"hospitals share {format_count(shared, 'patient ID')}; each ID counts as one person"
+
+
+def _count_shared_ids(hospitals: Mapping[str, Sequence[ImageRecord]]) -> int:
+    hospital_counts = Counter(patient for records in hospitals.values() for patient in {*map(patient_id, records)})
+    return sum(count > 1 for count in hospital_counts.values())
 
 
 def hospital_names(values: Iterable[str], assigned: Mapping[str, str] | None = None) -> dict[str, str]:

@@ -10,12 +10,13 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from agent.data.splits import all_for_testing
 from agent.settings import AgentSettings
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
 from datavector.apps.simulation.evaluator import Evaluator
 from datavector.apps.simulation.federation import Federation
-from datavector.apps.simulation.inputs.hospital import Hospital, decode
+from datavector.apps.simulation.inputs.hospital import Hospital, check, decode
 from datavector.apps.simulation.inputs.partition import Partition, prefix_data_errors
 from datavector.apps.simulation.options import PolicyOptions
 from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModelFolder
@@ -23,6 +24,9 @@ from datavector.base_creation.create_and_warm_start import create_and_warm_start
 from datavector.base_creation.create_base import NetworkOptions
 from datavector.checkpoints.locate import split_key
 from datavector.data import ImageDataset, ManifestOptions, describe_training_minimum
+from datavector.data.checks.pixels import check_pixels
+from datavector.data.checks.remark_type import raise_for_faults
+from datavector.data.checks.result import DecodeReport
 from datavector.data.index.manifest import write_manifest
 from datavector.errors import DataError, UsageError
 from datavector.training.device import choose_device
@@ -175,8 +179,12 @@ def load_federation(
     max_corrupt = settings.require_data().max_corrupt
     with prefix_data_errors("test set"):
         images = ImageDataset(partition.test, base.classes)
-        test = decode("test set", images, base, image_cache, max_corrupt)
-        images.require_few_failures(test.corrupt, max_corrupt)
+        test = decode("test set", images, base, image_cache)
+        check("test set", all_for_testing(images), [test], base, max_corrupt)
+    # The division may have separated the copies of an image that has two labels.
+    parts = [test, *(part for hospital in hospitals.values() for part in (hospital.train, hospital.val))]
+    pooled = DecodeReport.of(parts, base.classes)
+    raise_for_faults(check_pixels(pooled.records, pooled.signatures, base.input, max_corrupt, base.classes))
     print_line(f"test set: {format_count(len(test), base.classes.unit)}; device: {device}")
     evaluator = Evaluator(
         base, test, folder / "features", device, feature_dtype(device, base, settings.training.precision)

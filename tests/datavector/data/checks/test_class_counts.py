@@ -28,12 +28,12 @@ def remark_kinds(records: list[ImageRecord]) -> list[str]:
 
 
 def test_images_and_patients_are_counted_per_class_and_split() -> None:
-    records = make_records(nevus=8, melanoma=6) + make_records("val", nevus=2, melanoma=2)
+    records = make_records(nevus=8, melanoma=6) + make_records("val", nevus=5, melanoma=5)
     records += [ImageRecord(Path("/data/second view.png"), ("nevus",), "", "nevus0")]
     summary = summarise(records, Classes(("melanoma", "nevus"))).raise_for_faults()
-    assert summary.counts == {"train": {"melanoma": 6, "nevus": 9}, "val": {"melanoma": 2, "nevus": 2}}
+    assert summary.counts == {"train": {"melanoma": 6, "nevus": 9}, "val": {"melanoma": 5, "nevus": 5}}
     assert summary.remarks == ()
-    assert str(summary) == "19 images of 18 patients, 2 classes (15 train, 4 val)"
+    assert str(summary) == "25 images of 24 patients, 2 classes (15 train, 10 val)"
 
 
 def test_classes_default_to_labels_of_images() -> None:
@@ -69,7 +69,6 @@ def test_missing_rare_and_imbalanced_classes_produce_warnings() -> None:
     assert [str(remark) for remark in summary.remarks] == [
         "No training image of c: this hospital cannot contribute to them.",
         "Fewer than 5 training images of b (4): too few to train on.",
-        "Fewer than 2 images held out of b (1): too few to evaluate.",
         "Strong imbalance: a has 10 times as many training images as b.",
         "This hospital cannot train, as no two classes have 5 training images. It can evaluate models.",
     ]
@@ -86,8 +85,29 @@ def test_patient_in_two_splits_is_reported_without_name() -> None:
     records = make_records(a=6, b=6)
     records += [ImageRecord(Path(f"/p/{split}.png"), ("a",), split, "Jane Doe") for split in ("train", "test")]
     [remark] = [candidate for candidate in summarise(records).remarks if candidate.kind == "torn patients"]
-    assert str(remark).startswith("1 patient has images in more than one split")
+    assert remark.severity == "fault"
+    assert str(remark).startswith("1 patient has images in both training and test data")
     assert "Jane" not in str(remark)
+
+
+@pytest.mark.parametrize(
+    ("splits", "severities"), [(("val", "test"), ["fault"]), (("train", "val"), ["warning"]), (("", "test"), [])]
+)
+def test_torn_patient_is_a_fault_only_in_the_test_split(splits: tuple[str, str], severities: list[str]) -> None:
+    records = make_records(a=6, b=6) + [ImageRecord(Path(f"/p/{split}.png"), ("a",), split, "7") for split in splits]
+    assert [remark.severity for remark in summarise(records).remarks if remark.kind == "torn patients"] == severities
+
+
+def test_classes_with_fewer_than_five_test_patients_are_named() -> None:
+    records = make_records("train", a=20, b=20, c=20, d=20) + make_records("test", a=5, b=5, c=4)
+    records.append(ImageRecord(Path("/second view.png"), ("c",), "test", "testc0"))
+    (remark,) = summarise(records).remarks
+    assert "there is none for c (4 and 10), d (0 and 14):" in remark.text
+
+
+def test_hospital_that_only_evaluates_needs_neither_training_images_nor_two_classes() -> None:
+    summary = summarise(make_records("test", a=9), Classes(("a", "b")), trains=False)
+    assert [remark.kind for remark in summary.remarks] == ["few held out"]
 
 
 def test_warns_when_many_images_lack_patient_ids() -> None:
@@ -123,7 +143,8 @@ def test_findings_are_counted_as_present_absent_or_unknown() -> None:
     assert str(summary) == "80 images of 80 patients, 2 findings (60 train, 20 val)"
     assert summary.finding_counts("nodule") == {"train": (20, 20, 20), "val": (20, 0, 0)}
     assert summary.patients_per_class == {"effusion": 40, "no effusion": 40, "nodule": 40, "no nodule": 20}
-    assert summary.remarks == ()
+    (remark,) = summary.remarks
+    assert "there is none for effusion (20 and 0), nodule (20 and 0):" in remark.text
 
 
 def test_unannotated_and_constant_findings_are_reported() -> None:

@@ -16,6 +16,7 @@ from datavector.data import ImageRecord
 from datavector.data.checks.pixels import check_pixels, compute_signatures, report_decode_failures
 from datavector.data.input_errors import DecodeFailure
 from datavector.errors import DataErrorCode
+from datavector.labels import Classes
 from datavector.utils.names import display_name
 
 SIZE = 64
@@ -93,6 +94,29 @@ def test_duplicate_images_are_reported_across_labels_and_splits() -> None:
     assert remarks["two labels"][0] == "fault"
     assert f"({display_name(Path('0.png'))} = {display_name(Path('1.png'))})" in remarks["two labels"][1]
     assert remarks["copies"][1].startswith("2 images occur more than once (4 copies), 1 both in training")
+
+
+@pytest.mark.parametrize(("copies", "severity"), [(2, "fault"), (5, "fault"), (6, "warning")])
+def test_one_image_with_two_labels_is_a_fault_unless_it_is_a_placeholder(copies: int, severity: str) -> None:
+    images = [random_image(max(0, number - copies + 1)) for number in range(200)]
+    records = [make_record(number, "ab"[number % 2], patient=str(number)) for number in range(200)]
+    assert remarks_by_kind(records, images)["two labels"][0] == severity
+
+
+def test_blank_images_with_two_labels_are_no_contradiction() -> None:
+    images = [random_image(number) * (number > 1) for number in range(50)]
+    remarks = remarks_by_kind([make_record(number, "ab"[number % 2]) for number in range(50)], images)
+    assert "two labels" not in remarks
+    assert remarks["constant"][0] == "warning"
+
+
+@pytest.mark.parametrize(("shared_images", "severity"), [(1, "warning"), (2, "fault")])
+def test_cases_with_two_labels_are_a_fault_only_if_they_are_wholly_the_same(shared_images: int, severity: str) -> None:
+    images = [random_image(number) for number in range(100)]
+    images[2 : 2 + shared_images] = images[:shared_images]
+    records = [make_record(number, "ab"[number // 2 % 2], patient=str(number // 2)) for number in range(100)]
+    remarks = check_pixels(records, compute_signatures(np.stack(images)), COLOUR, 0.05, Classes("ab", max_images=2))
+    assert [remark.severity for remark in remarks if remark.kind == "two labels"] == [severity]
 
 
 def test_recompressed_duplicate_with_different_label_is_detected() -> None:

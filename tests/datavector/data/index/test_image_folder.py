@@ -139,14 +139,14 @@ def shared_dataset() -> Callable[[str], Path]:
 def test_filter_on_a_folder_of_single_images_is_an_error(tmp_path, column):
     touch(tmp_path, "nevus/a.png")
     with pytest.raises(DataError, match=f"filter on '{column}' cannot be applied"):
-        read_records(tmp_path, ManifestOptions(filters={column: "yes"}))
+        read_records(tmp_path, ManifestOptions(consent={column: "yes"}))
 
 
 def test_filter_on_two_columns_of_one_name_is_an_error_in_any_spelling(tmp_path):
     touch(tmp_path, "a.png")
     (tmp_path / "manifest.csv").write_text("file,label,Consent,Consent\na.png,nevus,yes,no\n")
     with pytest.raises(DataError, match="several columns called 'Consent'"):
-        read_records(tmp_path, ManifestOptions(filters={"consent": "yes"}))
+        read_records(tmp_path, ManifestOptions(consent={"consent": "yes"}))
 
 
 def test_repeated_inode_number_hides_no_folder(write_image, tmp_path, monkeypatch):

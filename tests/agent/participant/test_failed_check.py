@@ -1,0 +1,109 @@
+"""Data that fail `datavector check` stop all work on them, but none of the agent's other duties."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+from PIL import Image
+
+from agent.state_folder import AGENT
+from agent.transport.disclosure_ledger import EntryKind
+from agent.withdrawal import withdraw
+from datavector.errors import DataError
+from datavector.release import DESCRIPTION_FILE
+from datavector.utils.fs import claim_folder, write_json
+from datavector.wire.causes import Cause
+from tests.agent.participant.test_erasure import erase, exclude, stored_digests
+from tests.agent.participant.test_erasure import pass_days as pass_days
+
+
+def copy_into_other_class(hospital):
+    return shutil.copy(hospital.files[0], hospital.files[-1].with_name("copy.png"))
+
+
+def count_uploads(hospital):
+    return sum(
+        entry.what in (EntryKind.VECTOR, EntryKind.EVALUATION) for entry in hospital.agent.state.ledger.entries()
+    )
+
+
+def test_nothing_is_uploaded_until_an_image_has_one_label(hospital):
+    north = hospital("north")
+    copy = copy_into_other_class(north)
+    with pytest.raises(DataError, match="1 image has two labels"):
+        north.run_once()
+    assert not count_uploads(north)
+    copy.unlink()
+    north.run_once()
+    assert north.first_vectors == 1
+
+
+def test_nothing_is_uploaded_while_a_test_patient_also_trains(hospital):
+    north = hospital("north")
+    rows = [f"{file},{file.parent.name},{number},train" for number, file in enumerate(north.files)]
+    rows[1] = rows[1].replace(",1,train", ",0,test")
+    (north.folder / "manifest.csv").write_text("\n".join(["file,label,patient,split", *rows]))
+    with pytest.raises(DataError, match="1 patient has images in both training and test"):
+        north.run_once()
+    assert not count_uploads(north)
+
+
+def test_agent_that_only_evaluates_is_stopped_too(hospital, receiver):
+    for name in ("south", "west"):
+        hospital(name).run(1)
+    receiver.release()
+    north = hospital("north")
+    north.configure(training=north.agent.settings.training.model_copy(update={"enabled": False}))
+    copy = copy_into_other_class(north)
+    north.run()
+    assert (north.status.failure, count_uploads(north)) == (Cause.IMAGES, 0)
+    copy.unlink()
+    north.run()
+    assert north.status.failure == ""
+    assert count_uploads(north)
+
+
+@pytest.fixture
+def stopped(consenting, receiver):
+    """North, whose blank image becomes a fault after its first upload, and south. North holds a release of both."""
+    north, south = consenting("north"), consenting("south")
+    claim_folder(north.agent.state.root, AGENT)
+    Image.new("RGB", (40, 40)).save(north.files[-1])
+    north.write_manifest()
+    north.run(1)
+    south.run(1)
+    fetched = north.agent.state.root / "model"
+    write_json(fetched / DESCRIPTION_FILE, {"version": receiver.release().name})
+    write_json(north.agent.state.releases, [str(fetched)])
+    north.restart(max_corrupt=0)
+    uploads = count_uploads(north)
+    north.run()
+    assert (north.status.failure, count_uploads(north)) == (Cause.IMAGES, uploads), "it neither evaluates nor retrains"
+    return north, south
+
+
+def test_stopped_agent_keeps_an_erasure_deadline(stopped, receiver, pass_days):
+    north, _ = stopped
+    erase(north, exclude(north), days=10)
+    north.run(2)
+    assert stored_digests(receiver)
+    pass_days(11)
+    north.run(1)
+    receiver.reconcile()
+    assert not stored_digests(receiver)
+
+
+def test_stopped_hospital_can_withdraw(stopped, receiver):
+    north, _ = stopped
+    withdraw(north.agent.settings, base_digest="", reason="")
+    receiver.reconcile()
+    assert not stored_digests(receiver)
+
+
+def test_stopped_agent_hears_of_a_revocation(stopped, receiver, caplog):
+    north, south = stopped
+    south.agent.client.withdraw()
+    receiver.reconcile()
+    north.run(1)
+    assert "STOP USING" in caplog.text
