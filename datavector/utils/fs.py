@@ -244,7 +244,7 @@ class UndecodableText(ValueError):
 
 
 def read_text(path: Path, *, encoding: str = "utf-8", max_bytes: int = MAX_TEXT_BYTES) -> str:
-    """Read a file that a person has saved, without its byte order mark.
+    """Read a file that a person has saved. One that begins with UTF-8's byte order mark is in UTF-8.
 
     Raises:
         UndecodableText: it has another encoding, or is binary. The message names the line.
@@ -255,14 +255,14 @@ def read_text(path: Path, *, encoding: str = "utf-8", max_bytes: int = MAX_TEXT_
     if size > max_bytes:
         raise ValueError(f"it has {size / 1e6:,.0f} MB, and the limit is {max_bytes / 1e6:,.0f} MB")
     content = path.read_bytes()
+    if content.startswith(codecs.BOM_UTF8):
+        encoding = "utf-8"
     try:
         text = content.decode(encoding)
     except UnicodeDecodeError as error:
         text = error.object[: error.start].decode(encoding, errors="replace") + "\0"
-    # UTF-16 without a mark is valid UTF-8, with NULs. UTF-8 is valid in a code page, where its mark becomes letters.
-    is_marked_otherwise = content.startswith(codecs.BOM_UTF8) and not codecs.lookup(encoding).name.startswith("utf-8")
-    if (position := 0 if is_marked_otherwise else text.find("\0")) >= 0:
-        line = len(re.split(r"\r\n?|\n", text[:position]))
+    if "\0" in text:  # also UTF-16 without a mark, which is valid UTF-8
+        line = len(re.split(r"\r\n?|\n", text.partition("\0")[0]))
         raise UndecodableText(f"line {line} is not {encoding.upper()} text")
     return text.removeprefix("\ufeff")
 

@@ -60,7 +60,6 @@ def test_common_csv_encodings_and_separators_are_read(tmp_path: Path, encoding: 
         ("utf-16-le", "utf-8", 1),
         ("utf-16-be", "utf-8", 1),
         ("utf-16", "cp1252", 1),
-        ("utf-8-sig", "cp1252", 1),
     ],
 )
 def test_error_for_another_encoding_names_the_line_and_both_remedies(tmp_path, saved, named, line, newline, strict):
@@ -69,6 +68,11 @@ def test_error_for_another_encoding_names_the_line_and_both_remedies(tmp_path, s
     options = ManifestOptions(classes=Classes(("x", "y")), encoding=named, strict=strict)
     with pytest.raises(UnreadableData, match=rf"manifest.csv: line {line} is not .*CSV UTF-8 or .xlsx.*data.encoding"):
         ImageDataset.read(path, options)
+
+
+def test_manifest_that_the_check_has_written_is_read_whatever_encoding_is_set(tmp_path: Path) -> None:
+    path = create_manifest(tmp_path, "patient,file,label\nMüller,a.png,x", "a.png", encoding="utf-8-sig")
+    assert [record.group for record in read_records(path, ManifestOptions(encoding="cp1252"))] == ["Müller"]
 
 
 @pytest.mark.parametrize("encoding", ["ansi-german", "hex", ""])
