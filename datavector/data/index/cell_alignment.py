@@ -52,13 +52,18 @@ def require_aligned(location: str, header: Sequence[str], rows: CellRows, delimi
 
 
 def _find_swallowing_rows(rows: CellRows, width: int, delimiter: str) -> list[int]:
-    """Find the cells with a further line that is a row: it has as many cells, and a value that its column has."""
-    inner_rows = list[tuple[int, list[str]]]()
+    """Find the cells whose lines are rows: their delimiters fit the columns, and so does one of their values."""
+    suspects = list[tuple[int, set[tuple[int, str]]]]()
     for number, cells in rows:
-        _, *lines = delimiter.join(cells).split("\n")
-        inner_rows += [(number, line.split(delimiter)) for line in lines if line.count(delimiter) + 1 == width]
-    values = {entry for _, cells in rows for entry in enumerate(cells) if entry[1]} if inner_rows else set()
-    return [number for number, cells in inner_rows if not values.isdisjoint(enumerate(map(str.strip, cells)))]
+        for column, cell in enumerate(cells):
+            if delimiter not in cell:
+                continue
+            first, *others = ([*map(str.strip, line.split(delimiter))] for line in cell.splitlines())
+            if others and column + len(first) <= width and len(others[-1]) == column + 1:
+                entries = {*enumerate(first, column)}.union(*map(enumerate, others))
+                suspects.append((number, {(index, text) for index, text in entries if text and index != column}))
+    values = {entry for _, cells in rows for entry in enumerate(cells)} if suspects else set()
+    return [number for number, entries in suspects if entries & values]
 
 
 def require_complete(

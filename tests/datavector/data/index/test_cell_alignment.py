@@ -45,6 +45,7 @@ def test_surplus_cell_is_an_error(read, text, strict):
         "file,patient,label,, a.png,P1,y,, b.png,P2,x,,remark",
         "file,patient,label,split a.png,P1,y,train b.png,P2,x",
         'file,patient,label,report a.png,P1,y,"one, two,three,four,five" b.png,P2,x,5"',
+        'file,patient,report,label a.png,P1,"one two,three,four",x b.png,P2,,x',
     ],
 )
 def test_untidy_table_is_read(read, text, strict):
@@ -53,7 +54,7 @@ def test_untidy_table_is_read(read, text, strict):
 
 @also_for_guests
 @pytest.mark.parametrize("delimiter", ",;\t")
-@pytest.mark.parametrize("between", ["", "c.png,x,P1,,no "])
+@pytest.mark.parametrize("between", ["", "c.png,x,P1,,no ", "c.png,x\r"])
 def test_stray_quotes_that_join_rows_are_an_error(read, delimiter, between, strict):
     text = f'file,label,patient,size,ok a.png,x,P1,,yes b.png,y,P2,"3,yes {between}d.png,x,P3,4",yes'
     with pytest.raises(UnreadableData, match="has joined several rows"):
