@@ -47,9 +47,8 @@ def reject_unread_sheets(path: Path, sheets: Iterable[Sheet], telltales: Telltal
 def _describe_content(sheet: Sheet, telltales: Telltales, options: ManifestOptions) -> str:
     ignored = {"", *map(normalize_name, options.ignore_columns)}
     configured = {*map(normalize_name, options.consent)}
-    # The last row is no header, since nothing stands below it.
-    top_rows = [{*map(normalize_name, cells)} - ignored for _, cells in sheet.rows[:-1][:SNIFF_ROWS]]
-    headers = [names for names in top_rows if names & telltales.id_columns]
+    top_rows = [{*map(normalize_name, cells)} - ignored for _, cells in sheet.rows[:SNIFF_ROWS]]
+    headers = [names for names in top_rows[:-1] if names & telltales.id_columns]  # each has a row below it
     title = normalize_name(sheet.name)
     consent_texts = {text for text in {title}.union(*top_rows) if text in configured or speaks_of_consent(text)}
     consent_names = {text for text in consent_texts if len(text.split()) <= MAX_WORDS_IN_NAME}

@@ -210,6 +210,7 @@ CONSENT = ManifestOptions(consent={"ok": "yes"})
         ("2025", [["Title"], ["patient", "OK"], ["P8", "yes"], ["P9", "no"]], "may record refusals"),
         ("2025", [["MRN", "Widerspruch"], ["p-01", "ja"]], "may record refusals"),
         ("2025", [["Patients who have withdrawn from the study"], ["P1"]], "may record refusals"),
+        ("2025", [["patient", "status"], ["P1", "withdrawn"]], "may record refusals"),
         ("Opt-outs", [["P1"]], "may record refusals"),
     ],
 )
