@@ -118,8 +118,8 @@ def test_claimed_folder_is_rejected_for_another_component(tmp_path):
 
 
 def test_claim_folder_rejects_newer_format_or_corrupted_marker(tmp_path):
-    (tmp_path / ".datavector-agent").write_text('{"format": "datavector-agent/2", "needs": "7.1"}')
-    with pytest.raises(UsageError, match=r"has the format datavector-agent/2, .* needs DataVector 7\.1 or newer"):
+    (tmp_path / ".datavector-agent").write_text('{"format": "datavector-agent/99", "needs": "7.1"}')
+    with pytest.raises(UsageError, match=r"has the format datavector-agent/99, .* needs DataVector 7\.1 or newer"):
         claim_folder(tmp_path, "agent")
     (tmp_path / ".datavector-agent").write_text("{")
     with pytest.raises(UsageError, match=r"\.datavector-agent is damaged"):
