@@ -38,15 +38,13 @@ def test_objector_and_copy_are_not_in_the_reference_set(create, tmp_path):
         assert len(reference["labels"]) == 57
 
 
-@pytest.mark.parametrize(("answer", "options"), [("no", ()), ("", ()), ("no", ("--consent", "research=yes"))])
-def test_unread_column_with_two_values_stops_the_command(create, tmp_path, answer, options):
+@pytest.mark.parametrize(("answer", "options"), [("no", ()), ("yes", ()), ("no", ("--consent", "research=yes"))])
+def test_unread_column_stops_the_command(create, tmp_path, answer, options):
     error = create(answer, *options).exception
     assert isinstance(error, DataError)
     assert "--consent" in error.remedy
     assert not (tmp_path / "base").exists()
 
 
-def test_unread_column_with_one_value_only_warns(create):
-    result = create("Yes")
-    assert result.exit_code == 0
-    assert "name it in --consent" in result.output
+def test_column_may_be_declared_irrelevant(create):
+    assert create("Yes", "--ignore-column", "consent").exit_code == 0
