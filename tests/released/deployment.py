@@ -1,4 +1,4 @@
-"""An aggregator and hospitals, each of which can run the code of any commit."""
+"""The aggregator and the hospitals of a recording, as processes."""
 
 from __future__ import annotations
 
@@ -12,24 +12,26 @@ from typing import Any
 from aggregator.embedded.registry import REGISTRY_FILE
 from aggregator.store.files import Store
 from datavector.apps.demo.deployment import write_toml
+from datavector.apps.pacs.settings import ArchiveSettings
+from devcluster.ports import free_port
 from tests.harness.forking import start
 from tests.integration.processes import ENVIRONMENT, ROOT, Aggregator, Process, policy_file
 
 POLICY = {"baseModelRef": "tiny", "trigger": {"minHospitals": 2, "quietPeriodSeconds": 0}}
 EPOCHS = {"east": 8}  # enough to stop east during training; the others train for 4
 EVALUATOR = "evaluator"  # the hospital that only evaluates
-USAGE_EXIT_CODE = 2  # for an unknown or missing flag
+AIR_GAPPED = ("island", "valley")
+NO_AGGREGATOR = "localhost:1"  # for commands that contact nobody
 
 
 class Command(Process):
-    """A running `datavector` command from a given checkout."""
+    """A running `datavector` command from the checkout `code`."""
 
-    def __init__(self, checkout: Path, arguments: tuple[str | Path, ...], log: Path) -> None:
+    def __init__(self, code: Path, arguments: tuple[str | Path, ...], log: Path) -> None:
         self.log = log
-        log.parent.mkdir(parents=True, exist_ok=True)
-        environment = ENVIRONMENT | {"PYTHONPATH": str(Path(__file__).with_name("startup")) if checkout == ROOT else ""}
-        module = "tests.released.tiny_networks" if checkout == ROOT else "datavector"
-        self._process = start(module, *arguments, code=checkout, output=log, environment=environment, folder=log.parent)
+        environment = ENVIRONMENT | {"PYTHONPATH": str(Path(__file__).with_name("startup")) if code == ROOT else ""}
+        module = "tests.released.tiny_networks" if code == ROOT else "datavector"
+        self._process = start(module, *arguments, code=code, output=log, environment=environment, folder=log.parent)
 
 
 @dataclass
@@ -37,41 +39,43 @@ class Deployment:
     """The files and processes of an aggregator and its hospitals.
 
     Attributes:
-        shared: `certs`, `base` and `data/<hospital>`, which are read-only.
-        folder: `site/store`, `<hospital>/state`, and a log of each command.
+        folder: what recording.py lists, `certs`, and a log of each command.
+        code: the checkout that runs. Only record.py gives another than this one.
     """
 
-    shared: Path
     folder: Path
     exit_stack: ExitStack
+    code: Path = ROOT
 
-    def start(self, checkout: Path, *arguments: str | Path, log: str) -> Command:
+    def start(self, *arguments: str | Path, log: str) -> Command:
         """Start a command, which is killed at teardown if it is still running."""
-        command = Command(checkout, arguments, self.folder / f"{log}.log")
+        command = Command(self.code, arguments, self.folder / f"{log}.log")
         self.exit_stack.callback(command.clear)
         return command
 
-    def start_aggregator(self, checkout: Path, **policy: Any) -> Aggregator:
-        """Start the aggregator on its store. Reading resources through the result needs the current code."""
+    def start_aggregator(self, **policy: Any) -> Aggregator:
+        """Start the aggregator on its store, with these changes to its policy."""
         folder = self.folder / "site"
         folder.mkdir(exist_ok=True)
         (folder / "policy.yaml").write_text(policy_file(POLICY | policy))
         settings: dict[str, Any] = {
             "store": folder / "store",
             "policy": folder / "policy.yaml",
-            "base": self.shared / "base",
+            "base": self.folder / "base",
             "listen": "127.0.0.1:0",
             "tls": self._tls("aggregator"),
             "limits": {"poll_seconds": 1},
         }
         if self.signs_releases:
             settings["signing"] = {name: path for name, path in self._tls("releases").items() if name != "ca"}
+        else:
+            settings["unsigned"] = True
         write_toml(folder / "aggregator.toml", settings)
-        process = self.start(checkout, "aggregator", "--config", folder / "aggregator.toml", log="site")
+        process = self.start("aggregator", "--config", folder / "aggregator.toml", log="site")
         return Aggregator(process, Store(folder / "store"), process.wait_for("listening on ").split()[0])
 
-    def run_hospital(self, checkout: Path, name: str, address: str, *command: str | Path, seed: int = 0) -> Command:
-        """Start a hospital's command, with a configuration that every release accepts."""
+    def run_hospital(self, name: str, address: str, *command: str | Path) -> Command:
+        """Start a command with a hospital's settings."""
         config = self.folder / name / "agent.toml"
         config.parent.mkdir(exist_ok=True)
         settings = {
@@ -79,56 +83,74 @@ class Deployment:
             "aggregator": address,
             "state": config.parent / "state",
             "tls": self._tls(name),
-            "data": {"path": self.shared / "data" / name},
-            "training": {"epochs": EPOCHS.get(name, 4), "seed": seed},
+            "data": {"path": self.folder / "data" / name},
+            "training": {"epochs": EPOCHS.get(name, 4), "seed": 0},
         }
         if name == "guest":
-            settings |= {"visits": {"guarantee": 0.9}, "data": {"path": self.shared / "data/guest/manifest.csv"}}
+            settings |= {"privacy": {"dp_max_auroc": 0.9}, "data": {"path": self.folder / "data/guest/manifest.csv"}}
         if name == EVALUATOR:
             settings["training"] = {"enabled": False}
+        if self.medium(name).is_dir():
+            settings["offline_dir"] = self.medium(name)
         write_toml(config, settings)
-        return self.start(checkout, *command, "--config", config, log=f"{name}-{command[0]}")
+        return self.start(*command, "--config", config, log=f"{name}-{command[0]}")
 
-    def evaluate(self, checkout: Path, name: str, address: str) -> str:
-        """Run a hospital's federated evaluation, and return the output."""
-        return self._run_first_supported(checkout, name, address, ("agent", "--tasks-only"), ("agent", "--once"))
+    def medium(self, name: str) -> Path:
+        """The folder with an air-gapped hospital's offline bundles."""
+        return self.folder / name / "medium"
 
-    def withdraw(self, checkout: Path, name: str, address: str) -> str:
-        """Withdraw a hospital's vectors, and return the output."""
-        return self._run_first_supported(checkout, name, address, ("withdraw",), ("withdraw", "--yes"))
+    def relay(self, name: str, address: str) -> str:
+        """Deliver an air-gapped hospital's bundle, and return the output."""
+        return self.run_hospital("north", address, "relay", self.medium(name)).succeed()
 
-    def predict(self, checkout: Path, *model: str) -> list[dict[str, Any]]:
-        """Return the predictions for an image of each class: of the folder `release`, unless `model` names another."""
-        images = sorted(path.relative_to(self.folder) for path in self.folder.glob("data/centre/*/*00a.png"))
-        model = model or (*self.trust, "release")
-        output = self.start(checkout, "predict", *model, *images, log="predict").succeed()
-        return [json.loads(line) for line in output.splitlines() if line.startswith("{")]
+    def look_up(self, name: str, patient: str) -> dict[str, Any]:
+        """Return what a hospital's `patient show` says."""
+        output = self.run_hospital(name, NO_AGGREGATOR, "patient", "show", patient, "--json").succeed()
+        return json.loads(output.splitlines()[-1])
+
+    def predict(self, *model: str) -> list[dict[str, Any]]:
+        """Return the results for an image of each class, and then for a foreign one if the recording has that."""
+        results = []
+        for pattern in ("data/centre/*/*00a.png", "data/foreign.png"):  # a case-level model takes a call as one case
+            if images := sorted(path.relative_to(self.folder) for path in self.folder.glob(pattern)):
+                results += json_lines(self.start("predict", "--format=api", *model, *images, log="predict").succeed())
+        return results
+
+    def start_listener(self, pacs_port: int) -> tuple[Command, ArchiveSettings]:
+        """Start the DICOM listener with the folder `release`. A study is complete only when the test says so."""
+        settings = {
+            "spool_dir": self.folder / "pacs",
+            "listen": f"127.0.0.1:{free_port()}",
+            "quiet_seconds": 3600,
+            "senders": {"PACS": "127.0.0.1"},
+            "results": {"ae_title": "PACS", "address": f"127.0.0.1:{pacs_port}"},
+        }
+        write_toml(self.folder / "pacs.toml", settings)
+        process = self.start("serve", "release", *self.trust, "--pacs=pacs.toml", "--listen=127.0.0.1:0", log="serve")
+        process.wait_for("receiving studies as ")
+        return process, ArchiveSettings.model_validate(settings)
 
     @property
     def trust(self) -> tuple[str, ...]:
-        """The flags that verify the signature of the folder `release`, if it has one."""
-        return ("--ca", "ca.crt") if self.signs_releases else ()
+        """The flags with which the folder `release` loads."""
+        return ("--ca", "ca.crt") if self.signs_releases else ("--unsigned",)
 
     @property
     def signs_releases(self) -> bool:
-        """Whether the aggregator signs its releases."""
-        return (self.shared / "certs/releases.crt").exists()
-
-    def _run_first_supported(self, checkout: Path, name: str, address: str, *commands: tuple[str, ...]) -> str:
-        """Run the first of these commands that the checkout supports: not every release has every flag."""
-        for command in commands:
-            process = self.run_hospital(checkout, name, address, *command)
-            if process.wait() != USAGE_EXIT_CODE:
-                break
-        return process.succeed()
+        return (self.folder / "certs/releases.crt").exists()
 
     def _tls(self, name: str) -> dict[str, Path]:
-        certificates = self.shared / "certs"
+        certificates = self.folder / "certs"
         return {
             "certificate": certificates / f"{name}.crt",
             "key": certificates / f"{name}.key",
             "ca": certificates / "ca.crt",
         }
+
+
+def json_lines(text: str) -> list[dict[str, Any]]:
+    """Parse the lines of JSON in a command's output, or in a file."""
+    return [json.loads(line) for line in text.splitlines() if line.startswith("{")]
 
 
 def stored_resources(deployment: Deployment) -> list[dict[str, Any]]:

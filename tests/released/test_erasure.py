@@ -1,4 +1,4 @@
-"""The newest release on a state folder with erasures, whose deadlines it does not know."""
+"""A consortium that is upgraded in the middle of an update, with erasures, a guest and a pinned hospital."""
 
 import json
 
@@ -6,46 +6,67 @@ import pytest
 
 from agent.state_folder import StateFolder
 from agent.transport.erasure_request import read_erasures
-from tests.integration.processes import ROOT
-from tests.released.conftest import check_out
-from tests.released.deployment import Deployment
-from tests.released.test_patient_record import ask, write_manifest
+from aggregator.resources.version import newest_served
+from aggregator.store.updates import UpdateRecords
+from tests.integration.processes import until
+from tests.released.deployment import Deployment, json_lines
 
-BEFORE_ERASURES = "299b788"  # 0.21.0
+pytestmark = pytest.mark.parametrize("recording_name", ["7a039ed-erasures"])
 
 
-@pytest.mark.parametrize("recording_name", [BEFORE_ERASURES])
-def test_rollback_opens_a_finished_and_an_open_erasure_and_keeps_both(recorded: Deployment, tmp_path_factory):
-    old_code = check_out(BEFORE_ERASURES, tmp_path_factory.mktemp("code"))
-    address = recorded.start_aggregator(ROOT, suspend=True).address
-    images = recorded.folder / "data/centre"
-    ledger = StateFolder(recorded.folder / "centre/state").ledger
+def pin(recorded: Deployment) -> str:
+    return f"--set=base={json.loads((recorded.folder / 'base/base.json').read_text())['digest']}"
 
-    def run(code, *command) -> str:
-        return recorded.run_hospital(code, "centre", address, *command).succeed()
 
-    def erase(patient: str, days: int) -> None:
-        (images / f"nevus/{patient}.png").unlink()
-        write_manifest(images)
-        (recorded.folder / "centre/state/roster.json").unlink()  # or the agent would look again after a minute
-        run(ROOT, "patient", "erase", patient, f"--within={days}", "--yes")
+def without_advice(records: list[dict]) -> list[dict]:
+    return [{key: record[key] for key in record.keys() - {"missing", "left_to_people"}} for record in records]
 
-    write_manifest(images)
-    run(ROOT, "agent", "--once")
-    erase("nevus05a", 0)
-    run(ROOT, "agent", "--once")
-    erase("nevus06a", 28)
-    before = read_erasures(ledger)
-    assert [bool(request.confirmed) for request in before] == [True, False]
 
-    assert "delivered" in run(old_code, "agent", "--once")
-    assert "erasure, confirmed" in run(old_code, "agent", "ledger")
-    entries = [json.loads(line) for line in run(old_code, "agent", "ledger", "--json").splitlines() if line[:1] == "{"]
-    assert len(entries) == len(ledger.entries())
-    assert "centre-" in run(old_code, "lineage")
-    assert [request.deadline for request in read_erasures(ledger)] == [request.deadline for request in before]
+def test_erasures_keep_their_state_and_deadline(recorded: Deployment):
+    before = json.loads((recorded.folder / "erasures.json").read_text())
+    complete = [record["is_complete"] for patients in before.values() for (record,) in patients.values()]
+    assert complete == [True, False, False]
 
-    run(ROOT, "patient", "erase", "nevus06a", "--within=0", "--yes")
-    run(ROOT, "agent", "--once")
-    records = [ask(recorded, "centre", patient)["erasures"] for patient in ("nevus05a", "nevus06a")]
-    assert [record["missing"] for (record,) in records] == [[], []]
+    def assert_unchanged(hospital: str) -> None:
+        for patient, records in before[hospital].items():
+            assert without_advice(recorded.look_up(hospital, patient)["erasures"]) == without_advice(records)
+
+    assert_unchanged("north")
+    assert_unchanged("south")
+    address = recorded.start_aggregator(suspend=True).address
+    recorded.run_hospital("north", address, "agent", "--once", pin(recorded)).succeed()  # migrates the state folder
+    assert_unchanged("north")
+
+
+def test_update_goes_on_to_a_model_without_the_erased_patients(recorded: Deployment):
+    ledgers = [StateFolder(recorded.folder / name / "state").ledger for name in ("north", "south")]
+    listed = {
+        f"sha256:{sha256}" for ledger in ledgers for request in read_erasures(ledger) for _, sha256 in request.vectors
+    }
+    number = json.loads((recorded.folder / "site/store/updates/trial.json").read_text())["number"]
+    aggregator = recorded.start_aggregator()
+    vectors = {vector.name for vector in aggregator.vectors() if vector.spec.artifact.digest in listed}
+    assert vectors & newest_served(aggregator.versions().values()).vector_names
+    agents = [recorded.run_hospital(name, aggregator.address, "agent", pin(recorded)) for name in ("north", "south")]
+
+    def is_replaced() -> bool:
+        assert [agent.output for agent in agents if agent.ended] == []
+        served = newest_served(aggregator.versions().values())
+        return served.has_final_head and vectors.isdisjoint(served.vector_names)
+
+    until(is_replaced, "a model without the listed vectors", process=aggregator.process)
+    assert UpdateRecords(aggregator.store, "trial").update().number == number
+
+
+def test_guest_keeps_its_privacy_budget_and_can_withdraw(recorded: Deployment):
+    aggregator = recorded.start_aggregator(suspend=True)
+    served = newest_served(aggregator.versions().values())
+    assert served.spec.guests
+
+    def run(*command: str) -> str:
+        return recorded.run_hospital("guest", aggregator.address, *command).succeed()
+
+    assert "3 of 4 DP queries left" in run("agent", "--once")
+    assert [entry["what"] for entry in json_lines(run("agent", "ledger", "--json"))].count("guarantee") == 1
+    assert served.name in run("withdraw", "--yes")
+    until(lambda: aggregator.versions()[served.name].status.phase.value == "Revoked", "the revocation")

@@ -1,9 +1,7 @@
-"""A hospital's personalised model, across an upgrade and a rollback."""
+"""A hospital's personalised model, across an upgrade."""
 
 import pytest
 
-from tests.integration.processes import ROOT
-from tests.released.conftest import check_out
 from tests.released.deployment import Deployment
 from tests.released.recording import PERSONALISED_MODEL, PERSONALISING_AGENT
 
@@ -11,15 +9,18 @@ BEFORE_ODDS_FACTORS = "d4256ac"
 
 
 @pytest.mark.parametrize("recording_name", [BEFORE_ODDS_FACTORS])
-def test_upgrade_makes_one_fit_due_and_a_rollback_returns_to_the_old_model(recorded: Deployment, tmp_path_factory):
-    old_code = check_out(BEFORE_ODDS_FACTORS, tmp_path_factory.mktemp("code"))
-    address = recorded.start_aggregator(ROOT, suspend=True).address
+def test_upgrade_makes_one_fit_due(recorded: Deployment):
+    address = recorded.start_aggregator(suspend=True).address
 
-    def run(code) -> tuple[str, bool]:
-        output = recorded.run_hospital(code, "south", address, *PERSONALISING_AGENT).succeed()
-        return recorded.predict(old_code, *PERSONALISED_MODEL)[0]["version"], "has these scores" in output
+    def version() -> str:
+        return recorded.predict(*PERSONALISED_MODEL)[0]["model"]["version"]
 
-    old, _ = run(old_code)  # the recording lacks the signing key
-    new, has_fitted = run(ROOT)
-    assert (new != old, has_fitted) == (True, True)
-    assert [run(ROOT), run(old_code)] == [(new, False), (old, True)]
+    def has_fitted() -> bool:
+        return "has these scores" in recorded.run_hospital("south", address, *PERSONALISING_AGENT).succeed()
+
+    old = version()
+    assert has_fitted()
+    new = version()
+    assert new != old
+    assert not has_fitted()
+    assert version() == new

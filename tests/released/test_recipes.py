@@ -1,6 +1,6 @@
 """Every `base.json` that a release has written keeps its meaning: the same recipe, field by field.
 
-The expected values are those that DataVector 0.20.0 reads. They must never change.
+The expected values are those that DataVector 0.22.0 reads. They must never change.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import pytest
 
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.utils.fs import canonical_json
-from tests.released.recording import RECORDINGS
+from tests.released.recording import RECORDED, RECORDINGS
 
 CNN = {
     "epochs": 8,
@@ -52,12 +52,20 @@ STORED_IN_FORMAT_7 = {
 FULL_RANK = STORED_IN_FORMAT_7 | {"mode": "local-head", "trains_on_validation": False}
 LOW_RANK = FULL_RANK | {"mode": "low-rank-head", "trains_on_validation": True}
 
-RECORDED = {
+RECIPES = {
     "609bb02": CNN,  # format 1
     "0d774f8": CNN,  # format 3
     "5b3a581": LAST_BLOCKS,  # format 4
     "d6fc5a7": LAST_BLOCKS,
+    "7f81322": LAST_BLOCKS,
+    "b8274f9": LAST_BLOCKS,
+    "5b87d57": LAST_BLOCKS,
+    "4a1ee38": LAST_BLOCKS,
+    "6317dc6": LAST_BLOCKS,
     "fd211c7": LAST_BLOCKS,
+    "fb87f4a": LAST_BLOCKS,
+    "02d2591": LAST_BLOCKS,
+    "916b1fd": LAST_BLOCKS,
     "0f5697a": LAST_BLOCKS,
     "0f5697a-guest": LAST_BLOCKS,
     "d6fc5a7-multilabel": LAST_BLOCKS,  # format 5
@@ -71,6 +79,10 @@ RECORDED = {
     "d4256ac": LOW_RANK | {"epochs": 12},
     "299b788": LOW_RANK | {"epochs": 12},
     "7a039ed": LOW_RANK | {"epochs": 12},
+    "7a039ed-erasures": LOW_RANK | {"epochs": 12},
+    "7a039ed-offline": LOW_RANK | {"epochs": 12},
+    "7a039ed-cases": FULL_RANK,
+    "7a039ed-multilabel": FULL_RANK,
 }
 STORED_CNN = {"epochs": 8, "learning_rate": 3e-4, "method": "scaled-sum"}
 TUNED_HEAD = {"head_scale": 0.0, "mode": "tuned-head"}
@@ -102,10 +114,10 @@ def assert_recipe(folder: Path, expected: dict[str, Any]) -> None:
     assert canonical_json(fields) == canonical_json(expected)  # 10 and 10.0 would give a copy another digest
 
 
-@pytest.mark.parametrize("name", sorted(path.name.partition(".")[0] for path in RECORDINGS.glob("*")))
+@pytest.mark.parametrize("name", RECORDED)
 def test_recorded_base_model_keeps_its_recipe(name: str, tmp_path: Path):
     (tmp_path / "base.json").write_bytes(recorded_description(name))
-    assert_recipe(tmp_path, RECORDED[name])
+    assert_recipe(tmp_path, RECIPES[name])
 
 
 @pytest.mark.parametrize(("number", "trained", "stored", "expected"), UNRECORDED)

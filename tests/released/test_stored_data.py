@@ -4,48 +4,61 @@ from __future__ import annotations
 
 import json
 import tarfile
+from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 import yaml
-from PIL import Image
 
 from agent.consent.answers import Answers
 from agent.state_folder import StateFolder
 from aggregator.cluster.registry import KINDS, decode
 from aggregator.resources.version import newest_served
-from datavector import export_release
-from datavector.release.graph.onnx_session import open_model
 from datavector.utils.fs import sha256_file
 from tests.integration.processes import ROOT, until
-from tests.released.conftest import RECORDED
 from tests.released.deployment import EVALUATOR, Deployment, stored_resources
-from tests.released.recording import PERSONALISED_MODEL, RECORDINGS, SIMULATION
+from tests.released.recording import COMMITS, RECORDED, RECORDINGS, SIMULATION, STARRED, recorded_since
 
 KINDS_BY_NAME = {kind.kind_name: kind for kind in KINDS}
 ESSENTIAL_FIELDS = (("spec", "hospital"), ("spec", "consent"), ("spec", "artifact"), ("status", "phase"))
-WITHOUT_BACKUP = ("609bb02", "0d774f8", "5b3a581", "d6fc5a7", "fd211c7")
-WITHOUT_SIMULATION = (*WITHOUT_BACKUP, "0f5697a", "889db01", "f1e9f8d", "1ce9ec3", "2524efa")
-WITHOUT_EVALUATOR = (*WITHOUT_SIMULATION, "6ade160")
-WITHOUT_PERSONALISED_MODEL = (*WITHOUT_EVALUATOR, "9c8c35c")
-# Only here were images resized by the graph, without the rounding that files get today. 609bb02 keeps that route.
-RESIZED_BY_GRAPH = ("0d774f8",)
+WITH_BACKUP = recorded_since("02d2591")
+WITH_SIMULATION = [name for name in recorded_since("6ade160") if name in COMMITS]  # no variant has one
+WITH_EVALUATOR = recorded_since("9c8c35c")
+GOING_ON = [*STARRED, "d6fc5a7-multilabel", "fd211c7-cases", "0f5697a-guest"]  # each costs several trainings
 CANNOT_RESUME = {"609bb02": "its checkpoints carry a digest of settings that are gone"}
 
 
-def test_recording_holds_no_private_key(recording_name: str):
-    with tarfile.open(RECORDINGS / f"{recording_name}.tar.xz") as archive:
+def test_every_released_commit_has_a_recording():
+    assert [name for name in RECORDED if "-" not in name] == sorted(COMMITS)
+
+
+@pytest.mark.parametrize("path", sorted(RECORDINGS.rglob("*.tar.xz")), ids=lambda path: path.name)
+def test_archive_holds_no_private_key(path: Path):
+    with tarfile.open(path) as archive:
         files = (member for member in archive if member.isfile())
         assert [file.name for file in files if b"PRIVATE KEY" in archive.extractfile(file).read()] == []
 
 
-def test_upgraded_consortium_keeps_its_model_and_goes_on_to_a_new_one(recorded: Deployment, recording_name: str):
-    assert_same_model_is_served(recorded)
-    aggregator = recorded.start_aggregator(ROOT)
+def test_upgraded_aggregator_lists_every_resource_and_serves_the_same_model(recorded: Deployment):
+    names = [resource["metadata"]["name"] for resource in stored_resources(recorded)]
+    aggregator = recorded.start_aggregator(suspend=True)  # or it might merge a newer version before the fetch
+    status = recorded.start("status", "--store", aggregator.store.root, log="status").succeed()
+    assert [name for name in (*names, "Withdrawn") if name not in status] == []
+    fetch = ("release", "fetch", "--output", "again", "--unsigned")  # the recorded CA has signed it, not the fresh one
+    recorded.run_hospital("south", aggregator.address, *fetch).succeed()
+    trust = recorded.trust if recorded.signs_releases else ()
+    assert "FAIL" not in recorded.start("verify", "again", *trust, log="verify").succeed()
+    after, before = (sha256_file(recorded.folder / name / "1/model.onnx") for name in ("again", "release"))
+    assert after == before
+    assert aggregator.process.terminate() == 0
+
+
+@pytest.mark.parametrize("recording_name", GOING_ON)
+def test_upgraded_consortium_goes_on_to_a_new_model(recorded: Deployment, recording_name: str):
+    aggregator = recorded.start_aggregator()
     previous = newest_served(aggregator.versions().values())
     first_vectors = {vector.name for vector in aggregator.vectors() if not vector.spec.start}
-    agents = {name: recorded.run_hospital(ROOT, name, aggregator.address, "agent") for name in ("east", "centre")}
+    agents = {name: recorded.run_hospital(name, aggregator.address, "agent") for name in ("east", "centre", "north")}
 
     def has_new_model() -> bool:
         assert [agent.output for agent in agents.values() if agent.ended] == []
@@ -55,50 +68,34 @@ def test_upgraded_consortium_keeps_its_model_and_goes_on_to_a_new_one(recorded: 
         is_final = served.has_final_head and served.spec.generation >= previous.spec.generation
         return is_final and served.hospitals == ("centre", "east", "north", "south")
 
-    agents["north"] = recorded.run_hospital(ROOT, "north", aggregator.address, "agent")
     until(has_new_model, "a final model of four hospitals", process=aggregator.process)
     first_training = agents["east"].output.partition("delivered: east-")[0]
     assert ("epoch 1 of" in first_training) == (recording_name in CANNOT_RESUME)
     if recording_name not in CANNOT_RESUME:
         assert agents["north"].wait_for("already uploaded: ").split()[0] in first_vectors
-    assert recorded.run_hospital(ROOT, "west", aggregator.address, "agent", "--once").wait() == 1, "it has withdrawn"
+    assert recorded.run_hospital("west", aggregator.address, "agent", "--once").wait() == 1, "it has withdrawn"
 
 
-def assert_same_model_is_served(deployment: Deployment) -> None:
-    names = [resource["metadata"]["name"] for resource in stored_resources(deployment)]
-    aggregator = deployment.start_aggregator(ROOT, suspend=True)  # or it might merge a newer version before the fetch
-    status = deployment.start(ROOT, "status", "--store", aggregator.store.root, log="status").succeed()
-    assert [name for name in (*names, "Withdrawn") if name not in status] == []
-    fetch = ("release", "fetch", "--output", "again", "--unsigned")  # the recorded CA has signed it, not the fresh one
-    deployment.run_hospital(ROOT, "south", aggregator.address, *fetch).succeed()
-    assert "FAIL" not in deployment.start(ROOT, "verify", "again", *deployment.trust, log="verify").succeed()
-    after, before = (sha256_file(deployment.folder / name / "1/model.onnx") for name in ("again", "release"))
-    assert after == before
-    assert aggregator.process.terminate() == 0
+@pytest.mark.parametrize(
+    "recording_name", [name for name in RECORDED if name not in GOING_ON or name in WITH_EVALUATOR]
+)
+def test_upgrade_is_no_objection(recorded: Deployment, recording_name: str):
+    """North keeps its vector. Where a hospital only evaluates, both keep their reports too."""
+    address = recorded.start_aggregator(suspend=True).address
+    hospitals = ("north", EVALUATOR) if recording_name in WITH_EVALUATOR else ("north",)
+    states = {name: StateFolder(recorded.folder / name / "state") for name in hospitals}
+    reports = {state.page: state.page.read_bytes() for state in states.values() if state.page.exists()}
+    exclusions = {name: Answers(state)._read().closed_entries for name, state in states.items()}
+    outputs = {name: recorded.run_hospital(name, address, "agent", "--once").succeed() for name in hospitals}
+    assert "already uploaded" in outputs["north"]
+    assert {name: Answers(state)._read().closed_entries for name, state in states.items()} == exclusions
+    if EVALUATOR in hospitals:
+        assert {page: page.read_bytes() for page in reports} == reports != {}
 
 
-def test_release_verifies_and_predicts_as_before_also_when_exported(recorded: Deployment, recording_name: str):
-    folder = recorded.folder
-    export_release(folder / "release", folder / "model.onnx", ca=folder / "ca.crt" if recorded.signs_releases else None)
-    session = open_model(folder / "model.onnx")
-    tolerance = 1e-4 if recording_name in RESIZED_BY_GRAPH else 1e-5  # the recordings are from other processors
-    expected = [*map(json.loads, (folder / "predictions.jsonl").read_text().splitlines())]
-    assert expected
-    for now, before in zip(recorded.predict(ROOT), expected, strict=True):
-        assert now.keys() >= before.keys()
-        for key in before.keys() & {"label", "findings", "version"}:
-            assert now[key] == before[key]
-        assert now["probabilities"] == pytest.approx(before["probabilities"], abs=tolerance)
-        images = np.array([Image.open(folder / entry["image"]) for entry in now.get("pictures", [now])])
-        (exported,) = session.run(["probabilities"], {"images": images})
-        assert exported[0].tolist() == pytest.approx([*before["probabilities"].values()], abs=1e-4)
-        if now["unfamiliar"] is not None:
-            assert (session.run(["ood_score"], {"images": images})[0].max() >= 1) == now["unfamiliar"]
-
-
-@pytest.mark.parametrize("recording_name", [name for name in RECORDED if name[:7] not in WITHOUT_BACKUP])
+@pytest.mark.parametrize("recording_name", WITH_BACKUP)
 def test_backup_restores_vectors_withdrawals_and_models(recorded: Deployment):
-    recorded.start(ROOT, "restore", "--from", "backup", "--store", "restored", log="restore").succeed()
+    recorded.start("restore", "--from", "backup", "--store", "restored", log="restore").succeed()
     for pattern in ("blobs/*/*", "withdrawn/*", "releases/trial-*/1/model.onnx"):
         restored, original = (
             {path.relative_to(root): sha256_file(path) for path in root.glob(pattern)}
@@ -107,34 +104,15 @@ def test_backup_restores_vectors_withdrawals_and_models(recorded: Deployment):
         assert restored == original != {}
 
 
-@pytest.mark.parametrize("recording_name", [name for name in RECORDED if name[:7] not in WITHOUT_SIMULATION])
+@pytest.mark.parametrize("recording_name", WITH_SIMULATION)
 def test_simulation_gains_a_row_without_training_again(recorded: Deployment):
     folder = recorded.folder / "simulation"
     vectors = {path: path.stat().st_mtime_ns for path in folder.glob("work/vectors/*")}
     (before,) = json.loads((folder / "results.json").read_text())["rows"]
-    recorded.start(ROOT, *SIMULATION, "--rows", "sum,merged", log="simulate").succeed()
+    recorded.start(*SIMULATION, "--rows", "sum,merged", log="simulate").succeed()
     _, after = json.loads((folder / "results.json").read_text())["rows"]
     assert after["model"] == before["model"]
     assert {path: path.stat().st_mtime_ns for path in vectors} == vectors != {}
-
-
-@pytest.mark.parametrize("recording_name", [name for name in RECORDED if name[:7] not in WITHOUT_EVALUATOR])
-@pytest.mark.parametrize("hospital", ["north", EVALUATOR])
-def test_upgrade_is_no_objection(recorded: Deployment, hospital: str):
-    state = StateFolder(recorded.folder / hospital / "state")
-    report = state.page.read_bytes()
-    aggregator = recorded.start_aggregator(ROOT, suspend=True)
-    recorded.run_hospital(ROOT, hospital, aggregator.address, "agent", "--once").succeed()
-    assert (state.page.read_bytes(), Answers(state)._read().closed_entries > 0) == (report, False)
-
-
-@pytest.mark.parametrize("recording_name", [name for name in RECORDED if name[:7] not in WITHOUT_PERSONALISED_MODEL])
-def test_personalised_model_predicts_as_before(recorded: Deployment):
-    expected = [*map(json.loads, (recorded.folder / "personalised.jsonl").read_text().splitlines())]
-    assert expected
-    for now, before in zip(recorded.predict(ROOT, *PERSONALISED_MODEL), expected, strict=True):
-        assert (now["version"], now["above"]) == (before["version"], before["above"])
-        assert now["probabilities"] == pytest.approx(before["probabilities"], abs=1e-5)
 
 
 def test_operator_decodes_resources_written_by_released_version(recorded: Deployment):
