@@ -18,7 +18,6 @@ CORE   := tests/agent/training/test_finetune.py tests/datavector/training/test_f
           tests/aggregator/embedded/test_reconciler.py tests/aggregator/control/planning/test_anonymity_cohorts.py \
           tests/agent/participant tests/agent/histories tests/agent/training/test_retraining.py \
           tests/datavector/apps/pacs/test_one_score.py
-RECORDED := $(addprefix tests/released/,test_stored_data.py test_interfaces.py test_api.py)
 
 export UV_CACHE_DIR ?= $(CURDIR)/.cache
 export UV_SYSTEM_CERTS := 1
@@ -31,9 +30,9 @@ endif
 export TORCH_BACKEND ?= $(if $(PACKAGE_INDEX),,auto)
 
 # A worker for each core, and one for the time that others wait.
-test test-core test-all test-oldest test-newest test-recorded test-released test-rest test-core-properties test-live mark-slow record e2e-api e2e-helm: export OMP_NUM_THREADS := 1
+test test-core test-all test-oldest test-newest test-released test-rest test-core-properties mark-slow record e2e-api e2e-helm: export OMP_NUM_THREADS := 1
 
-.PHONY: install demo demo-cluster demo-cluster-empty demo-cluster-down e2e-demo test test-core test-all test-oldest test-newest test-recorded test-released test-rest test-core-properties test-live mark-slow record e2e e2e-api e2e-helm e2e-node e2e-smoke e2e-upgrade check docs reference bench bench-gpu stubs crds values lock format clean
+.PHONY: install demo demo-cluster demo-cluster-empty demo-cluster-down e2e-demo test test-core test-all test-oldest test-newest test-released test-rest test-core-properties mark-slow record e2e e2e-api e2e-helm e2e-node e2e-smoke e2e-upgrade check docs reference bench bench-gpu stubs crds values lock format clean
 
 demo: $(USABLE)         ## from images to one merged ONNX model, in minutes
 	@$(BIN)/datavector demo --output $(OUT)
@@ -90,19 +89,11 @@ test-newest: $(READY)   ## make test and the GPU's tests without the lock; due b
 	.venv-newest/bin/$(TESTS) tests/gpu
 	@rm -rf .tests-$@
 
-test-recorded: $(READY) ## the part of test-released that runs no old code: every recording and interface snapshot
-	$(BIN)/$(TESTS) --dist=loadgroup $(RECORDED)
+test-released: $(READY) ## whether all that released versions have stored opens with this one
+	$(BIN)/$(TESTS) tests/released
 	@rm -rf .tests-$@
 
-test-released: $(READY) ## whether released versions, and all that people have of them, go on working with this one
-	$(BIN)/$(TESTS) --dist=loadgroup tests/released
-	@rm -rf .tests-$@
-
-test-live: $(READY)     ## what test-released adds to test-recorded
-	$(BIN)/$(TESTS) --dist=loadgroup tests/released $(addprefix --ignore=,$(RECORDED))
-	@rm -rf .tests-$@
-
-record: $(READY)        ## what a release writes, for test-released: make record RECORD=1ce9ec3
+record: $(READY)        ## what a release writes, for test-released: make record RECORD=7a039ed
 	$(BIN)/$(TESTS) tests/released/record.py
 	@rm -rf .tests-$@
 
@@ -124,7 +115,7 @@ e2e-node: $(READY)
 e2e-smoke: $(READY)     ## the beginning of e2e-node: install, upload, Job and serve
 	$(BIN)/pytest tests/e2e -m smoke
 
-e2e-upgrade: $(READY)   ## with CLUSTER=here: install the last release, upgrade, roll back and restore
+e2e-upgrade: $(READY)   ## with CLUSTER=here: install the last release, upgrade and restore
 	$(BIN)/pytest tests/e2e/upgrade.py
 
 e2e-demo: $(READY)      ## make demo-cluster, the rest of its guide, and make demo-cluster-down; replaces a demo on kind

@@ -36,10 +36,10 @@ run() {
   for target; do
     local TIMEFORMAT="$target took %0lR"
     case $target in
-      test | test-core* | test-all | test-rest | mark-slow) without_fsync=$(command -v eatmydata || true) ;;  # fsync matters only if the machine fails
+      test | test-core* | test-all | test-rest | test-released | mark-slow) without_fsync=$(command -v eatmydata || true) ;;  # fsync matters only if the machine fails
       *) without_fsync= ;;
     esac
-    time $without_fsync make --output-sync --jobs=2 "$target" CLUSTER=here RELEASES="${RELEASES:-ci}" </dev/null
+    time $without_fsync make --output-sync --jobs=2 "$target" CLUSTER=here </dev/null
   done
 }
 trap wait EXIT  # the tests with Kubernetes remove their node themselves

@@ -40,10 +40,9 @@ jobs:
     env:
       CI: "true"  # property tests draw the same examples in every run
       FORBID_SKIPS: ${{ (matrix.target == 'test-all' || matrix.target == 'test-released') && '1' || '' }}
-      RELEASES: ${{ github.ref_type == 'tag' && 'promised' || 'ci' }}
     steps:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09  # v5
-        with: {persist-credentials: false, fetch-depth: 0}  # test-released runs old commits
+        with: {persist-credentials: false}
       - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1  # v6
         with: {python-version: "${{ matrix.python }}"}
       - if: matrix.target == 'test-all'
@@ -84,7 +83,7 @@ jobs:
       KIND_NODE_IMAGE: ${{ matrix.node }}
     steps:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09  # v5
-        with: {persist-credentials: false, fetch-depth: 0}  # the charts are rendered with old commits' values
+        with: {persist-credentials: false}
       - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1  # v6
         with: {python-version: "3.11"}
       - uses: azure/setup-helm@dda3372f752e03dde6b3237bc9431cdc2f7a02a2  # v5

@@ -12,23 +12,23 @@ import datavector
 
 # Parameters and defaults, without annotations. New optional ones go after the positional parameters listed here.
 SIGNATURES = {
-    "simulate": "data, *, test=None, output='simulation', hospital_column=None, hospitals=None, skew=None, "
-    "aggregator_images=None, rows=None, method='auto', generations=None, policy='simulation', epochs=None, seed=None, "
-    "config=None, settings=None, base=None, labels='one', pictures=1",
-    "load_release": "path, *, ca=None, prevalence=None",
-    "export_release": "release, file, *, ca=None",
+    "simulate": "data, *, test=None, output='simulation', predictions=True, hospital_column=None, hospitals=None, "
+    "dirichlet_alpha=None, reference_images=None, rows=None, method='auto', generations=None, schedule=None, "
+    "expect_members=False, rounds=None, fedavg_learning_rate=None, policy='simulation', epochs=None, seed=None, "
+    "config=None, settings=None, base=None, task='multiclass', images_per_case=1, pixel_type=None, resize_mode=None, "
+    "flip=None, trainable_blocks=None, architecture=None, weights=None, size=None, window=None, percentiles=None",
+    "load_release": "path, *, ca=None, prevalence=None, signer=None, unsigned=False",
+    "export_release": "release, file, *, ca=None, signer=None, unsigned=False",
     "Release.classify": "self, images, *, series=''",
     "Release.heatmap": "self, image, *, label='', series=''",
-    "Release.predict": "self, images, *, series=''",
     "compute_vector": "base, fine_tuned",
     "merge_vectors": "vectors, *, method=None, parameters=None, samples=()",
     "apply_vector": "base, vector, *, scale=1.0",
     "merge_checkpoints": "base, models, output, *, method=None, parameters=None, samples=(), progress=None",
     "SimulationResult.best_hospital": "self, metric='accuracy'",
 }
-NETWORK_OPTIONS = {"architecture", "weights", "size", "blocks", "mirror", "fit", "values", "window", "percentiles"}
 ATTRIBUTES = {
-    "Release": {"version", "labels", "predict"},
+    "Release": {"version", "labels"},
     "SimulationResult": {"rows", "merged", "best_hospital", "release", "to_dict", "__getitem__"},
     "Row": {"model", "accuracy", "balanced_accuracy", "auroc", "difference"},
     "Estimate": {"value", "low", "high"},
@@ -48,13 +48,7 @@ def attributes_of(class_: type) -> set[str]:
 
 def test_every_exported_name_is_pinned():
     pinned = {name.partition(".")[0] for name in (*SIGNATURES, *ATTRIBUTES)}
-    assert set(datavector.__all__) == pinned | {
-        "ClassificationResult",
-        "DataVectorError",
-        "Prediction",
-        "FailedPrediction",
-        "__version__",
-    }
+    assert set(datavector.__all__) == pinned | {"ClassificationResult", "DataVectorError", "__version__"}
 
 
 @pytest.mark.parametrize("name", SIGNATURES)
@@ -68,13 +62,6 @@ def test_public_function_keeps_parameters_and_defaults(name: str):
     for parameter in actual.values():
         is_optional = parameter.default is not parameter.empty or parameter.kind is parameter.VAR_KEYWORD
         assert parameter.name in pinned or is_optional
-
-
-def test_simulate_keeps_base_model_options():
-    from datavector.base_creation.create_base import NetworkOptions
-
-    assert "network" in inspect.signature(datavector.simulate).parameters
-    assert NetworkOptions.__annotations__.keys() >= NETWORK_OPTIONS
 
 
 @pytest.mark.parametrize("name", ATTRIBUTES)

@@ -47,7 +47,8 @@ def test_update_goes_on_to_a_model_without_the_erased_patients(recorded: Deploym
     aggregator = recorded.start_aggregator()
     vectors = {vector.name for vector in aggregator.vectors() if vector.spec.artifact.digest in listed}
     assert vectors & newest_served(aggregator.versions().values()).vector_names
-    agents = [recorded.run_hospital(name, aggregator.address, "agent", pin(recorded)) for name in ("north", "south")]
+    flags = (pin(recorded), "--set=training.max_retrains_per_day=9")  # the recorded ones count on their day
+    agents = [recorded.run_hospital(name, aggregator.address, "agent", *flags) for name in ("north", "south")]
 
     def is_replaced() -> bool:
         assert [agent.output for agent in agents if agent.ended] == []

@@ -12,8 +12,9 @@ import yaml
 
 from agent.consent.answers import Answers
 from agent.state_folder import StateFolder
-from aggregator.cluster.registry import KINDS, decode
+from aggregator.cluster.registry import KINDS
 from aggregator.resources.version import newest_served
+from aggregator.store.migrations import decode
 from datavector.utils.fs import sha256_file
 from tests.integration.processes import ROOT, until
 from tests.released.deployment import EVALUATOR, Deployment, stored_resources
