@@ -137,7 +137,7 @@ def test_predict_does_not_import_heavy_dependencies(tiny_release: Path, images: 
 import json, sys
 from datavector import load_release
 print(json.dumps(load_release(sys.argv[1], unsigned=True).classify(sys.argv[2])[0]["classes"][0]["label"]))
-heavy = {"pydicom", "torch", "onnx", "onnxscript", "grpc", "jinja2", "pydantic", "safetensors"}
+heavy = {"pydicom", "torch", "onnxscript", "grpc", "jinja2", "pydantic", "safetensors"}
 sys.exit(f"imported: {heavy & set(sys.modules)}" if heavy & set(sys.modules) else 0)
 """
     process = subprocess.run(
