@@ -19,14 +19,12 @@ from datavector.evaluation.roc import (
     format_percent_interval,
     wilson_estimate,
 )
-from datavector.release.formatting import without_aliases
 
-# The rate that a threshold was chosen to reach, by operating point. "screening" and "confirming" are older names.
-TARGET_TRUE_POSITIVE_RATE = {"sensitivity95": TARGET_SENSITIVITY, "screening": TARGET_SENSITIVITY}
+# The rate that a threshold was chosen to reach, by operating point.
+TARGET_TRUE_POSITIVE_RATE = {"sensitivity95": TARGET_SENSITIVITY}
 TARGET_FALSE_POSITIVE_RATE = {
     "specificity90": 1 - TARGET_SPECIFICITY,
     "specificity98": 1 - RULE_IN_SPECIFICITY,
-    "confirming": 1 - TARGET_SPECIFICITY,
 }
 
 OperatingPoints = Mapping[str, Mapping[str, Any]]
@@ -113,9 +111,8 @@ def evaluate_thresholds(
     Args:
         is_positive: per patient, whether they have the class.
         scores: per patient, the predicted probability of the class.
-        points: the class's operating points. One with both an old and a new name is reported under the new one.
+        points: the class's operating points.
     """
-    points = without_aliases(points)
     for threshold in sorted({point["threshold"] for point in points.values()}):
         names = [name for name, point in points.items() if point["threshold"] == threshold]
         point = points[names[0]]

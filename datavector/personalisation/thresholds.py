@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from datavector.evaluation.paired import Scores
-from datavector.evaluation.roc import OLD_THRESHOLD_NAMES, ScoreHistograms, operating_points
+from datavector.evaluation.roc import ScoreHistograms, operating_points
 
 NAMES = ("sensitivity95", "specificity90", "specificity98")  # in ascending order
 
@@ -31,9 +31,7 @@ class Threshold(NamedTuple):
 
 
 def keep_thresholds(release: Mapping[str, float]) -> dict[str, Threshold]:
-    """Return a release's thresholds under their current names."""
-    values = {OLD_THRESHOLD_NAMES.get(name, name): value for name, value in release.items()}
-    return {name: Threshold(values[name], Origin.RELEASE) for name in NAMES if name in values}
+    return {name: Threshold(release[name], Origin.RELEASE) for name in NAMES if name in release}
 
 
 def scale_thresholds(release: Mapping[str, float], factor: float) -> dict[str, Threshold]:

@@ -106,7 +106,7 @@ def test_threshold_results_and_expected_counts_are_per_patient():
     """Each patient has two images."""
     records = [replace(record, group=f"{index // 6}, {index % 3}") for index, record in enumerate(IMAGES.records)]
     logits = confident_logits(90) / 4 + np.random.default_rng(1).normal(size=(90, 3)).astype(np.float32)
-    points = {"red": {"confirming": {"threshold": 0.5}}, "dark": {"screening": {"threshold": 0.3}}}
+    points = {"red": {"specificity90": {"threshold": 0.5}}, "dark": {"sensitivity95": {"threshold": 0.3}}}
     images = replace(IMAGES, records=tuple(records))
     comparison = Comparison("colours-1", CLASSES, images, {RELEASE: logits}, PREVALENCE, points=points)
     odds = np.exp(logits.astype(float))

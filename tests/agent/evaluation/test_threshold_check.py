@@ -11,7 +11,6 @@ POINTS = {
     "sensitivity95": {"threshold": 0.2, "sensitivity": [0.97, 0.9, 0.99], "specificity": [0.5, 0.4, 0.6]},
     "specificity90": {"threshold": 0.6, "sensitivity": [0.8, 0.7, 0.9], "specificity": [0.91, 0.85, 0.95]},
 }
-POINTS_WITH_ALIASES = {"screening": POINTS["sensitivity95"], "confirming": POINTS["specificity90"], **POINTS}
 
 
 def first_threshold_result(
@@ -29,9 +28,9 @@ def test_only_significant_shortfalls_from_stated_rates_are_reported():
     ]
     message = "melanoma, sensitivity95: 80 % (73 to 86) false positives instead of 50 % (40 to 60)."
     assert list(first_threshold_result(50, 120).shortfalls()) == [message], "a sensitivity of 100 % is no shortfall"
-    without_stated_rates = first_threshold_result(50, 30, confirming={"threshold": 0.2})
+    without_stated_rates = first_threshold_result(50, 30, specificity90={"threshold": 0.2})
     assert list(without_stated_rates.shortfalls()) == [
-        "melanoma, confirming: 20 % (14 to 27) false positives instead of 10 %."
+        "melanoma, specificity90: 20 % (14 to 27) false positives instead of 10 %."
     ]
     assert (without_stated_rates.format_target(), without_stated_rates.format_ppv()) == (
         "10 % false positives",
@@ -41,7 +40,7 @@ def test_only_significant_shortfalls_from_stated_rates_are_reported():
 
 def test_threshold_with_two_names_is_listed_once():
     scores = np.zeros(200)
-    assert [result.name for result in evaluate_thresholds("melanoma", IS_POSITIVE, scores, POINTS_WITH_ALIASES)] == [
+    assert [result.name for result in evaluate_thresholds("melanoma", IS_POSITIVE, scores, POINTS)] == [
         "sensitivity95",
         "specificity90",
     ]

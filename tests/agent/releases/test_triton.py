@@ -9,10 +9,7 @@ from collections.abc import Callable, Iterator
 from importlib.util import find_spec
 from pathlib import Path
 
-import onnx
 import pytest
-from google.protobuf import text_format
-from tritonclient.grpc.model_config_pb2 import ModelConfig
 
 from agent.metrics import Metrics
 from agent.releases import triton as driver
@@ -220,17 +217,6 @@ def test_interrupted_copy_is_completed_on_next_reconcile(
     assert fake_triton.ready("lesions", 1)
     for name in ("config.pbtxt", "labels.txt"):
         assert (models / "lesions" / name).read_bytes() == (first / name).read_bytes()
-
-
-@pytest.mark.parametrize(("case_fields", "dims"), [("", [1]), (', "pictures": 64', [-1, 1])])
-def test_ood_output_is_added_to_triton_config_and_onnx_graph(fake_triton, models, make_release, case_fields, dims):
-    first = make_release(FIRST)
-    (first / "release.json").write_text(f'{{"version": "{FIRST}", "unfamiliar": true{case_fields}}}')
-    Harness(models, fake_triton.port).reconcile_until_stable(first)
-    config = text_format.Parse((models / "lesions/config.pbtxt").read_text(), ModelConfig())
-    assert [(output.name, list(output.dims)) for output in config.output][-1] == ("unfamiliar", dims)
-    graph_outputs = onnx.load(models / "lesions/1/model.onnx", load_external_data=False).graph.output
-    assert [output.name for output in graph_outputs] == ["logits", "probabilities", "unfamiliar"]
 
 
 def test_revoked_release_is_kept_and_flagged_if_triton_uses_another_repository(

@@ -52,7 +52,7 @@ def with_detector(test, **changes):
     return replace(test, **{"release_abstains": np.zeros(len(test.labels), dtype=bool), **changes})
 
 
-@pytest.mark.parametrize("thresholds", [{"d": RELEASE}, {"d": {"confirming": 0.3}}, None])
+@pytest.mark.parametrize("thresholds", [{"d": RELEASE}, {"d": {"specificity90": 0.3}}, None])
 def test_odds_of_an_untrained_class_are_multiplied_by_the_factor(thresholds):
     test = with_detector(held_out(), release_thresholds=thresholds)
     before, after = (softmax(logits, 4)[:, 3] for logits in (test.release_logits, Choice.fit(test).logits(test)))
