@@ -212,6 +212,8 @@ class Connection:
             return Interrupted("stopped", remedy="start it again to go on")
         details = call.details() or ""
         logger.debug("RPC failed with %s: %s", call.code(), details)
+        if proxy := self._error_for_terminating_proxy(details):
+            return proxy
         translated = error_from_status(call.code(), details, call.trailing_metadata())
         if not isinstance(translated, Unreachable):
             self._mark_reachable()
@@ -408,6 +410,8 @@ class Connection:
             tls_reason = error.reason if isinstance(error, ssl.SSLError) else None
             if tls_reason and (rejection := self._error_for_tls_alert(tls_reason)):
                 raise rejection from error
+            if proxy := self._error_for_terminating_proxy(str(error)):
+                raise proxy from error
             if plain and isinstance(error, TimeoutError):
                 raise self._unreachable_error(
                     TLS_TIMEOUT_REASON, remedy="ask whoever runs the network, or set a smaller MTU"
@@ -446,6 +450,14 @@ class Connection:
         """Translate a TLS alert that rejects the hospital's certificate; return None for any other text."""
         match = _CLIENT_REJECTED.search(details)
         return self._rejected_certificate_error(match[1].lower().replace("_", " ")) if match else None
+
+    def _error_for_terminating_proxy(self, details: str) -> Unreachable | None:
+        """Translate the signs of a web server that has ended the TLS connection; return None for any other text."""
+        match = _WEB_SERVER.search(details)
+        return match and self._unreachable_error(
+            f"a proxy answers in its place: {match[0]}",
+            remedy="ask the aggregator's team to have their load balancer pass TCP through, and not terminate TLS",
+        )
 
     def _rejected_certificate_error(self, reason: str) -> CertificateError:
         """Build the error for a rejected certificate. If the certificate has expired meanwhile, raise that instead."""
@@ -486,6 +498,8 @@ def require_hospital(report: CertificateReport, expected: str | None) -> None:
         raise WrongHospital(certificate=report.hospital, claimed=expected)
 
 
+# The aggregator always speaks HTTP/2, and always answers with the HTTP status 200.
+_WEB_SERVER = re.compile(r"http2 header with status: \d+|no.application.protocol|missing selected ALPN", re.IGNORECASE)
 _CLIENT_REJECTED = re.compile(r"ALERT_(UNKNOWN_CA|CERTIFICATE_\w+|BAD_CERTIFICATE|DECRYPT_ERROR|ACCESS_DENIED)", re.I)
 
 

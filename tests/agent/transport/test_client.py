@@ -5,8 +5,10 @@ from __future__ import annotations
 import re
 import shutil
 import socket
+import socketserver
 import ssl
 import struct
+import threading
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -278,3 +280,32 @@ def test_unusable_renewed_certificate_leaves_previous_one_in_use(receiver, files
         issue_hospital(files.ca.parent, "north", days=10)
         client.describe()
         assert client.report.days_left() == 9
+
+
+@contextmanager
+def web_server(authority: Path, status: str):
+    """Terminate TLS with the aggregator's certificate, and answer with an HTTP/2 status; without one, lack HTTP/2."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(authority / "aggregator.crt", authority / "aggregator.key")
+    context.set_alpn_protocols(["h2" if status else "http/1.1"])
+
+    class Handler(socketserver.BaseRequestHandler):
+        def handle(self):
+            with suppress(OSError), context.wrap_socket(self.request, server_side=True) as secure:
+                secure.sendall(b"\0\0\0\4\0\0\0\0\0" if status else b"HTTP/1.1 400 Bad Request\r\n\r\n")  # SETTINGS
+                while received := secure.recv(1 << 16):
+                    if b"Describe" in received:
+                        secure.sendall(b"\0\0\5\1\5\0\0\0\1\x08\3" + status.encode())  # HEADERS, ending stream 1
+
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Handler) as server:
+        server.daemon_threads = True
+        threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
+        yield f"localhost:{server.server_address[1]}"
+        server.shutdown()
+
+
+@pytest.mark.parametrize("status", ["502", "404", ""])
+def test_proxy_that_terminates_tls_is_named(connect, authority, status):
+    with web_server(authority, status) as address, pytest.raises(Unreachable, match="a proxy answers") as raised:
+        connect(address, patience_seconds=0).describe()
+    assert "pass TCP through" in raised.value.remedy
