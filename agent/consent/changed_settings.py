@@ -15,7 +15,7 @@ from datavector.data.image_identity import KnownFiles
 from datavector.labels import Classes
 from datavector.utils.console import format_count, format_list
 
-ROW_SETTINGS = ("consent", "select", "columns", "labels")
+ROW_SETTINGS = ("consent", "select", "columns", "labels", "ignore_columns", "ignore_sheets")
 
 
 def describe_changed_settings(settings: AgentSettings, classes: Classes) -> str:
@@ -27,7 +27,9 @@ def describe_changed_settings(settings: AgentSettings, classes: Classes) -> str:
     data = settings.require_data()
     state = StateFolder(settings.state)
     stored = Roster.read(state).data
-    earlier = {name: stored.get(name, {}) for name in ROW_SETTINGS}
+    kept = {name: value for name, value in stored.items() if name in ROW_SETTINGS}
+    earlier_data = Data(path=data.path, **kept)
+    earlier = {name: getattr(earlier_data, name) for name in ROW_SETTINGS}
     changed = [f"data.{name}" for name in ROW_SETTINGS if earlier[name] != getattr(data, name)]
     if not (stored and changed):
         return ""

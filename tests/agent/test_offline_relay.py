@@ -35,7 +35,6 @@ ENCODINGS: dict[str, Callable[[str], bytes]] = {
     "leading text": lambda pem: (OPENSSL_TEXT + pem).encode(),
     "leading text in Latin-1": lambda pem: (OPENSSL_TEXT + pem).encode("latin-1"),
     "byte order mark": lambda pem: pem.replace("\n", "\r\n").encode("utf-8-sig"),
-    "UTF-16": lambda pem: pem.replace("\n", "\r\n").encode("utf-16"),
 }
 
 

@@ -117,7 +117,9 @@ def test_every_way_to_hear_of_a_revocation_ends_every_kind_of_model(north, membe
 
 
 def test_own_withdrawal_ends_every_kind_of_model_of_its_base_model(north):
-    assert north.survivors_of(lambda: north.command("withdraw", f"--base=sha256:{64 * '0'}"))[-1] == PERSONALISED
+    assert (
+        north.survivors_of(lambda: north.command("withdraw", "--yes", f"--base=sha256:{64 * '0'}"))[-1] == PERSONALISED
+    )
     assert north.survivors_of(lambda: north.command("withdraw", "--yes", "--set=visits.a_day=1")) == []
 
 
@@ -129,7 +131,10 @@ def test_own_withdrawal_ends_the_personalised_model_of_a_release_that_stays(memb
     def withdraw_and_crash():
         west.state.ledger.decide(EntryKind.WITHDRAWAL)
 
-    ways = west.ways() | {"withdraw": lambda: west.command("withdraw"), "rejoin": lambda: west.command("rejoin")}
+    ways = west.ways() | {
+        "withdraw": lambda: west.command("withdraw", "--yes"),
+        "rejoin": lambda: west.command("rejoin"),
+    }
     table = {name: west.survivors_of(withdraw_and_crash, way) for name, way in ways.items()}
     assert table == {name: [FETCHED] for name in ways}
 

@@ -1,0 +1,202 @@
+"""Recorded state folders migrate, also when the agent is killed at any write, and can be read before that."""
+
+import json
+import os
+import shutil
+import sys
+import threading
+import traceback
+from itertools import count
+
+import pytest
+
+from agent.consent.changed_settings import describe_changed_settings
+from agent.consent.errors import ConsentUnknown
+from agent.consent.guard import ConsentGuard, may_write_spooled_work
+from agent.consent.roster import Roster
+from agent.data.training_history import TrainingHistory
+from agent.ledger_report import print_ledger
+from agent.migrations import MARKER, migrate
+from agent.patient.answer import PatientLookup
+from agent.runtime import lock_state_folder
+from agent.settings import PLACEHOLDER_CONNECTION, PREFIX, AgentSettings
+from agent.state_folder import AGENT, BACKUP_FILES, StateFolder
+from datavector.artifacts.base_model import BaseModelFolder
+from datavector.config import load_settings
+from datavector.utils.fs import write_json
+from tests.datavector.training.dinov2 import register_tiny_dinov2
+from tests.released.recording import RECORDINGS, unpack
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+
+KILLED = 9
+MARKER_FILE = f".datavector-{AGENT}"
+
+
+def is_killed(action, *, before_write: int) -> bool:
+    """Run an action in a process that dies, without any cleanup, just before this change to the file system."""
+    if pid := os.fork():
+        code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        assert code in (0, KILLED)
+        return code == KILLED
+    writes = count()
+
+    def count_write(event, arguments):
+        is_write = event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR)
+        if (is_write or event in ("os.remove", "os.rmdir", "os.rename")) and next(writes) == before_write:
+            os._exit(KILLED)
+
+    sys.addaudithook(count_write)
+    try:
+        action()
+        os._exit(0)
+    except BaseException:
+        traceback.print_exc()
+        os._exit(1)
+
+
+def contents(state):
+    files = (path for path in state.root.rglob("*") if path.is_file() and path != state.lock)
+    return {str(path.relative_to(state.root)): path.read_bytes() for path in files}
+
+
+def start(state):
+    with lock_state_folder(state):
+        migrate(state)
+
+
+def run_after_each_kill(state, action):
+    """Yield once for each write of `action`: the folder is as recorded, then the action is killed there, and redone."""
+    recorded = shutil.copytree(state.root, state.root.with_name("recorded"), symlinks=True)
+    for write in count():
+        was_killed = is_killed(action, before_write=write)
+        action()
+        yield
+        if not was_killed:
+            assert write > 2
+            return
+        shutil.rmtree(state.root)
+        shutil.copytree(recorded, state.root, symlinks=True)
+
+
+def settings_of(folder, hospital, **data):
+    flags = {"state": folder / hospital / "state", "data.path": folder / "data" / hospital}
+    flags |= {f"data.{name}": value for name, value in data.items()}
+    return load_settings(AgentSettings, None, PLACEHOLDER_CONNECTION | flags, prefix=PREFIX)
+
+
+def guard_of(folder, hospital, **data):
+    return ConsentGuard(settings_of(folder, hospital, **data), BaseModelFolder.load(folder / "base"), threading.Event())
+
+
+@pytest.fixture(autouse=True)
+def _tiny_network_and_no_pause(monkeypatch):
+    register_tiny_dinov2(monkeypatch)
+    monkeypatch.setattr("agent.consent.guard.SECOND_LOOK_SECONDS", 0)
+
+
+@pytest.mark.parametrize("name", sorted(path.name.partition(".")[0] for path in RECORDINGS.glob("7a039ed*")))
+def test_migration_erases_only_local_heads_and_class_counts_wherever_it_is_killed(name, tmp_path):
+    unpack(name, tmp_path)
+    states = [StateFolder(folder) for folder in tmp_path.glob("*/state")]
+    assert any((state.root / "local-heads").is_dir() for state in states)
+    for state in states:
+        before = contents(state)
+        kept = {file: before[file] for file in before if not file.startswith(("local-heads/", "frequencies.json"))}
+        for _ in run_after_each_kill(state, lambda state=state: start(state)):
+            after = contents(state)
+            assert json.loads(after[MARKER_FILE]) == MARKER
+            assert after | {MARKER_FILE: b""} == kept
+
+
+def test_exported_local_heads_are_erased_also_after_a_restore(tmp_path):
+    unpack("7a039ed", tmp_path)
+    state = StateFolder(tmp_path / "restored")
+    state.root.mkdir()
+    for file in {*BACKUP_FILES} & {*os.listdir(tmp_path / "south/state")}:  # noqa: PTH208
+        shutil.copy(tmp_path / "south/state" / file, state.root)
+    (tmp_path / "current").symlink_to("small-0123456789")
+    write_json(state.releases, [str(tmp_path / name) for name in ("release", "current", "gone/model")])
+    for name in ("release", "small-0123456789", "unrelated"):
+        (tmp_path / f"{name}.local.onnx").touch()
+    start(state)
+    assert [path.name for path in tmp_path.glob("*.onnx")] == ["unrelated.local.onnx"]
+
+
+def test_fit_that_gave_no_model_is_repeated(tmp_path):
+    (tmp_path / MARKER_FILE).touch()
+    state = StateFolder(tmp_path)
+    write_json(state.last_fit, {"reason": "on the test split, the model does clearly worse than chance on nevus"})
+    start(state)
+    assert not state.last_fit.exists()
+
+
+@pytest.mark.parametrize("name", ["6ade160", "9c8c35c", "7a039ed"])
+def test_reading_changes_nothing_beside_a_running_agent(name, tmp_path):
+    unpack(name, tmp_path)
+    state = StateFolder(tmp_path / "north/state")
+    before = contents(state)
+    with lock_state_folder(state):
+        print_ledger(state, as_json=False)
+        assert PatientLookup(settings_of(tmp_path, "north")).read_error is None
+        assert not guard_of(tmp_path, "north").preview().removals
+    assert contents(state) == before
+
+
+def test_first_consent_check_gives_0_19_its_pixel_digests_wherever_it_is_killed(tmp_path):
+    unpack("9c8c35c", tmp_path)
+    state = StateFolder(tmp_path / "north/state")
+    splits = [sample.split for sample in Roster.read(state).samples]
+    vector = state.vector.read_bytes()
+
+    def check():
+        start(state)
+        assert not guard_of(tmp_path, "north").check().removals
+
+    for _ in run_after_each_kill(state, check):
+        roster, history = Roster.read(state), TrainingHistory.read(state)
+        assert ([sample.split for sample in roster.samples], state.vector.read_bytes()) == (splits, vector)
+        assert history.whole
+        assert history.unrevoked_pixels == {sample.pixels[0] for sample in roster.samples if sample.split != "test"}
+
+
+def test_objection_during_the_upgrade_from_0_19_excludes_only_that_image(tmp_path):
+    unpack("9c8c35c", tmp_path)
+    (tmp_path / "data/north/nevus/nevus00a.png").unlink()
+    assert len(guard_of(tmp_path, "north").check().excluded) == 1
+
+
+@pytest.fixture
+def filtered(tmp_path):
+    """North's state folder, as if 0.22.0 had left a new image out by `data.filter = {ok = "yes"}`."""
+    unpack("7a039ed", tmp_path)
+    folder = tmp_path / "data/north"
+    rows = [f"{file},{file.parent.name},yes" for file in sorted(folder.glob("*/*.png"))]
+    refused = shutil.copy(tmp_path / "data/centre/nevus/nevus00a.png", folder / "nevus/refused.png")
+    rows = [f"{row},patient{number}" for number, row in enumerate([*rows, f"{refused},nevus,no"])]
+    (folder / "manifest.csv").write_text("\n".join(["file,label,ok,patient", *rows]))
+    state = StateFolder(tmp_path / "north/state")
+    roster = json.loads(state.roster.read_bytes())
+    write_json(state.roster, roster | {"data": {"path": str(folder), "filter": {"ok": "yes"}}})
+    start(state)
+    return state
+
+
+def test_dropped_filter_stops_the_work_and_erases_nothing(filtered, tmp_path):
+    before = contents(filtered)
+    with pytest.raises(ConsentUnknown, match=r"'ok'.*data\.consent.*data\.select.*data\.ignore_columns"):
+        guard_of(tmp_path, "north").check()
+    assert not may_write_spooled_work(settings_of(tmp_path, "north"))
+    assert contents(filtered) == before
+
+
+@pytest.mark.parametrize(
+    ("data", "added"), [({"consent.OK": "yes"}, 0), ({"select.ok": "yes"}, 0), ({"ignore_columns": ["ok"]}, 1)]
+)
+def test_moved_filter_is_no_objection(filtered, tmp_path, data, added):
+    settings = settings_of(tmp_path, "north", **data)
+    change = describe_changed_settings(settings, BaseModelFolder.load(tmp_path / "base").classes)
+    assert not change or change.endswith(f"excludes 0 images, and admits {added}")
+    review = guard_of(tmp_path, "north", **data).check()
+    assert (review.removals, review.added) == ([], added)
+    assert may_write_spooled_work(settings)
