@@ -106,10 +106,8 @@ def check_images(
     given |= table_settings(encoding, ignore_column, ignore_sheet)
     settings = _settings(config, PLACEHOLDER_CONNECTION | given | parse_settings(assignments))
     data_settings = settings.require_data()
-    from datavector.data import require_manifest_size
-
-    require_manifest_size(data_settings.path)  # fails early: the imports below load torch, which takes seconds
     from agent.data.dataset_check import run_check
+    from agent.data.splits import is_evaluation_only
     from agent.state_folder import StateFolder
     from datavector.artifacts.base_model import InputOptions
     from datavector.utils.names import show_file_paths
@@ -129,6 +127,7 @@ def check_images(
         summary_file=summary,
         state=StateFolder(settings.state) if os.access(settings.state, os.R_OK | os.X_OK) else None,
         min_patients=settings.privacy.min_class_size,
+        trains=not is_evaluation_only(settings),
         **preprocessing,
     )
     if result.verdict == "failed":

@@ -16,7 +16,6 @@ from google.protobuf.json_format import MessageToDict
 from agent.consent.changed_settings import describe_changed_settings
 from agent.consent.guard import ConsentGuard, log_warnings
 from agent.consent.mounts import warn_of_network_mount
-from agent.consent.roster import TRAINING_SPLITS
 from agent.consent.roster_state import TrainingBegun
 from agent.data.patient_record import record_lost_uploads
 from agent.data.training_history import has_ever_delivered, has_foreign_vector
@@ -159,13 +158,8 @@ def adopt_images(agent: Agent, base: BaseModelFolder, policy: PolicyInfo, *, sca
 
 
 def require_decodable(agent: Agent, inputs: TrainingInputs) -> None:
-    """Decode all images, and raise DataError if too many are damaged.
-
-    Call this before switching to a new set of images, so that the agent does not give up a usable set for a damaged
-    one.
-    """
-    for splits in (TRAINING_SPLITS, ("test",)):
-        load_images(agent, inputs, splits)
+    """Raise DataError if the images fail `datavector check`. Call this before giving up a usable set for a new one."""
+    load_images(agent, inputs, ())
 
 
 def find_current_policy(agent: Agent) -> tuple[PolicyInfo, str]:
