@@ -13,7 +13,7 @@ from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import Input
 from datavector.artifacts.training_recipe import Recipe
 from datavector.data import ImageDataset, ImageRecord, sufficient_test_fraction
-from datavector.data.image_identity import KnownFiles
+from datavector.data.image_identity import KnownFiles, short_digest
 
 
 def is_evaluation_only(settings: AgentSettings) -> bool:
@@ -30,6 +30,12 @@ def is_test_split_independent(records: Sequence[ImageRecord]) -> bool:
     """Whether no patient is in both the test split and another."""
     training_patients = {record.group for record in records if record.group and record.split != "test"}
     return not any(record.split == "test" and record.group in training_patients for record in records)
+
+
+def digest_held_out(records: Sequence[ImageRecord]) -> str:
+    """Return a digest of the pixels and labels on which releases may be evaluated."""
+    held_out = (record for record in records if record.split != "train")
+    return short_digest(*sorted(short_digest(*record.pixels, *record.labels) for record in held_out))
 
 
 def identify_for_history(images: ImageDataset, input: Input, state: StateFolder | None) -> ImageDataset:

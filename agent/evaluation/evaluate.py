@@ -128,8 +128,8 @@ def evaluate(
     if base:
         comparison = _add_baselines(comparison, base, state, device, page.parent)
     _print_overview(comparison)
-    for warning in filter(None, (comparison.model_warning, comparison.contradiction_warning)):
-        print_line(f"warning: {warning}")
+    if comparison.model_warning:
+        print_line(f"warning: {comparison.model_warning}")
     _print_decisions(comparison)
     _print_comparison(comparison)
     comparison.write(page)
@@ -226,13 +226,7 @@ def run_release(
     with progress(f"running {model.version}") as on_progress:
         for index, record in enumerate(images.records):
             pixels = images.images[first_image : first_image + len(record.image_refs)].numpy()
-            # The oldest format of a release resizes the original itself, as it does in predictions.
-            batch = (
-                model.batch_from_pixels(pixels)
-                if model.runtime.resizing
-                else model.batch_from_file(*record.image_refs[0])
-            )
-            output = model.run(*batch)
+            output = model.run(*model.batch_from_pixels(pixels))
             model.require_numbers(output)
             if model.classes.is_case_level:
                 case_key_images.append(first_image + output[IMAGE_WEIGHTS].argmax(axis=0))

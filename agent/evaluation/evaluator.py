@@ -27,11 +27,12 @@ import torch
 from numpy.typing import NDArray
 
 from agent.consent.answers import Answers
-from agent.data.splits import is_test_split_independent
+from agent.data.splits import digest_held_out, is_test_split_independent
 from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import write_tables
 from agent.evaluation.model_comparison import Comparison
 from agent.identity import Identity
+from agent.releases.personalised_folder import PersonalisedFolder
 from agent.settings import PrivacySettings
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
@@ -228,7 +229,7 @@ class ReleaseEvaluator:
         is_ood: NDArray[np.bool_] | None,
         explain: Callable[[NDArray[np.uint8], int], Heatmap] | None,
     ) -> None:
-        """Write the HTML page that compares the release's `outputs` with the logits of the `baselines`."""
+        """Judge the release, and write the HTML page that compares its `outputs` with the `baselines`' logits."""
         classes = self.base.classes
         key_images = None  # per case and class, the image that influences the prediction most
         if classes.is_case_level:
@@ -251,10 +252,10 @@ class ReleaseEvaluator:
             is_provisional=poll.is_provisional,
             is_independent=self._is_test_set_independent,
         )
+        contradiction = comparison.overview.held_out.contradiction
+        PersonalisedFolder(self.state.personalised).judge(poll.version, contradiction, digest_held_out(self.records))
         comparison.write(self.state.page)
         write_tables(comparison, self.state.page)
-        if warning := comparison.contradiction_warning:
-            logger.warning("%s: %s See %s", poll.version, warning, self.state.page)
         gain = comparison.overview.gains.get((RELEASE, OWN_MODEL))
         if gain and gain.is_clearly_worse and not gain.is_clearly_better:
             logger.warning("%s is worse than this hospital's own model: see %s", poll.version, self.state.page)

@@ -56,7 +56,6 @@ from datavector.release.pooled_results import evaluate_reference_set
 from datavector.templates import confusion_cells, png_data_url, render
 from datavector.utils.console import format_count, format_list
 from datavector.utils.fs import atomic_write
-from datavector.utils.names import display_name
 
 MAX_ERROR_EXAMPLES = 60
 MAX_HEATMAPS = 12
@@ -391,7 +390,7 @@ class Comparison:
     @cached_property
     def contradiction_warning(self) -> str:
         """Say on which classes the release is clearly worse than chance; "" if there are none."""
-        finding = self.overview.contradiction
+        finding = self.overview.held_out.contradiction
         if not finding:
             return ""
         return f"Here {finding}. Check that no labels are swapped; if they are right, do not use the model here."
@@ -494,7 +493,7 @@ class Comparison:
     def verdict(self) -> Verdict:
         status = ReleaseStatus.PROVISIONAL if self.is_provisional else ReleaseStatus.FINAL
         status = ReleaseStatus.REVOKED if self.is_revoked else status
-        return advise(self.overview, status, is_independent=self.is_independent)
+        return advise(self.overview, status, critical=self.critical, is_independent=self.is_independent)
 
     @property
     def model_warning(self) -> str:
@@ -526,7 +525,7 @@ class Comparison:
             examples.append(
                 ErrorExample(
                     image_url=png_data_url(square),
-                    name=f"{display_name(path)}, frame {frame}" if frame else display_name(path),
+                    name=f"{path}, frame {frame}" if frame else str(path),
                     label=self.classes[labels[index]],
                     prediction=self.classes[predictions[index]],
                     confidence=confidences[index],

@@ -42,7 +42,7 @@ logger = logging.getLogger(__name__)
 
 DEFAULT_POLL_SECONDS = 60.0  # the polling interval until a reply from the aggregator sets another
 # Failures of these tasks are not reported to the aggregator, because no other hospital waits for them.
-UNREPORTED = (Activity.POLL, Activity.ERASURE, Activity.PERSONALISATION)
+UNREPORTED = (Activity.POLL, Activity.ERASURE, Activity.REJECTION, Activity.PERSONALISATION)
 
 
 class Loop:

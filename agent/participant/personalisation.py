@@ -17,13 +17,13 @@ from pydantic import BaseModel, ValidationError
 from agent.consent.errors import WorkOutdated
 from agent.consent.guard import ConsentGuard
 from agent.consent.roster import ALL_SPLITS
-from agent.data.splits import is_test_split_independent
+from agent.data.splits import digest_held_out, is_test_split_independent
 from agent.data.training_history import delivered_vectors, has_complete_history
 from agent.participant.phases import Participating, Phase, StandingBy
 from agent.releases.confirmation import write_confirmation
 from agent.releases.download import ReleaseDownload, download_release, verify_download
 from agent.releases.page_header import update_page_header
-from agent.releases.personalised_folder import PersonalisedFolder
+from agent.releases.personalised_folder import WAY_BACK, PersonalisedFolder
 from agent.releases.personalised_model import install_model, run_cached
 from agent.releases.revocation import check_held_models, end_models
 from agent.runtime import Agent
@@ -41,6 +41,7 @@ from datavector.pki.certificate import load_chain_and_key
 from datavector.release import REPORT_FILE
 from datavector.release.lineage import has_provisional_head, read_description, thresholds
 from datavector.release.personalised import is_personalised
+from datavector.release.rejections import read_rejection
 from datavector.release.schema import ReleaseInfo
 from datavector.utils.digest_cache import cached_sha256
 from datavector.utils.fs import canonical_json, write_json
@@ -80,7 +81,7 @@ def follow_served_release(agent: Agent, phase: Phase, policy: str) -> None:
     """Download the current release of the merge policy `policy`, and hand it to the hospital's inference server.
 
     `_choose_model` decides whether the server gets a personalised copy or the release unchanged. The server keeps its
-    old model until the new one is ready.
+    old model until the new one is ready, or rejected.
     """
     state = agent.state
     folder = PersonalisedFolder(state.personalised)
@@ -92,7 +93,13 @@ def follow_served_release(agent: Agent, phase: Phase, policy: str) -> None:
         release = _download(agent, policy)
     except NotReady:  # there is no release yet, or the aggregator is being restored
         return
-    version, reason = _choose_model(agent, phase, release)
+    if not read_rejection(folder.root, release.name):
+        version, reason = _choose_model(agent, phase, release)
+    if rejection := read_rejection(folder.root, release.name):  # a fit may just have rejected it
+        folder.serve_nothing(release.name)
+        message = f"{folder.current}: nothing is served, because {release.name} is rejected: {rejection}; {WAY_BACK}"
+        agent.status.update("personalised model", message, logging.WARNING)
+        return
     if version != folder.served:
         if not _is_still_served(agent, policy, release.name):
             return
@@ -174,7 +181,8 @@ def _choose_model(agent: Agent, phase: Phase, release: Path) -> tuple[str, str]:
     if not (is_installed and last.sources == sources and samples <= last.samples):
         version, reason = _fit(agent, phase, release, own_model)
         last = LastFit(version=version, reason=reason, sources=sources, samples=samples)
-        write_json(agent.state.last_fit, last.model_dump(mode="json"), mode=0o600)
+        if not read_rejection(agent.state.personalised, release.name):  # or a lift would bring no new fit
+            write_json(agent.state.last_fit, last.model_dump(mode="json"), mode=0o600)
     return last.version, last.reason
 
 
@@ -233,6 +241,8 @@ def _fit(agent: Agent, phase: Participating, release: Path, own_model: OwnModel 
     record_fit = partial(guard.record_fit, permit, vector=own_model.sha256 if own_model else "")
     record_fit(release.name)
     model = fit_personalised_model(release, base, own_model, training, test, partial(run_cached, agent))
+    labels = digest_held_out(phase.inputs.images.records)
+    PersonalisedFolder(agent.state.personalised).judge(release.name, model.test.contradiction, labels)
     if reason := model.test.why_unusable():
         return release.name, reason
     record_fit(describe_model(model)["version"])

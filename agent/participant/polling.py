@@ -16,6 +16,7 @@ from agent.releases.personalised_folder import PersonalisedFolder
 from agent.releases.revocation import act_on_revocations, end_models, versions_for_poll
 from agent.runtime import Agent
 from datavector.errors import DiskFull
+from datavector.release import CONFIRMATION_FILE
 from datavector.release.personalised import release_of
 from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import AgentLimits
@@ -71,7 +72,9 @@ def poll_aggregator(
         has_withdrawn_results = not poll.evaluated.isdisjoint(ledger.withdrawn_results())
         is_missing = bool(unconfirmed) or has_withdrawn_results
         agent.withdrawal_replay.update(is_missing=is_missing, is_requested=poll.awaits_withdrawals)
-    if is_online and PersonalisedFolder(agent.state.personalised).releases():
+    if not is_online:  # the time of the last connection would stop the hospital's servers after a week
+        (agent.state.personalised / CONFIRMATION_FILE).unlink(missing_ok=True)
+    elif PersonalisedFolder(agent.state.personalised).releases():
         with suppress(DiskFull, OSError):
             write_confirmation(agent.state.personalised)
     report_notices(agent, poll.notices)

@@ -53,6 +53,7 @@ from agent.transport.privacy_budget import PrivacyBudget
 from agent.transport.withdrawal_replay import DAY, HOUR
 from datavector.data import describe_training_minimum
 from datavector.errors import UnreadableData
+from datavector.release.rejections import list_rejections
 from datavector.wire.causes import Cause
 from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import AgentLimits, PolicyInfo, VectorInfo
@@ -128,6 +129,8 @@ class Participant:
         if isinstance(self.phase, Participating) and self.trains and self.can_train:
             subject = poll.retraining.name if poll.retraining else ""
             yield Task(Activity.RETRAINING, partial(self._retrain, self.phase, poll), subject)
+        if isinstance(self.phase, Participating) and list_rejections(self.agent.state.personalised):
+            yield Task(Activity.REJECTION, partial(self._reconsider_rejection, self.phase))
         if isinstance(self.phase, Participating):
             yield from self.personalisation()
 
@@ -356,6 +359,12 @@ class Participant:
     def _evaluate(self, phase: Participating, poll: PollReply) -> None:
         if evaluate_release(self.agent, phase, poll, self._guard(phase)):
             self.outcome = "done"
+
+    def _reconsider_rejection(self, phase: Participating) -> None:
+        # Imported late, because it loads ONNX Runtime.
+        from agent.participant.rejections import reconsider_rejection
+
+        reconsider_rejection(self.agent, phase.inputs, self._guard(phase))
 
     def _retrain(self, phase: Participating, poll: PollReply) -> None:
         # Imported late, because it loads torchvision, which takes seconds.

@@ -28,6 +28,7 @@ from agent.transport.client import Client, safe_join
 from datavector.errors import CertificateError, DataVectorError, Denied, Interrupted, NotReady, TryAgain, UsageError
 from datavector.release import CURRENT_LINK
 from datavector.release.personalised import SIGNER_FILE
+from datavector.release.rejections import read_rejection
 from datavector.utils.fs import claim_folder, replace_symlink
 from datavector.utils.log import configure_logging
 from datavector.utils.prometheus import serve_metrics
@@ -215,7 +216,9 @@ def _remove_revoked(agent: Agent, client: Client, current: Path, triton: Triton 
             triton.revoked = revoked
     finally:  # even while the aggregator is unreachable
         if triton:
-            triton.reconcile(current.resolve() if current.is_symlink() else None)
+            version = linked_version(current)
+            may_serve = version and not read_rejection(agent.state.personalised, version)
+            triton.reconcile(current.resolve() if may_serve else None)
 
 
 def _delete_releases_except(output: Path, *versions: str) -> None:

@@ -78,14 +78,21 @@ class PairedTest:
         return int(self._is_counted.sum())
 
     def row(self, model: str, logits: ArrayLike) -> ModelRow:
+        return ModelRow(model, int(self._is_wrong(logits).sum()), stratified_auroc(*self._rank(logits).values()))
+
+    def class_aurocs(self, logits: ArrayLike) -> dict[str, Estimate]:
+        """Return the AUROC of each shared class that has enough patients."""
+        return {label: auroc for label, scores in self._rank(logits).items() if (auroc := stratified_auroc(scores))}
+
+    def _rank(self, logits: ArrayLike) -> dict[str, StratifiedScores]:
         scores = self._scores(logits)
-        ranked = []
+        ranked = {}
         for index, *sides in self._ranked_classes():
             # A bin for each distinct score keeps the AUROC exact, as in `gain`, also where scores saturate.
             values, bins = np.unique(scores[:, index], return_inverse=True)
             histograms = [np.bincount(bins[side], minlength=len(values)) for side in sides]
-            ranked.append(StratifiedScores.from_histograms([histograms]))
-        return ModelRow(model, int(self._is_wrong(logits).sum()), stratified_auroc(*ranked))
+            ranked[self.classes[index]] = StratifiedScores.from_histograms([histograms])
+        return ranked
 
     def missing_patients(self) -> dict[str, tuple[int, int]]:
         """Return how many positives and negatives each shared class lacks for an AUROC; (0, 0) if it has one."""

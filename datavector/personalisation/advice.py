@@ -1,17 +1,18 @@
-"""The verdict that opens a hospital's reports: which model to serve. It is only advice, and switches no model.
+"""The verdict that opens a hospital's reports: which model to serve.
 
-`advise` has the rules in their order, and docs/personalised-model.md has them as a table.
+`advise` has the rules in their order, and docs/personalised-model.md has them as a table. Only a
+revocation or a rejection stops a server. The rest is advice.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
 from datavector.evaluation.paired import PairedGain
 from datavector.evaluation.patient_counts import count_patients
-from datavector.evaluation.roc import MIN_PATIENTS
+from datavector.evaluation.roc import MIN_AUROC_PATIENTS
 from datavector.personalisation.overview import OWN_MODEL, PERSONALISED, RELEASE, Overview
 from datavector.utils.console import format_count
 
@@ -47,25 +48,30 @@ class ReleaseStatus(Enum):
     FINAL = auto()
 
 
-def advise(overview: Overview, status: ReleaseStatus, *, is_independent: bool = True) -> Verdict:
-    """Say which model to serve. Even the best may miss many patients, so the box is never green."""
+def advise(overview: Overview, status: ReleaseStatus, *, critical: str = "", is_independent: bool = True) -> Verdict:
+    """Say which model to serve. Even the best may miss many patients, so the box is never green.
+
+    Args:
+        critical: the class that must not be overlooked; "" if there is none, or it is not known.
+    """
     # 1. Some releases must not be served in any form.
     if status is ReleaseStatus.REVOKED:
         return REVOKED
-    if overview.contradiction:
-        title = f"Serve nothing, as here {overview.contradiction}"
+    if contradiction := overview.held_out.contradiction:
+        title = f"Serve nothing, as here {contradiction}"
         return Verdict("bad", title, "Check that no labels are swapped.")
     if status is ReleaseStatus.PROVISIONAL:
         return Verdict("warn", "Serve nothing yet, as this release is provisional", "Wait for the final release.")
     # 2. A model is advised only on evidence.
-    faults = {name: " and ".join(_faults(overview, name)) for name in overview.models if name != OWN_MODEL}
+    faults = {name: " and ".join(_faults(overview, name, critical)) for name in overview.models if name != OWN_MODEL}
     model, title = _choose_model(overview, faults)
     # 3. The text says what speaks against that model, and what the evidence does not cover.
     sentences = [*_remarks(overview, model, faults)] if model else []
+    if model and (unproven := _find_unproven(overview, model)):
+        title += f", but do not rely on results for {', '.join(unproven)}"
+        sentences.extend(_explain_unproven(overview, model, unproven))
     if model and not is_independent:
         sentences.append(NOT_INDEPENDENT)
-    if overview.aurocs and overview.unranked_classes:
-        sentences.append(f"The AUROC leaves out {', '.join(overview.unranked_classes)}.")
     style = "plain" if model and not sentences else "warn"
     if overview.is_preview:
         sentences.append(PREVIEW)
@@ -89,14 +95,32 @@ def _choose_model(overview: Overview, faults: Mapping[str, str]) -> tuple[str, s
     return PERSONALISED, f"Serve {PERSONALISED}"
 
 
-def _faults(overview: Overview, model: str) -> Iterator[str]:
+def _faults(overview: Overview, model: str, critical: str) -> Iterator[str]:
     """Yield what rules a model out."""
     if overview.aurocs and overview.aurocs[model].low <= CHANCE:
         yield "is not clearly better than chance"
+    elif overview.aurocs and critical in _find_unproven(overview, model):
+        is_ranked = critical in overview.class_aurocs[model]
+        fault = "is not clearly better than chance" if is_ranked else "has too few test patients"
+        yield f"{fault} for the critical class {critical}"
     if (is_ood := overview.models[model].abstained) is not None:
         for label, (abstained, patients) in overview.test.abstained_positives(is_ood).items():
             if abstained > patients / 2 and abstained >= MIN_ABSTAINED_PATIENTS:
                 yield f"refuses {abstained:.0f} of {patients} patients with {label}"
+
+
+def _find_unproven(overview: Overview, model: str) -> list[str]:
+    """Return the classes or findings without evidence: they have no AUROC, or its interval reaches chance."""
+    proven = {label for label, auroc in overview.class_aurocs[model].items() if auroc.low > CHANCE}
+    return [label for label in overview.test.classes.output_names if label not in proven]
+
+
+def _explain_unproven(overview: Overview, model: str, labels: Sequence[str]) -> Iterator[str]:
+    aurocs = overview.class_aurocs[model]
+    if at_chance := [label for label in labels if label in aurocs]:
+        yield f"{model.capitalize()} is not clearly better than chance for {', '.join(at_chance)}."
+    if unranked := [label for label in labels if label not in aurocs]:
+        yield f"The test patients are too few to judge {', '.join(unranked)}."
 
 
 def _describe_shortage(overview: Overview) -> Iterator[str]:
@@ -104,7 +128,7 @@ def _describe_shortage(overview: Overview) -> Iterator[str]:
     best = max((auroc for name, auroc in overview.aurocs.items() if name != OWN_MODEL), default=None)
     if best is None:
         label, (positives, negatives) = min(overview.test.missing_patients().items(), key=lambda item: sum(item[1]))
-        yield f"An AUROC needs {MIN_PATIENTS} patients with a class and {MIN_PATIENTS} without it."
+        yield f"An AUROC needs {MIN_AUROC_PATIENTS} patients with a class and {MIN_AUROC_PATIENTS} without it."
         yield f"Missing for {label}: {positives} with it, and {negatives} without it. {OTHER_IMAGES}"
     elif best.low <= CHANCE and best.value >= PROMISING_AUROC:
         # An interval's width falls with the square root of the number of patients.

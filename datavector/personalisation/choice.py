@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from functools import cached_property
 from itertools import compress
 
 import numpy as np
@@ -101,10 +102,14 @@ class HeldOut:
         """Say why no model may be personalised on these patients; "" if one may."""
         if count_patients(self.labels, self.patients) < MIN_PATIENTS:
             return f"the test split has fewer than {MIN_PATIENTS} patients"
-        contradiction = self.describe_contradiction(abstained=None)
-        return f"on the test split, {contradiction}" if contradiction else ""
+        return f"on the test split, {self.contradiction}" if self.contradiction else ""
 
-    def describe_contradiction(self, abstained: Mask | None) -> str:
+    @cached_property
+    def contradiction(self) -> str:
+        """Where the release is clearly worse than chance, on the samples that it accepts or on all; "" if nowhere."""
+        return self._describe_contradiction(self.release_abstains) or self._describe_contradiction(abstained=None)
+
+    def _describe_contradiction(self, abstained: Mask | None) -> str:
         """Say on which classes the release is clearly worse than chance, without these samples; "" if on none."""
         results = evaluate_logits(self.labels, self.release_logits, self.patients, is_ood=abstained)
         contradicted = find_contradicted_classes(results)

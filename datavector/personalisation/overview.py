@@ -7,7 +7,7 @@ The agent's `evaluation.html`, `datavector evaluate` and a personalised model's 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import combinations, compress
 from typing import NamedTuple
@@ -75,11 +75,11 @@ class Overview:
         """By model; empty if the patients are too few."""
         return {row.model: row.auroc for row in self.rows if row.auroc}
 
-    @property
-    def unranked_classes(self) -> list[str]:
-        """The classes or findings that the AUROC leaves out: the own model lacks them, or they have few patients."""
-        missing = self.test.missing_patients()
-        return [label for label in self.test.classes.output_names if missing.get(label) != (0, 0)]
+    @cached_property
+    def class_aurocs(self) -> dict[str, dict[str, Estimate]]:
+        """By model that can be served, and by class or finding with enough patients, even if the own model lacks it."""
+        test = replace(self.test, is_shared=np.ones_like(self.test.is_shared))
+        return {name: test.class_aurocs(model.logits) for name, model in self.models.items() if name != OWN_MODEL}
 
     @cached_property
     def gains(self) -> dict[tuple[str, str], PairedGain]:
@@ -88,12 +88,6 @@ class Overview:
             (name, baseline): self.test.gain(self.models[name].logits, self.models[baseline].logits)
             for baseline, name in combinations(self.models, 2)
         }
-
-    @cached_property
-    def contradiction(self) -> str:
-        """Where the release is clearly worse than chance, on the samples that it accepts or on all; "" if nowhere."""
-        test = self.held_out
-        return test.describe_contradiction(test.release_abstains) or test.describe_contradiction(abstained=None)
 
     @property
     def header(self) -> list[str]:

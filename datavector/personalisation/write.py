@@ -18,7 +18,7 @@ from datavector.release import CARD_FILE, DESCRIPTION_FILE, LABELS_FILE, REPORT_
 from datavector.release.checksums import write_checksums
 from datavector.release.formats import FIRST_READER, RELEASE_FORMAT, with_released_keys
 from datavector.release.formatting import model_warning
-from datavector.release.lineage import read_description
+from datavector.release.lineage import critical_class, read_description
 from datavector.release.personalised import log_factors, personalised_version
 from datavector.release.pooled_results import evaluate_reference_set
 from datavector.release.schema import ClassResults, ReleaseInfo
@@ -89,7 +89,7 @@ def _write_pages(folder: Path, model: PersonalisedModel, description: ReleaseInf
         "model": model,
         "validation": validation,
         "overview": overview,
-        "verdict": advise(overview, ReleaseStatus.FINAL),
+        "verdict": advise(overview, ReleaseStatus.FINAL, critical=critical_class(description)),
         "unchecked": format_list(unchecked, len(unchecked)) if model.detector else "",
         "noun": PatientIds.from_ids(test.patients).noun(test.classes.unit),
         "warning": model_warning(description.get("untrained", ()), is_provisional=False),

@@ -16,9 +16,11 @@ SAMPLES = np.arange(90)
 LABELS = SAMPLES % 3
 GUESSES = 8 * np.eye(3)[SAMPLES // 3 % 3]
 SWAPPED = 8 * np.eye(3)[[1, 0, 2]][LABELS]
+MISSES_B = 8 * np.eye(3)[np.where(LABELS == 1, 2 * (SAMPLES % 2), LABELS)]  # half look like a, and half like c
 NOBODY = SAMPLES < 0
 REVOKED, PROVISIONAL, FINAL = ReleaseStatus
 SERVE = "Serve the personalised model."
+SERVE_BUT = "Serve the personalised model, but do not rely on results for"
 NOT_YET = "Do not serve yet, as the release"
 
 
@@ -82,29 +84,43 @@ RULES = {
         FINAL,
         f"Serve the release, as the personalised model is not clearly better than chance. {TURN_OFF}",
     ),
-    "20 patients of three classes": (
-        compare(None, 0, None, samples=SAMPLES[:20]),
+    "8 patients of three classes": (
+        compare(None, 0, None, samples=SAMPLES[:8]),
         FINAL,
         "Do not serve yet, as the test patients are too few. "
-        "An AUROC needs 10 patients with a class and 10 without it. "
-        f"Missing for a: 3 with it, and 0 without it. {OTHER_IMAGES}",
+        "An AUROC needs 5 patients with a class and 5 without it. "
+        f"Missing for a: 2 with it, and 0 without it. {OTHER_IMAGES}",
     ),
-    "20 patients, and a refused class": (
-        compare(None, 0, None, samples=SAMPLES[:20], release_abstains=LABELS == 1),
+    "9 patients, and a refused class": (
+        compare(None, 0, None, samples=SAMPLES[LABELS < 2][:9], release_abstains=LABELS == 0),
         FINAL,
-        "Do not serve yet, as the test patients are too few, and the release refuses 7 of 7 patients with b. ...",
+        "Do not serve yet, as the test patients are too few, and the release refuses 5 of 5 patients with a. ...",
     ),
-    "20 patients of two classes": (compare(None, 0, 0, samples=TWENTY), FINAL, f"{SERVE} The AUROC leaves out c."),
+    "20 patients of two classes": (
+        compare(None, 0, 0, samples=TWENTY),
+        FINAL,
+        f"{SERVE_BUT} c. The test patients are too few to judge c.",
+    ),
+    "class at chance": (
+        compare(None, MISSES_B, MISSES_B),
+        FINAL,
+        f"{SERVE_BUT} b. The personalised model is not clearly better than chance for b.",
+    ),
+    "class at chance that the own model lacks": (
+        compare(MISSES_B, MISSES_B, MISSES_B, is_trained=np.array([True, False, True])),
+        FINAL,
+        f"{SERVE_BUT} b. ...",
+    ),
     "20 patients and a fair model": (
         compare(None, 12, None, samples=TWENTY),
         FINAL,
-        f"{NOT_YET} is not clearly better than chance. The AUROC leaves out c. "
+        f"{NOT_YET} is not clearly better than chance. "
         f"At this AUROC, the evidence would need about ... more patients. {OTHER_IMAGES}",
     ),
     "class that the own model lacks": (
         compare(30, 0, 0, is_trained=np.array([True, False, True])),
         FINAL,
-        f"{SERVE} The AUROC leaves out b.",
+        SERVE,
     ),
     "class that the personalised model refuses": (
         compare(30, 10, 10, abstained=first_of(1, 16)),
@@ -125,17 +141,17 @@ RULES = {
     "five with a finding are refused": (
         compare_findings(SAMPLES < 5),
         FINAL,
-        f"{NOT_YET} refuses 5 of 6 patients with nodule. The AUROC leaves out nodule.",
+        f"{NOT_YET} refuses 5 of 6 patients with nodule.",
     ),
     "four with a finding are refused": (
         compare_findings(SAMPLES < 4),
         FINAL,
-        "Serve the release, as no personalised model can be judged on these patients. ... leaves out nodule.",
+        "Serve the release, as no personalised model can be judged on these patients....",
     ),
     "most without a finding are refused": (
         compare_findings((SAMPLES > 6) & ((SAMPLES % 2 == 0) | (SAMPLES > 70))),
         FINAL,
-        "Serve the release...it refuses most of these images. ...",
+        "Serve the release...it refuses most of these images.",
     ),
     "two of each patient's three images are refused": (
         compare(None, 0, None, patients=[f"p{sample % 30}" for sample in SAMPLES], release_abstains=first_of(0, 20)),
@@ -179,6 +195,19 @@ def test_verdict_follows_its_rules(overview, status, expected):
     """The whole text is compared; three dots stand for any text."""
     verdict = str(advise(overview, status)).replace("\n", " ")
     assert re.fullmatch(re.escape(expected).replace(re.escape("..."), ".*"), verdict), verdict
+
+
+@pytest.mark.parametrize(
+    ("overview", "critical", "title"),
+    [
+        (compare(None, MISSES_B, None), "b", f"{NOT_YET} is not clearly better than chance for the critical class b"),
+        (compare(None, 0, None, samples=TWENTY), "c", f"{NOT_YET} has too few test patients for the critical class c"),
+        (compare(None, MISSES_B, MISSES_B), "a", f"{SERVE_BUT} b"),
+        (compare(None, MISSES_B, 0), "b", "Serve the personalised model"),
+    ],
+)
+def test_model_without_evidence_for_the_critical_class_is_not_advised(overview, critical, title):
+    assert advise(overview, FINAL, critical=critical).title == title
 
 
 def test_advice_on_images_that_may_have_been_trained_on_says_so():

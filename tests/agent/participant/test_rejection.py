@@ -1,0 +1,101 @@
+"""A hospital rejects a release that is clearly worse than chance on its patients, until labels or version change."""
+
+import pytest
+
+from agent.releases.personalised_folder import PersonalisedFolder
+from agent.settings import Training
+from datavector.release.personalised import release_of
+from datavector.release.rejections import REJECTED_FOLDER, list_rejections, read_rejection, write_rejection
+from tests.integration.conftest import CLASSES
+
+
+@pytest.fixture
+def version(members, receiver):
+    return receiver.release().name
+
+
+@pytest.fixture
+def west(consenting, version):
+    """A hospital that only evaluates."""
+    west = consenting("west")
+    west.configure(training=Training(enabled=False, device="cpu"))
+    return west
+
+
+def swap_labels(hospital):
+    first, second, _ = CLASSES
+    hospital.restart(labels={first: second, second: first})
+
+
+def rejection(hospital, version):
+    return read_rejection(hospital.agent.state.personalised, version)
+
+
+def served(hospital):
+    return release_of(PersonalisedFolder(hospital.agent.state.personalised).served)
+
+
+@pytest.mark.parametrize(("personalises", "evaluates"), [(False, True), (True, True), (True, False)])
+def test_swapped_labels_reject_the_release_and_corrected_ones_lift_that(west, version, personalises, evaluates):
+    evaluation = west.agent.settings.evaluation.model_copy(update={"enabled": evaluates})
+    west.configure(personalised_model=personalises, evaluation=evaluation)
+    swap_labels(west)
+    for _ in range(2):
+        west.run_once()
+        assert ("worse than chance" in rejection(west, version), served(west)) == (True, "")
+
+    west.restart(labels={})
+    west.run_once()
+    assert (rejection(west, version), served(west)) == ("", version if personalises else "")
+
+
+def test_rejection_is_judged_again_although_an_objection_forbids_a_second_report(west, version):
+    swap_labels(west)
+    west.run_once()
+    west.write_manifest(west.files[0])
+    west.run_once()
+    assert rejection(west, version), "another test split alone lifts nothing"
+
+    reports = west.agent.state.ledger.recent("visit")
+    west.restart(labels={})
+    west.run_once()
+    assert (rejection(west, version), west.agent.state.ledger.recent("visit")) == ("", reports)
+    assert not [*west.agent.state.evaluation_folder.iterdir()]
+
+
+def test_model_in_use_is_removed_when_its_release_is_rejected(west, version):
+    west.configure(personalised_model=True)
+    west.run_once()
+    assert served(west) == version
+    swap_labels(west)
+    west.run_once()
+    folder = PersonalisedFolder(west.agent.state.personalised)
+    assert (folder.current.is_symlink(), [*folder.root.glob(f"{version}.*")]) == (False, [])
+
+
+def test_rejection_of_another_version_stops_nothing(west, version):
+    write_rejection(west.agent.state.personalised, "small-0123456789", "it is worse than chance")
+    west.configure(personalised_model=True)
+    west.run_once()
+    assert (served(west), [*list_rejections(west.agent.state.personalised)]) == (version, ["small-0123456789"])
+
+
+def test_too_few_patients_reject_nothing(west, version):
+    for label in CLASSES:
+        for file in sorted((west.folder / label).glob("*.png"))[2:]:
+            file.unlink()
+    west.write_manifest()
+    west.configure(personalised_model=True)
+    swap_labels(west)
+    west.run_once()
+    assert (rejection(west, version), served(west)) == ("", version)
+
+
+def test_damaged_record_rejects_until_the_release_is_judged_again(west, version):
+    west.run_once()
+    folder = west.agent.state.personalised / REJECTED_FOLDER
+    folder.mkdir(parents=True)
+    (folder / f"{version}.json").write_bytes(b"\0")
+    assert rejection(west, f"{version}.0123abcd")
+    west.run_once()
+    assert not rejection(west, version)
