@@ -8,6 +8,7 @@ from pathlib import Path
 from datavector.release import DESCRIPTION_FILE, LABELS_FILE, MODEL_FILE, OOD_SCORE, TRITON_CONFIG_FILE
 from datavector.release.formats import parse_description
 from datavector.release.graph.load import load_graph
+from datavector.release.graph.subgraph import serialise
 from datavector.release.schema import ReleaseInfo
 from datavector.utils.fs import atomic_write, link_or_copy
 
@@ -30,4 +31,4 @@ def copy_for_triton(release: Path, folder: Path, model_file: Path) -> None:
         link_or_copy(release / MODEL_FILE, model_file)
     else:
         with atomic_write(model_file) as file:
-            file.write(load_graph(release).SerializeToString())
+            file.write(serialise(load_graph(release)))

@@ -32,6 +32,7 @@ from datavector.release.formats import parse_description
 from datavector.release.graph.load import load_graph
 from datavector.release.graph.onnx_session import onnx_logits, open_model
 from datavector.release.graph.parity_probes import Parity, compare_logits, load_probes
+from datavector.release.graph.subgraph import serialise
 from datavector.release.lineage import model_metadata, read_description
 from datavector.release.schema import ReleaseInfo
 from datavector.release.signature import Signers, Trust, is_signed_by_agent, read_signature
@@ -111,7 +112,7 @@ class _Release:
 
     @cached_property
     def session(self) -> onnxruntime.InferenceSession:
-        return open_model(load_graph(self.path).SerializeToString())
+        return open_model(serialise(load_graph(self.path)))
 
     @cached_property
     def parity(self) -> Parity:

@@ -7,6 +7,7 @@ A release is split at `pixels`, into the resizing and the network. Predictions o
 from __future__ import annotations
 
 from collections.abc import Iterable, Set
+from io import BytesIO
 
 import onnx
 from onnx import helper
@@ -18,7 +19,7 @@ from datavector.release import PIXELS
 def split_at_pixels(model: onnx.ModelProto) -> tuple[bytes, bytes]:
     """Return two ONNX models: one from `images` to `pixels`, and one from `pixels` to the model's outputs.
 
-    `model` itself becomes the second, which saves a copy of the weights.
+    `model` is used up, which saves a copy of the weights.
 
     Raises:
         ReleaseError: the graph has no such tensor.
@@ -35,7 +36,22 @@ def split_at_pixels(model: onnx.ModelProto) -> tuple[bytes, bytes]:
     resizing_graph = helper.make_graph(nodes, "resizing", graph.input[:1], [_declare(PIXELS)], constants)
     resizing = helper.make_model(resizing_graph, ir_version=model.ir_version, opset_imports=model.opset_import)
     _start_at(graph, PIXELS)
-    return resizing.SerializeToString(), model.SerializeToString()
+    return serialise(resizing), serialise(model)
+
+
+def serialise(model: onnx.ModelProto) -> bytes:
+    """Return a model's bytes, and leave it without its weights.
+
+    Protobuf merges concatenated messages. Serialising the model as one would need four times its size in memory.
+    """
+    content = BytesIO()
+    for tensor in model.graph.initializer:
+        part = onnx.ModelProto()
+        part.graph.initializer.add().CopyFrom(tensor)
+        content.write(part.SerializeToString())
+    model.graph.ClearField("initializer")
+    content.write(model.SerializeToString())
+    return content.getvalue()
 
 
 def extract_subgraph(model: onnx.ModelProto, input_name: str, *output_names: str) -> None:
