@@ -17,6 +17,7 @@ from datavector.release.graph.load import load_graph
 from datavector.release.graph.onnx_session import open_model
 from datavector.release.lineage import read_description, thresholds
 from datavector.release.triton_model import copy_for_triton
+from tests.files.dicom import write_dicom
 from tests.released.recording import unpack
 
 
@@ -59,6 +60,15 @@ def test_each_threshold_is_read_once_under_its_current_name(tmp_path, name):
         "specificity90": stored["confirming"]["threshold"],
     }
     assert '"screening"' not in json.dumps(description)
+
+
+def test_only_a_new_release_turns_a_prone_slice(tiny_release, tmp_path):
+    pixels = np.random.default_rng(0).integers(0, 256, (32, 32), np.uint8)
+    supine = write_dicom(tmp_path / "supine.dcm", pixels, ImageOrientationPatient=[1, 0, 0, 0, 1, 0])
+    prone = write_dicom(tmp_path / "prone.dcm", pixels[::-1, ::-1], ImageOrientationPatient=[-1, 0, 0, 0, -1, 0])
+    for release, is_turned in ((tiny_release, True), (recorded_release("7a039ed", tmp_path), False)):
+        model = Model.open(release, None, use_gpu=False)
+        assert np.array_equal(model.batch_from_file(supine).images, model.batch_from_file(prone).images) == is_turned
 
 
 @pytest.mark.parametrize("length", [1, 100, -1])

@@ -312,11 +312,9 @@ def test_invalid_input_does_not_trigger_cpu_fallback(gpu: Gpu, tiny_release: Pat
     assert model.session.get_providers()[0] == CUDA
 
 
-def test_corrupt_model_raises_release_error_with_gpu_present(gpu: Gpu, tmp_path: Path):
-    (tmp_path / MODEL_FILE).parent.mkdir()
-    (tmp_path / MODEL_FILE).write_bytes(b"no model")
+def test_corrupt_model_raises_release_error_with_gpu_present(gpu: Gpu):
     with pytest.raises(ReleaseError, match="cannot load"):
-        Model.open(tmp_path, None)
+        Runtime(b"no model")
 
 
 def spoil_probes(release: Path, damage: str) -> None:
