@@ -12,7 +12,7 @@ import hashlib
 import io
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -153,7 +153,12 @@ class Model:
                 labels=json.loads(metadata["labels"]),
                 input=Input.parse(json.loads(metadata["input"])),
                 version=metadata["version"],
-                thresholds=properties.get("thresholds", {}),
+                # The ONNX file has the thresholds at export time. Those in `release.json` include later evaluations.
+                thresholds=release_metadata.thresholds,
+                calibrations=release_metadata.calibrations,
+                intended_use=release_metadata.intended_use,
+                critical=release_metadata.critical,
+                is_provisional=release_metadata.is_provisional,
                 is_multilabel=properties.get("multilabel", False),
                 max_images=properties.get("maxImages", 1),
                 untrained=properties.get("untrained", ()),
@@ -169,15 +174,7 @@ class Model:
                 f"{release / DESCRIPTION_FILE} describes another model than {MODEL_FILE}, which is {loaded.version}",
                 remedy="if the release is being copied, wait for the end; otherwise fetch it again",
             )
-        # The ONNX file has the thresholds at export time. Those in `release.json` include later evaluations.
-        return replace(
-            loaded,
-            thresholds=release_metadata.thresholds,
-            calibrations=release_metadata.calibrations,
-            intended_use=release_metadata.intended_use,
-            critical=release_metadata.critical,
-            is_provisional=release_metadata.is_provisional,
-        )
+        return loaded
 
     @property
     def warning(self) -> str:

@@ -27,7 +27,6 @@ THRESHOLD_PATHS = (
     "evaluation.byClass.*.points",
     "evaluation.hospitals.*.byClass.*.points",
     "evaluation.site.points.*",
-    "thresholds.*",  # in the ONNX doc string
 )
 
 

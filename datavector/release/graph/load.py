@@ -9,7 +9,7 @@ from google.protobuf.message import DecodeError
 from onnx import helper
 
 from datavector.errors import ReleaseError
-from datavector.release import DESCRIPTION_FILE, MODEL_FILE, OOD_SCORE, PIXELS
+from datavector.release import MODEL_FILE, OOD_SCORE, PIXELS
 from datavector.release.lineage import model_metadata, read_description
 
 FIRST_FORMAT_METADATA = ("calibrated_sha256", "calibration", "evaluation")  # only datavector-release/2 has these
@@ -32,7 +32,7 @@ def load_graph(release: Path, content: bytes | None = None) -> onnx.ModelProto:
             f"{file} is no ONNX model", remedy="check it with `datavector verify`, or fetch the release again"
         ) from error
     metadata = {entry.key: entry.value for entry in model.metadata_props}
-    if FIRST_FORMAT_METADATA[0] in metadata and (release / DESCRIPTION_FILE).is_file():
+    if FIRST_FORMAT_METADATA[0] in metadata:
         _name_pixels(model.graph)
         kept = {key: value for key, value in metadata.items() if key not in FIRST_FORMAT_METADATA}
         helper.set_model_props(model, {**kept, "input": model_metadata(read_description(release))["input"]})
