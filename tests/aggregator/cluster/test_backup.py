@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from collections.abc import Iterator
 from dataclasses import replace
@@ -18,13 +19,16 @@ from agent.transport.upload import upload
 from agent.transport.withdrawal_replay import WithdrawalReplay
 from aggregator.store.deny_list import DENY_LIST_FILE
 from aggregator.store.files import Store
+from aggregator.store.inbox import View
 from datavector.errors import AlreadyWithdrawn
+from datavector.utils.fs import write_json
 from devcluster.client import Cluster
 from devcluster.pages import Terminal, page, section, steps
 from tests.agent.conftest import make_agent_settings
 from tests.cluster.aggregation import CLAIM, Namespace, RunningOperator, in_phase, manifest, phases, waiting_for
 from tests.integration.processes import Process, serving
 from tests.peers.serving import announce, policy_for_base, write_random_vector
+from tests.released.recording import unpack
 
 
 @pytest.fixture
@@ -179,6 +183,30 @@ def test_withdrawal_by_kubectl_after_backup_is_replayed_after_restore(
     poll_and_replay(replace(agent, client=connect(aggregator.address)))
     empty_space.until(lambda: in_phase(empty_space, "Revoked") == [ready], why=aggregator.operator.tail)
     assert empty_space.get(vector_path)["spec"]["consent"] == "Withdrawn"
+
+
+def test_receiver_migrates_an_older_store_and_the_operator_takes_over_its_objects(space, authority, tmp_path, request):
+    unpack("7a039ed", tmp_path)
+    store = Store(tmp_path / "site/store")
+    view = json.loads((store.root / "view.json").read_bytes())
+    for kind, key in (("DataVector", "vectors"), ("ModelVersion", "versions"), ("MergePolicy", "policies")):
+        for content in view[key]:
+            name = content["metadata"]["name"]
+            content["spec"] |= {"released": True} if kind == "DataVector" else {}
+            space.create({**content, "kind": kind, "metadata": {"name": name}})
+            space.patch(f"{kind}/{name}", {"status": content["status"]}, part="status")
+    write_json(store.root / "view.json", view)
+    link = store.root / "releases/trial"
+    served = link.readlink()
+    link.unlink()
+    before = phases(space)
+
+    aggregator = ClusterAggregator(space, store, authority, tmp_path / "upgraded")
+    request.addfinalizer(aggregator.close)
+    assert store.is_migrated()
+    space.until(link.is_symlink, why=aggregator.operator.tail)
+    assert (link.readlink(), phases(space)) == (served, before)
+    assert {vector.spec.accepted for vector in View.read(store.root).vectors} == {True}
 
 
 def make_agent(client: Client, state: Path) -> Agent:
