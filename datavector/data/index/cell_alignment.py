@@ -40,6 +40,8 @@ def require_aligned(location: str, header: Sequence[str], rows: CellRows, delimi
     last_column = {cells[width - 1] for _, cells in rows if width <= len(cells) <= usual_length}
     problems = defaultdict[Problem, list[int]](list)
     for number, cells in rows:
+        if len(cells) <= width:
+            continue
         surplus = {*cells[width:]} - {""}
         # A spreadsheet that is saved as text pads the header. What stands below that is a note, or a shifted value.
         has_surplus = surplus if len(cells) > len(header) else surplus & last_column

@@ -198,7 +198,7 @@ def read_sheet(
     path: Path, sheet: ManifestSheet, options: ManifestOptions, add_note: AddNote
 ) -> tuple[RecordsWithRows, Refusals]:
     """Do the work of `read_manifest` for the sheet that `find_manifest_sheet` has returned, and tell who refuses."""
-    location, header, judged, hidden_rows, columns, label_format = sheet
+    location, header, judged, hidden_rows, columns, label_format, error_cells = sheet
     numbered_rows = judged.accepted
     root = options.root or path.parent
     read_subgroups = make_subgroup_reader(location, header, options.subgroup_columns)
@@ -228,6 +228,7 @@ def read_sheet(
     if options.classes.is_case_level and columns["file"]:
         targets = narrow_to_studies(targets, [cell_text(row, columns["case"]) for _, row in numbered_rows], headers)
     if not columns["file"] or (columns["date"] and headers):
+        _reject_error_cells(location, error_cells, {columns["date"]})
         targets = narrow_to_dates(
             names, targets, [cell_text(row, columns["date"]) for _, row in numbered_rows], headers, add_note
         )
@@ -470,6 +471,7 @@ class ManifestSheet(NamedTuple):
     hidden_rows: Set[int]
     columns: Mapping[str, str]
     label_format: LabelFormat
+    error_cells: ErrorCells
 
     def unused_columns(self, options: ManifestOptions) -> list[str]:
         """Return the columns that are neither standard ones, labels or subgroups, nor in a rule."""
@@ -570,7 +572,7 @@ def _parse_sheet(location: str, sheet: Sheet, options: ManifestOptions, add_note
     require_complete(location, full_header, data_cells, rules, sheet.delimiter, {*findings} - {""})
     subgroup_columns = find_subgroup_columns(location, header, options.subgroup_columns).values()
     _reject_error_cells(location, error_cells, {*label_format.columns, *subgroup_columns})
-    return ManifestSheet(location, header, judged, sheet.hidden_rows, columns, label_format)
+    return ManifestSheet(location, header, judged, sheet.hidden_rows, columns, label_format, error_cells)
 
 
 def _drop_rows_without_data(

@@ -193,9 +193,10 @@ def _collect_refusals(
 def _read_csv(path: Path, options: ManifestOptions) -> tuple[Sequence[str], Mapping[str, str], NumberedRows]:
     """Return the header, each standard column's name in it, and the rows."""
     remedy = "let `datavector check IMAGES --write-manifest images.csv` write the manifest, and check its columns"
-    if path.suffix.lower() != ".csv" or not path.is_file():
+    sheets = read_sheets(path, options) if path.suffix.lower() == ".csv" and path.is_file() else []
+    if not (sheets and sheets[0].delimiter):
         raise DataError(f"privacy.dp_max_auroc needs a CSV manifest, and {path} is not one", remedy=remedy)
-    sheet, *_ = read_sheets(path, options)
+    sheet = sheets[0]
     (_, full_header), *cell_rows = sheet.rows or [(1, [])]
     require_aligned(str(path), full_header, cell_rows, sheet.delimiter)
     require_complete(str(path), full_header, cell_rows, column_rules(options, full_header), sheet.delimiter)
