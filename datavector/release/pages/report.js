@@ -6,11 +6,14 @@ const predictiveValues = (sensitivity, specificity, prevalence) => {
 };
 const range = ([lower, upper]) => `${Math.floor(100 * lower + 1e-9 || 0)} to ${Math.ceil(100 * upper - 1e-9 || 0)} %`;
 const show = field => {
-  const prevalence = Math.min(Math.max(field.valueAsNumber || 0, 0), 100) / 100;
+  const prevalence = field.valueAsNumber / 100;
+  const isValid = field.validity.valid;
+  field.ariaInvalid = !isValid;
+  field.closest("td").querySelector("[role=alert]").textContent = isValid ? "" : "Enter a number from 0 to 100.";
   for (const row of field.closest("table").querySelectorAll("tr[data-ends]")) {
     const [sensitivityLow, sensitivityHigh, lower, upper] = row.dataset.ends.split(" ").map(Number);
     const ends = [predictiveValues(sensitivityLow, lower, prevalence), predictiveValues(sensitivityHigh, upper, prevalence)];
-    row.querySelectorAll("td").forEach((cell, column) => { cell.textContent = range(ends.map(end => end[column])); });
+    row.querySelectorAll("td").forEach((cell, column) => { cell.textContent = isValid ? range(ends.map(end => end[column])) : ""; });
   }
 };
 for (const field of document.querySelectorAll("input[type=number]")) {

@@ -39,7 +39,7 @@ class Headline(NamedTuple):
         kind: the style of its box: "good" only with external validation and no warning; otherwise "warn" or "bad".
         title: the decisions on the class that the policy declares critical (it must not be overlooked), or else on
             the class with the lowest sensitivity. If the model makes none, the counts of its most probable class.
-        text: lines on the other patients, the AUROC, the evaluated population, and warnings with advice.
+        text: lines on the other patients, accuracy and AUROC, the evaluated population, and warnings with advice.
     """
 
     kind: str
@@ -103,9 +103,9 @@ def _evaluation_headline(release: ReleaseInfo, overall: Sequence[str]) -> Headli
     decisions = served_decisions(release)
     sensitivities = {outcome.label: sensitivity(outcome) for outcome in present}
     sensitivities |= {label: counts.sensitivity for label, counts in decisions.items()}
-    featured = next((outcome for outcome in by_class if outcome.label == critical), None) or min(
-        present, key=lambda outcome: sensitivities[outcome.label]
-    )
+    weakest = min(present, key=lambda outcome: sensitivities[outcome.label])
+    featured = next((outcome for outcome in by_class if outcome.label == critical), weakest)
+    overall = [*overall, _describe_accuracy(release, weakest, decisions.get(weakest.label))]
     noun = person_noun(release)
     population, is_external = _describe_population(release, featured.label, has_decisions=featured.label in decisions)
     if separation := separation_warning(release):
@@ -126,6 +126,20 @@ def _evaluation_headline(release: ReleaseInfo, overall: Sequence[str]) -> Headli
         title = _format_title(featured, noun, is_worst=not critical)
         lines = [*overall, _format_threshold(release, featured), _explain_top_class(release, featured.label)]
     return Headline(kind, title, _join_lines(*lines, population, f"{warnings}{ADVICE}"))
+
+
+def _describe_accuracy(release: ReleaseInfo, weakest: Outcome, decisions: ClassDecisions | None) -> str:
+    """State the accuracy, and the sensitivity of the weakest class: by its decisions, if it has any."""
+    metrics = release["evaluation"]["all"] or release["evaluation"]["site"]
+    accuracy = ""
+    if metrics and metrics["images"]:
+        rule = "By finding, at a score of 0.5" if release.get("multilabel") else "By the most probable class"
+        accuracy = f"{rule}, its accuracy is {format_with_margin(metrics['accuracy'], metrics['margin'])}. "
+    detected = decisions.with_class.positive if decisions else weakest.true_positives
+    patients = format_count(decisions.with_class.total if decisions else weakest.patients, person_noun(release))
+    verb = "is positive for" if decisions else "detects"
+    kind = "finding" if release.get("multilabel") else "class"
+    return f"{accuracy}Its weakest {kind} is {weakest.label}: it {verb} {detected} of {patients} with it."
 
 
 def _describe_others(release: ReleaseInfo, counts: ClassDecisions) -> str:
