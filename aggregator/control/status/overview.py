@@ -143,10 +143,36 @@ def explain_staleness(policy: MergePolicy, state: PolicyState | None, now: datet
     elif not reason.starts_with_name:
         text = f"{text[:1].upper()}{text[1:]}"
     severity, headline = reason.cause.value
+    if state and (revocation := _describe_revocation(state)):
+        text = f"{revocation}{_name_actors(state, reason)} Status: {reason.message}."
+        return Reason("bad", f"No model is served: {headline}", text)
     prefix = "No newer model yet" if policy.status.served_version else "No model yet"
     if state and reason.cause is WaitCause.NOTHING_NEW and _is_finished(state):
         prefix = "Final model"
     return Reason(severity, f"{prefix}: {headline}", f"{text}.")
+
+
+def _describe_revocation(state: PolicyState) -> str:
+    """Say which revocation has left a policy without a served version; "" if none has."""
+    revoked = [version for version in state.versions if version.name in state.revoked_names and version.status.ready_at]
+    if newest_served(state.versions) or not revoked:
+        return ""
+    last = max(revoked, key=_version_time)
+    withdrawn = (vector for vector in state.vectors if vector.name in last.vector_names and not vector.has_consent)
+    names = format_list(sorted({vector.spec.hospital for vector in withdrawn}), MAX_LISTED_HOSPITALS)
+    cause = f"{names} withdrew from it" if names else last.status.message
+    return f"{last.name} was revoked, because {cause}. Its copies must no longer be used."
+
+
+def _name_actors(state: PolicyState, reason: WaitReason) -> str:
+    """Say which hospitals have to act before there is another model."""
+    steps = []
+    if reason.cause is WaitCause.FEW_HOSPITALS:
+        steps.append("a new hospital must join, or one that has withdrawn must rejoin")
+    if state.hospitals_to_retrain:
+        names = format_list(state.hospitals_to_retrain, MAX_LISTED_HOSPITALS)
+        steps.append(f"{names} must train again, which a running agent does by itself")
+    return f" For the next model, {', and '.join(steps)}." if steps else ""
 
 
 def _is_finished(state: PolicyState) -> bool:

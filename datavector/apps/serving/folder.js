@@ -11,6 +11,7 @@ async function listEntries(directory) {
 }
 
 async function collectFiles(entry) {
+  if (entry.name.startsWith(".")) return [];  // such as .DS_Store
   if (entry.isFile) {
     const file = await new Promise((resolve, reject) => entry.file(resolve, reject));
     return [new File([file], entry.fullPath.slice(1), { type: file.type })];

@@ -29,7 +29,7 @@ from datavector.apps.pacs.predictions import SamplePrediction
 from datavector.apps.serving.auth import Tokens
 from datavector.apps.serving.memory_budget import MEBIBYTE, in_thread
 from datavector.apps.serving.metrics import PREDICTIONS
-from datavector.apps.serving.middleware import JsonLineResponse, RequestGate
+from datavector.apps.serving.middleware import RequestGate
 from datavector.apps.serving.model_pool import ModelPool, client_errors
 from datavector.apps.serving.openapi import OPENAPI_PATH, PREDICT_PATH, describe_api
 from datavector.apps.serving.request_files import (
@@ -40,6 +40,7 @@ from datavector.apps.serving.request_files import (
     check_inflated_size,
     unpack,
 )
+from datavector.apps.serving.responses import JsonLineResponse, error_response
 from datavector.apps.serving.v2_protocol import (
     EXTENSIONS,
     HEADER_LENGTH,
@@ -312,15 +313,15 @@ async def read_form(request: Request, max_request_mib: int) -> FormData:
         return FormData()
 
 
-def _handle_disconnect(_: Request, __: ClientDisconnect) -> Response:
+def _handle_disconnect(request: Request, _: ClientDisconnect) -> Response:
     """Respond to an aborted upload. A client that has disconnected never sees this."""
     reason = "the upload was aborted: it was idle for too long, or slow while it blocked other requests"
-    return JsonLineResponse({"error": reason}, 408, {"Connection": "close"})
+    return error_response(request.scope, 408, reason, {"Connection": "close"})
 
 
-def _handle_error(_: Request, error: DataVectorError) -> Response:
-    return JsonLineResponse({"error": str(error)}, HTTP_STATUSES.get(type(error), 400))
+def _handle_error(request: Request, error: DataVectorError) -> Response:
+    return error_response(request.scope, HTTP_STATUSES.get(type(error), 400), str(error))
 
 
-def _handle_http_error(_: Request, error: HTTPException) -> Response:
-    return JsonLineResponse({"error": error.detail}, error.status_code, error.headers)
+def _handle_http_error(request: Request, error: HTTPException) -> Response:
+    return error_response(request.scope, error.status_code, error.detail, error.headers)

@@ -12,30 +12,24 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from starlette.datastructures import Headers
-from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from datavector.apps.serving.auth import TOKEN_REQUIRED_MESSAGE, Tokens
 from datavector.apps.serving.memory_budget import MEBIBYTE
 from datavector.apps.serving.metrics import RESPONSES
+from datavector.apps.serving.responses import JsonLineResponse, error_response
 
 MAX_DISCARDED_BYTES = 1024 * MEBIBYTE  # of a rejected request's body, which is read before responding; see RequestGate
 IDLE_TIMEOUT_SECONDS = 30  # an upload that is idle for so long is aborted
 IDLE_CHECKS = 6  # how often, within one idle timeout, a waiting upload is checked for blocking others
 HEALTH_PATHS = ("/v2/health/live", "/v2/health/ready")  # Kubernetes' probes need no token
+LOGIN_HEADERS = {"WWW-Authenticate": 'Basic realm="DataVector", charset="UTF-8"'}
 # One queue per size class: (largest request, bytes buffered before uploads take turns). So a small image never waits
 # for a large photograph, nor a photograph for a whole CT study.
 UPLOAD_QUEUES = ((MEBIBYTE, 32 * MEBIBYTE), (16 * MEBIBYTE, 48 * MEBIBYTE), (math.inf, 64 * MEBIBYTE))
 MIN_BYTES_PER_SECOND = MEBIBYTE / 2  # for an upload that blocks others
 SPEED_GRACE_SECONDS = 5  # before an upload's speed is judged
-
-
-class JsonLineResponse(JSONResponse):
-    """A JSON response that ends with a newline, for clients that read line by line."""
-
-    def render(self, content: object) -> bytes:
-        return super().render(content) + b"\n"
 
 
 class UploadQueue:
@@ -132,7 +126,7 @@ class RequestGate:
             and scope["path"] not in HEALTH_PATHS
             and not self._tokens.is_authorized(headers.get("authorization", ""))
         ):
-            app = UNAUTHORIZED
+            app = error_response(scope, 401, TOKEN_REQUIRED_MESSAGE, LOGIN_HEADERS)
         length = headers.get("content-length", "")
         size = int(length) if length.isdecimal() else math.inf
         queue = next(queue for max_size, queue in self._queues if size <= max_size)
@@ -245,11 +239,6 @@ class ClientConnection(HttpToolsProtocol):
             self._header_timer.cancel()
 
 
-UNAUTHORIZED = JsonLineResponse(
-    {"error": TOKEN_REQUIRED_MESSAGE},
-    401,
-    {"WWW-Authenticate": 'Basic realm="DataVector", charset="UTF-8"'},
-)
 STOPPING = JsonLineResponse(
     {"error": "the server is shutting down; retry, as another replica may be available"}, 503, {"Connection": "close"}
 )

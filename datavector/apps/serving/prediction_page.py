@@ -1,4 +1,4 @@
-"""The web page on which a person classifies an image or a study.
+"""The web page on which a person classifies images or a study.
 
 Tests: tests/datavector/apps/serving/test_web_ui.py.
 """
@@ -18,12 +18,14 @@ from starlette.responses import HTMLResponse, Response
 from datavector.apps.serving.http import HTTP_STATUSES, read_form, read_form_files, read_number
 from datavector.apps.serving.model_pool import ModelPool, ServedModel
 from datavector.apps.serving.request_files import UploadedFile, check_inflated_size
-from datavector.errors import DataVectorError, UnreadableData
+from datavector.apps.serving.responses import PAGE_HEADERS
+from datavector.errors import DataErrorCode, DataVectorError, UnreadableData
 from datavector.inference.heatmap import explained_label, heatmap_from_outputs, occluded_batches, require_label
 from datavector.inference.result_text import (
     DISCLAIMER,
     NO_INTENDED_USE,
     NO_RISK,
+    Summary,
     class_table,
     describe_intended_use,
     summarize,
@@ -33,10 +35,27 @@ from datavector.release import REPORT_FILE
 from datavector.templates import Script, png_data_url, render
 
 SCRIPT = Script.read(Path(__file__).with_name("folder.js"))
-HEADERS = {"Cache-Control": "no-store", "Content-Security-Policy": "frame-ancestors 'none'"}
+MAX_RESULTS = 20  # files for an image-level model; a result with its heat map has up to 2 MB
 MAX_SHOWN_IMAGES = 4
 MAX_SHOWN_SIDE = 640  # pixels: twice the width on the page, for dense screens
 MIN_RELATIVE_WEIGHT = 0.1  # an image of a case is shown only if its weight is at least this fraction of the largest
+# What a person reads in place of a decoder's message.
+PLAIN_PROBLEMS = {
+    DataErrorCode.EMPTY_FILE: "The file is empty.",
+    DataErrorCode.UNKNOWN_FORMAT: "The file is not an image, or is in a format that cannot be read.",
+    **dict.fromkeys(
+        (DataErrorCode.DAMAGED_IMAGE, DataErrorCode.DAMAGED_VIDEO, DataErrorCode.DICOM_DAMAGED_HEADER),
+        "The file is damaged or incomplete. Export it again.",
+    ),
+    **dict.fromkeys(
+        (
+            DataErrorCode.UNSUPPORTED_TIFF_COMPRESSION,
+            DataErrorCode.DICOM_UNSUPPORTED_COMPRESSION,
+            DataErrorCode.DICOM_NO_TRANSFER_SYNTAX,
+        ),
+        "The file is compressed in a way that cannot be read. Export it without compression.",
+    ),
+}
 
 
 class ShownImage(NamedTuple):
@@ -48,6 +67,15 @@ class ShownImage(NamedTuple):
     position: int
 
 
+class Choices(NamedTuple):
+    """The form's fields, which the next form shows again. `label` is the class to explain; "" for the result's."""
+
+    model: str = ""
+    frame: str = ""
+    label: str = ""
+    with_heatmap: bool = True
+
+
 class PredictionPage:
     """The request handlers of the page."""
 
@@ -56,35 +84,49 @@ class PredictionPage:
         self._max_request_mib = max_request_mib
 
     async def show(self, _: Request) -> Response:
-        return await self._respond()
+        return await self._respond(Choices())
 
     async def submit(self, request: Request) -> Response:
-        """Classify the files of the form, and show the result."""
+        """Classify the files of the form, and show the results."""
+        choices = Choices()
         try:
             form = await read_form(request, self._max_request_mib)
-            files = await read_form_files(form)
-            name = str(form.get("model", ""))
-            if not any(content for _, content in files):
-                raise HTTPException(400, "Choose an image first.")
-            frame = read_number(str(form.get("frame", "")) or None, "The frame number must be 1 or more.")
-            if not name and len(self._models.served) > 1:
-                raise HTTPException(400, "Choose a model.")
-            served = self._models.find(name)
-            label = str(form.get("label", ""))
-            require_label(served.model, label)
-            outcome = await self._classify(served, files, frame, label, with_heatmap=bool(form.get("where")))
+            name, frame, label = (str(form.get(field, "")) for field in ("model", "frame", "label"))
+            choices = Choices(name, frame, label, with_heatmap=bool(form.get("where")))
+            outcomes = await self._classify_files(await read_form_files(form), choices)
         except HTTPException as error:
-            return await self._respond(error.status_code, error_message=error.detail)
-        except UnreadableData as error:  # omit the error's advice, which is written for API clients
-            return await self._respond(400, error_message=f"{error.message[:1].upper()}{error.message[1:]}.")
+            return await self._respond(choices, error.status_code, error_message=error.detail)
         except DataVectorError as error:
-            return await self._respond(HTTP_STATUSES.get(type(error), 400), error_message=str(error))
-        return await self._respond(**outcome)
+            return await self._respond(choices, HTTP_STATUSES.get(type(error), 400), error_message=str(error))
+        status = 200 if any("result" in outcome for outcome in outcomes) else 400
+        return await self._respond(choices, status, outcomes=outcomes)
 
-    async def _classify(
-        self, served: ServedModel, files: Sequence[UploadedFile], frame: int, label: str, *, with_heatmap: bool
-    ) -> dict[str, Any]:
-        """Return the template's values for a result. `label` is the class to explain; "" for that of the result."""
+    async def _classify_files(self, files: Sequence[UploadedFile], choices: Choices) -> list[dict[str, Any]]:
+        """Return the template's values for each file, or for the case. An unreadable file does not stop the others."""
+        if not any(name or content for name, content in files):
+            raise HTTPException(400, "Choose an image first.")
+        frame = read_number(choices.frame or None, "The frame number must be 1 or more.")
+        if not choices.model and len(self._models.served) > 1:
+            raise HTTPException(400, "Choose a model.")
+        served = self._models.find(choices.model)
+        require_label(served.model, choices.label)
+        samples = [files] if served.model.classes.is_case_level else [[file] for file in files]
+        if len(samples) > MAX_RESULTS:
+            raise HTTPException(400, f"These are {len(files):,} files. Choose at most {MAX_RESULTS} at a time.")
+        await to_thread(check_inflated_size, files, self._max_request_mib)
+        outcomes = []
+        for sample in samples:
+            try:
+                outcome = await self._classify(sample, frame, choices)
+            except UnreadableData as error:  # omit the error's advice, which is written for API clients
+                sentence = f"{error.message[:1].upper()}{error.message[1:]}."
+                outcome = {"summary": Summary("No prediction", PLAIN_PROBLEMS.get(error.code, sentence))}
+            outcomes.append(outcome | {"subject": sample[0].name if len(sample) == 1 else f"{len(sample):,} files"})
+        return outcomes
+
+    async def _classify(self, files: Sequence[UploadedFile], frame: int, choices: Choices) -> dict[str, Any]:
+        """Return the template's values for one image or case."""
+        served = self._models.find(choices.model)  # a new version may have taken over since the previous file
         model = served.model
         if model.classes.is_case_level:
             if frame:
@@ -94,15 +136,12 @@ class PredictionPage:
             )
             sources = [(image["image"], image["frame"]) for image in prediction["images"]]
         else:
-            if len(files) > 1:
-                raise HTTPException(400, f"{served.name} takes one image: choose one file.")
-            await to_thread(check_inflated_size, files, self._max_request_mib)
             prediction = await self._models.classify(files[0].content, served.name, frame, route="web")
             image_weights = np.ones((1, len(model.labels)), dtype=np.float32)
             sources = [(files[0].name, frame)]
         result = to_result(prediction, model)
         if result["status"] == "classified":
-            label = label or explained_label(model, result)
+            label = choices.label or explained_label(model, result)
             class_index = model.labels.index(label)
         else:  # the page names no class, but still shows images
             label = ""
@@ -115,7 +154,6 @@ class PredictionPage:
             await to_thread(image.original.thumbnail, (MAX_SHOWN_SIDE, MAX_SHOWN_SIDE))
         values = {
             "label": label,
-            "subject": files[0].name if len(files) == 1 else f"{len(files):,} files",
             "result": result,
             "summary": summarize(result, model.critical),
             "warning": model.warning,
@@ -126,15 +164,24 @@ class PredictionPage:
                 for image, position in zip(images, positions, strict=True)
             ],
         }
-        if with_heatmap and result["status"] == "classified":
+        if choices.with_heatmap and result["status"] == "classified":
             outputs = [await self._models.infer(served, *batch) for batch in occluded_batches(model, images[0].square)]
             heatmap = heatmap_from_outputs(model, outputs, class_index)
             overlay = await to_thread(heatmap.overlay, images[0].original, model.input.fit)
             values["heatmap_url"] = await to_thread(png_data_url, overlay) if heatmap.cells.any() else ""
         return values
 
-    async def _respond(self, status: int = 200, **values: Any) -> Response:
-        return HTMLResponse(await to_thread(_render, dict(self._models.served), values), status, HEADERS)
+    async def _respond(self, choices: Choices, status: int = 200, **values: Any) -> Response:
+        refusal = describe_refusal(self._models)
+        served = {} if refusal else dict(self._models.served)
+        page = await to_thread(_render, served, {"choices": choices, "refusal": refusal, **values})
+        return HTMLResponse(page, status, PAGE_HEADERS)
+
+
+def describe_refusal(models: ModelPool) -> str:
+    """Say why the server refuses all requests although it has a release; "" if it does not."""
+    reason = models.rejection or models.staleness
+    return reason and f"{reason[0].upper()}{reason[1:]}."
 
 
 def _key_positions(weights: Sequence[float]) -> list[int]:

@@ -118,7 +118,7 @@ def _unzip(content: bytes | bytearray, size: int, max_request_mib: int) -> Seque
             "the zip is locked with a password, or packed in a rare way", remedy="send an ordinary zip"
         ) from error
     except Exception as error:  # every compression method raises its own errors
-        raise UnreadableData(f"the zip is damaged ({type(error).__name__})", remedy="pack it again") from error
+        raise UnreadableData("the zip is damaged", remedy="pack it again") from error
     for name, member_content in members:
         if extension(name) in ARCHIVE_EXTENSIONS or (
             lacks_extension(name) and member_content.startswith(ZIP_SIGNATURES)

@@ -8,13 +8,15 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import FileResponse, HTMLResponse, Response
 from starlette.routing import Route
 
 from datavector.apps.serving.model_pool import ModelPool
-from datavector.apps.serving.prediction_page import HEADERS, PredictionPage
-from datavector.errors import NotFound, ReleaseError
+from datavector.apps.serving.prediction_page import PredictionPage, describe_refusal
+from datavector.apps.serving.responses import PAGE_HEADERS
+from datavector.errors import ReleaseError
 from datavector.evaluation.classification import format_with_margin
 from datavector.release.formats import has_renderable_results
 from datavector.release.formatting import model_warning
@@ -51,15 +53,18 @@ class WebHandlers:
         ]
 
     async def show(self, _: Request) -> Response:
-        return HTMLResponse(await to_thread(self._render), headers=HEADERS)
+        return HTMLResponse(await to_thread(self._render), headers=PAGE_HEADERS)
 
     async def report(self, request: Request) -> Response:
         """Serve a version's report, if the page links to it."""
         version = request.path_params["version"]
-        reports = await to_thread(lambda: self._reports(read_overview(self._source)))
+        overview = await to_thread(read_overview, self._source)
+        reports = await to_thread(self._reports, overview)
         if version not in reports:
-            raise NotFound(f"there is no report of {version}", remedy="the page / has links to all reports")
-        return FileResponse(reports[version], headers=HEADERS)
+            endings = [f"{entry.name} is {entry.phase}" for entry in overview.versions if entry.name == version]
+            endings += [reason for reason in self._models.ended.values() if reason.startswith(f"{version} ")]
+            raise HTTPException(404, f"{endings[0]}, so it has no report." if endings else f"There is no {version}.")
+        return FileResponse(reports[version], headers=PAGE_HEADERS)
 
     def _render(self) -> str:
         overview = read_overview(self._source)
@@ -71,6 +76,7 @@ class WebHandlers:
             names=sorted({*overview.reasons, *served, *self._models.ended}),
             served={name: entry.version for name, entry in served.items()},
             ended=self._models.ended,
+            refusal=describe_refusal(self._models),
             accuracies={version.name: version.reached for version in overview.versions},
             reports=self._reports(overview),
             summaries={name: _summarize_release(release) for name, release in releases.items()},

@@ -68,11 +68,11 @@ class Browser:
         assert "exceptionDetails" not in response, response
         return response["result"].get("value")
 
-    def choose_file(self, selector: str, path: Path) -> None:
+    def choose_file(self, selector: str, *paths: Path) -> None:
         """Fill in a file field, as the system's dialogue does."""
         document = self.call("DOM.getDocument")["root"]["nodeId"]
         field = self.call("DOM.querySelector", nodeId=document, selector=selector)["nodeId"]
-        self.call("DOM.setFileInputFiles", nodeId=field, files=[str(path)])
+        self.call("DOM.setFileInputFiles", nodeId=field, files=[str(path) for path in paths])
 
     def screenshot(self) -> bytes:
         """The whole page as PNG."""

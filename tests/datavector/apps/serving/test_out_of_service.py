@@ -69,7 +69,8 @@ def test_every_route_refuses_with_the_reason_and_resumes(
         assert (response.status, reason in response.content["error"]) == (503, True)
     assert [server.request(f"/v2/health/{probe}").status for probe in ("live", "ready")] == [200, 503]
     status, page = get(f"{server.url}/classify", form(image=body))
-    assert (status, reason[1:] in page) == (503, True)
+    assert (status, reason in page) == (503, True)
+    assert reason[1:] in get(server.url)[1]
     with (
         grpc_client(server.grpc) as answering_version,
         pytest.raises(tritonclient.grpc.InferenceServerException, match=f"UNAVAILABLE.*{reason}"),

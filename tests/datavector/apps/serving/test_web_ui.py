@@ -13,13 +13,17 @@ from collections.abc import Callable, Iterator
 from io import BytesIO
 from pathlib import Path
 
+import numpy as np
 import pytest
 import starlette.requests
 from PIL import Image
 
+from aggregator.control.planning.policy_state import PolicyState
+from aggregator.control.status.overview import build_overview
+from aggregator.resources.version import Phase
+from aggregator.store.inbox import View
 from datavector.apps.serving.http import read_form
 from datavector.apps.serving.web_ui import _histories
-from datavector.inference.prevalence import Prevalence
 from datavector.release.checksums import write_checksums
 from datavector.release.formatting import PROVISIONAL_WARNING
 from datavector.status.overview import (
@@ -36,13 +40,18 @@ from datavector.status.overview import (
     read_overview,
 )
 from datavector.utils.fs import write_json
+from tests.aggregator.control.states import NORTH, SOUTH
+from tests.aggregator.samples import BASE, at, evaluation, policy, version, withdraw
 from tests.datavector.apps.serving.conftest import Server, serving
 from tests.datavector.apps.serving.page_requests import BOUNDARY, form, get
 from tests.datavector.inference.edited_releases import notice_bright
 from tests.datavector.inference.raw_predictions import probabilities_of
+from tests.datavector.inference.sample_results import write_prevalence
 from tests.datavector.release.browser import CHROMIUM, Browser, browser
 from tests.datavector.release.pages.page_checks import CLIPPED_TABLES, CONTRAST, XSS_PAYLOAD, text_of
 from tests.datavector.release.samples import CLASSES, FINDINGS, release_multilabel
+from tests.files.dicom import write_dicom
+from tests.integration.processes import until
 
 REASON = Reason(
     "warn", "No newer model yet: the next one is held back", "lesions-2 is finished, but nobody gets it yet."
@@ -67,8 +76,8 @@ TWO_POLICY_OVERVIEW = Overview(
 def store(make_release: Callable[[str], Path], tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A store with two versions of `lesions`, of which the older one is served. Its classes differ in thresholds."""
     root = tmp_path_factory.mktemp("store")
-    for version in ("lesions-1", "lesions-2"):
-        notice_bright(make_release(version), root / "releases" / version, limit=255)
+    for name in ("lesions-1", "lesions-2"):
+        notice_bright(make_release(name), root / "releases" / name, limit=255)
     release = root / "releases" / "lesions-1" / "release.json"
     content = json.loads(release.read_bytes())
     points = [(0, 0), (0, 2), (2, 2)]
@@ -105,9 +114,7 @@ def test_page_shows_served_version_waiting_reason_and_hospitals(web_server: Serv
     assert "lesions-1 is served." in text
     assert "It has a balanced accuracy of 85.0% ± 9.0. Its report has the details." in text
     assert f"{REASON.title} {REASON.text}" in text
-    assert (
-        "mri Performance Nothing is served. Next No model yet: the site waits for hospitals 1 of 2 hospitals." in text
-    )
+    assert "mri No model yet: the site waits for hospitals 1 of 2 hospitals. Performance Nothing is served." in text
     assert "north 2030-03-17 17:46 unknown lesions: 100 images, 1 training" in text
     assert "idle 2030-03-17 17:46 unknown nothing has sent no vector yet" in text
     assert "south unknown unknown nothing 1 training withdrawn" in text
@@ -149,7 +156,7 @@ def test_chart_joins_only_versions_with_the_same_test_set():
     assert [score.previous for score in _histories(overview)["lesions"]] == [None, None, 0, None, None, None, None]
 
 
-def test_overview_of_older_aggregator_is_read(tmp_path: Path):
+def test_stored_overview_without_the_later_keys_is_read(tmp_path: Path):
     (tmp_path / "releases").mkdir()
     write_json(tmp_path / OVERVIEW_FILE, {"reasons": {}, "hospitals": [], "versions": [], "figures": {}})
     overview = read_overview(tmp_path)
@@ -184,8 +191,8 @@ def test_overview_file_has_only_expected_keys(store: Path):
 
 
 def test_only_report_pages_of_releases_are_served(web_server: Server):
-    for version in ("lesions-1", "lesions-2"):
-        assert f"<h1>{version}</h1>" in get(f"{web_server.url}/releases/{version}/report.html")[1]
+    for name in ("lesions-1", "lesions-2"):
+        assert f"<h1>{name}</h1>" in get(f"{web_server.url}/releases/{name}/report.html")[1]
     for path in ("lesions-3/report.html", "lesions/report.html", "lesions-1/model.sig", "..%2Foverview/report.html"):
         assert get(f"{web_server.url}/releases/{path}")[0] == 404
 
@@ -210,7 +217,7 @@ def test_prediction_page_shows_prevalence_adjusted_label(
     make_release: Callable[[str], Path], image: Path, tmp_path: Path
 ):
     patients = {**dict.fromkeys(CLASSES, 0), CLASSES[2]: 10**9}
-    Prevalence("<north>", patients).write(tmp_path / "here.json")
+    write_prevalence(tmp_path / "here.json", patients, "<north>")
     with serving(make_release("brain-1"), "--web", "--prevalence", str(tmp_path / "here.json")) as server:
         page = get(server.url, form(image=image.read_bytes()))[1]
     assert re.search(rf"{re.escape(CLASSES[2])} none: no thresholds yet \S+ (0.99.|1.000)", text_of(page))
@@ -241,7 +248,7 @@ def test_foreign_image_gets_no_class_on_page(make_release: Callable[[str], Path]
     Image.new("RGB", (8, 8), "white").save(tmp_path / "white.png")
     with serving(notice_bright(make_release("brain-1"), tmp_path / "release"), "--web") as server:
         text = text_of(get(server.url, form(image=(tmp_path / "white.png").read_bytes()))[1])
-    result = text.partition("Result for patient.png")[2].partition("Choose an image")[0]
+    result = text.partition("Result for patient.png")[2]
     assert "No prediction: out of distribution" in result
     assert not any(label in result for label in CLASSES)
 
@@ -249,8 +256,8 @@ def test_foreign_image_gets_no_class_on_page(make_release: Callable[[str], Path]
 @pytest.mark.parametrize(
     ("parts", "status", "message"),
     [
-        ({"image": b"no image"}, 400, "The image cannot be decoded"),
-        ({"image": b""}, 400, "Choose an image first."),
+        ({"image": b"no image"}, 400, "The file is not an image, or is in a format that cannot be read."),
+        ({"image": b""}, 400, "The file is empty."),
         ({}, 400, "Choose an image first."),
         ({"image": b"0" * (1 << 21)}, 413, "The file is too large: at most 1 MiB can be sent."),
         ({"image": b"0", "model": "other"}, 404, "there is no model 'other'"),
@@ -352,7 +359,8 @@ def test_long_version_and_hospital_lists_are_truncated(store: Path, tmp_path: Pa
 
 
 def test_page_returns_404_without_web_option(server: Server):
-    assert get(server.url)[0] == 404
+    status, page = get(server.url, Accept="text/html")
+    assert (status, "<code>--web</code>" in page) == (404, True)
 
 
 def test_page_works_for_single_release_without_store(make_release: Callable[[str], Path]):
@@ -377,7 +385,8 @@ def test_multilabel_model_predicts_through_api_and_page(image: Path, tmp_path: P
 def test_page_accepts_token_as_basic_auth_password(store: Path, tmp_path: Path):
     (tmp_path / "tokens").write_text("secret\n")
     with serving(store, "--web", f"--token={tmp_path / 'tokens'}") as server:
-        assert get(server.url)[0] == 401
+        status, page = get(server.url, Accept="text/html")
+        assert (status, "a token as the password" in page) == (401, True)
         assert get(server.url, Authorization=f"Basic {b64encode(b'anybody:secret').decode()}")[0] == 200
 
 
@@ -455,10 +464,7 @@ def test_dropped_folder_is_submitted_as_one_case(chromium: Browser, case_release
         deadline = time.monotonic() + 30
         while len(names := chromium.evaluate(chosen)) < 3:
             assert time.monotonic() < deadline
-        chromium.events.clear()
-        chromium.evaluate("document.querySelector('form button').click()")
-        chromium.wait_for("Page.loadEventFired")
-        text = chromium.evaluate("document.body.innerText")
+        text = submit(chromium)
     assert names == ["study/a/1.png", "study/a/2.png", "study/b/1.png"]
     assert "Result for 3 files" in text
     assert "of 3, weight" in text
@@ -468,8 +474,107 @@ def test_dropped_folder_is_submitted_as_one_case(chromium: Browser, case_release
 def test_oversized_upload_shows_error_page_in_browser(chromium: Browser, web_server: Server, tmp_path: Path):
     (tmp_path / "large.png").write_bytes(b"0" * (20 << 20))
     chromium.open(f"{web_server.url}/classify", width=1280)
-    chromium.choose_file("[name=image]", tmp_path / "large.png")
+    assert "The file is too large" in submit(chromium, tmp_path / "large.png")
+
+
+def submit(chromium: Browser, *files: Path) -> str:
+    """Send the form, and return the text of the results."""
+    if files:
+        chromium.choose_file("[name=image]", *files)
     chromium.events.clear()
-    chromium.evaluate("document.querySelector('button').click()")
+    chromium.evaluate("document.querySelector('form button').click()")
     chromium.wait_for("Page.loadEventFired")
-    assert "The file is too large" in chromium.evaluate("document.querySelector('#result .box').innerText")
+    return chromium.evaluate("document.querySelector('#result').innerText")
+
+
+@requires_chromium
+def test_each_chosen_file_gets_its_own_result_or_a_plain_sentence(
+    chromium: Browser, web_server: Server, image: Path, tmp_path: Path
+):
+    Image.new("RGB", (8, 8), "darkred").save(tmp_path / "red.png")
+    Image.effect_noise((60, 60), 60).save(tmp_path / "cut.jpg")
+    os.truncate(tmp_path / "cut.jpg", 800)
+    os.truncate(write_dicom(tmp_path / "cut.dcm", np.zeros((60, 60), np.uint8)), 2000)
+    (tmp_path / "letter.pdf").write_text("%PDF-1.7")
+    files = [image, *(tmp_path / name for name in ("cut.jpg", "red.png", "cut.dcm", "letter.pdf"))]
+    chromium.open(f"{web_server.url}/classify", width=360)
+    assert submit(chromium, *files).startswith("Results for 5 files")
+    assert chromium.evaluate("document.documentElement.scrollWidth") == 360
+    sections = chromium.evaluate("[...document.querySelectorAll('section[id]')].map(section => section.innerText)")
+    damaged = "No prediction The file is damaged or incomplete. Export it again."
+    assert [" ".join(sections[index].split()) for index in (1, 3, 4)] == [
+        f"Result for cut.jpg {damaged}",
+        f"Result for cut.dcm {damaged}",
+        "Result for letter.pdf No prediction The file is not an image, or is in a format that cannot be read.",
+    ]
+    assert [submit(chromium, files[index]) for index in (0, 2)] == [sections[0], sections[2]]
+    assert "Choose at most 20 at a time." in submit(chromium, *[image] * 21)
+
+
+@requires_chromium
+def test_form_keeps_the_model_and_options_for_the_next_image(
+    chromium: Browser, store: Path, image: Path, tmp_path: Path
+):
+    shutil.copytree(store, tmp_path / "two", symlinks=True)
+    (tmp_path / "two/releases/other").symlink_to("lesions-2")
+    (tmp_path / "empty.png").touch()
+    choices = {"model": "other", "frame": "1", "label": CLASSES[1]}
+    with serving(tmp_path / "two", "--web") as server:
+        chromium.open(f"{server.url}/classify", width=1280)
+        for name, value in choices.items():
+            chromium.evaluate(f"document.forms[0].{name}.value = {json.dumps(value)}")
+        chromium.evaluate("document.forms[0].where.click()")
+        for file in (image, tmp_path / "empty.png", image):
+            result = submit(chromium, file)
+            assert chromium.evaluate("Object.fromEntries(new FormData(document.forms[0]))") == choices | {"image": {}}
+    assert "Prediction of lesions-2" in result
+
+
+@requires_chromium
+def test_result_stays_when_its_links_are_followed(chromium: Browser, web_server: Server, image: Path):
+    chromium.open(f"{web_server.url}/classify", width=1280)
+    result = submit(chromium, image, image)
+    for index in range(chromium.evaluate("document.links.length")):
+        chromium.call("Runtime.evaluate", expression=f"document.links[{index}].click()", userGesture=True)
+    report = f"{web_server.url}/releases/lesions-1/report.html"
+    (tab,) = until(
+        lambda: [tab for tab in chromium.call("Target.getTargets")["targetInfos"] if tab["url"] == report], "a new tab"
+    )
+    chromium.call("Target.closeTarget", targetId=tab["targetId"])
+    chromium.events.clear()
+    chromium.evaluate("history.back()")
+    chromium.wait_for("Page.navigatedWithinDocument")
+    assert chromium.evaluate("document.querySelector('#result').innerText") == result
+
+
+@requires_chromium
+@pytest.mark.parametrize("path", ["/nothing", "/releases/lesions-9/report.html", "/releases/lesions-1/x/y"])
+def test_wrong_address_shows_a_page_with_a_link_to_the_start(chromium: Browser, web_server: Server, path: str):
+    chromium.open(web_server.url + path, width=1280)
+    assert chromium.evaluate("document.querySelector('h1').innerText") == "Not Found"
+    assert chromium.evaluate("document.links[0].href") == f"{web_server.url}/"
+
+
+def test_api_answers_with_json_although_a_client_accepts_html(web_server: Server):
+    for path in ("/v2/models/other", "/api/v1/nothing"):
+        assert web_server.request(path, Accept="text/html, */*").content.keys() == {"error"}
+
+
+@requires_chromium
+def test_page_says_after_a_withdrawal_that_nothing_is_served_why_and_who_must_act(chromium: Browser, tmp_path: Path):
+    ready = version(policy(), NORTH, SOUTH, phase=Phase.READY, evaluation=evaluation(north=False))
+    (withdrawn,), (revoked,) = withdraw([NORTH], [ready], "north", at(9))
+    vectors = withdrawn, SOUTH
+    state = PolicyState(policy(), BASE, vectors, (revoked,))
+    view = View(policies=(state.policy,), vectors=vectors, versions=(revoked,))
+    (tmp_path / "releases").mkdir()
+    build_overview(view, {state.policy.name: state}, at(10)).write(tmp_path)
+    with serving(tmp_path, "--web") as server:
+        chromium.open(server.url, width=1280)
+        first_box = chromium.evaluate("document.querySelector('h2 + .box.bad').innerText")
+        assert "not evaluated" not in chromium.evaluate("document.body.innerText")
+        chromium.open(f"{server.url}/releases/{revoked.name}/report.html", width=1280)
+        assert f"{revoked.name} is Revoked, so it has no report." in chromium.evaluate("document.body.innerText")
+    assert first_box.startswith("No model is served")
+    assert f"{revoked.name} was revoked, because north withdrew from it." in first_box
+    assert "a new hospital must join, or one that has withdrawn must rejoin, and south must train again" in first_box
