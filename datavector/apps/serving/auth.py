@@ -24,7 +24,12 @@ class Tokens:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._tokens = self._read()
+        try:
+            self._tokens = self._read()
+        except (OSError, ValueError) as error:
+            raise UsageError(
+                f"{path} cannot be read ({error})", remedy="give a text file in UTF-8, with one token per line"
+            ) from error
         if not self._tokens:
             raise UsageError(f"{path} has no token", remedy="write one into it, such as `openssl rand -hex 32` prints")
 

@@ -32,6 +32,7 @@ from uvicorn.server import ServerState
 
 from datavector.apps.serving import http, middleware
 from datavector.apps.serving import memory_budget as memory
+from datavector.apps.serving.auth import Tokens
 from datavector.apps.serving.metrics import METRICS
 from datavector.apps.serving.model_pool import ModelPool, ServedModel
 from datavector.apps.serving.release_watcher import ReleaseWatcher
@@ -730,6 +731,14 @@ def test_non_loopback_address_needs_token_or_open(protocol: str, address: str) -
         check_addresses(ServerOptions(**{protocol: address}, certificate=Path()))
     check_addresses(ServerOptions(**{protocol: address}, tokens=Path()))
     check_addresses(ServerOptions(**{protocol: address}, is_open=True))
+
+
+@pytest.mark.parametrize("content", [None, b"\n", "secret".encode("utf-16")])
+def test_missing_empty_or_undecodable_token_file_is_refused(tmp_path: Path, content: bytes | None) -> None:
+    if content:
+        (tmp_path / "token").write_bytes(content)
+    with pytest.raises(UsageError, match=r"token (cannot be read|has no token)"):
+        Tokens(tmp_path / "token")
 
 
 def test_serve_on_all_interfaces_without_token_exits_2(make_release: Callable[[str], Path]) -> None:
