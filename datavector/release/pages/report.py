@@ -22,6 +22,7 @@ from datavector.evaluation.classification import Confusion, calibration_error, f
 from datavector.evaluation.patient_counts import RELIABILITY_GROUP_PATIENTS, UNCAPPED_PATIENTS
 from datavector.evaluation.roc import (
     MAX_CALIBRATION_ERROR,
+    MIN_AUROC_PATIENTS,
     MIN_CALIBRATION_HOSPITALS,
     MIN_PATIENTS,
     format_percent_interval,
@@ -147,6 +148,7 @@ def report_page(release: ReleaseInfo) -> str:
         reliability_group=RELIABILITY_GROUP_PATIENTS,
         uncapped_patients=UNCAPPED_PATIENTS,
         min_patients=MIN_PATIENTS,
+        min_auroc_patients=MIN_AUROC_PATIENTS,
         max_hospitals=MAX_HOSPITALS,
         in_percent=format_with_margin,
         percent_interval=format_percent_interval,
