@@ -565,7 +565,7 @@ def test_page_says_after_a_withdrawal_that_nothing_is_served_why_and_who_must_ac
     ready = version(policy(), NORTH, SOUTH, phase=Phase.READY, evaluation=evaluation(north=False))
     (withdrawn,), (revoked,) = withdraw([NORTH], [ready], "north", at(9))
     vectors = withdrawn, SOUTH
-    state = PolicyState(policy(), BASE, vectors, (revoked,))
+    state = PolicyState(policy(), BASE, vectors, (revoked,), released={ready.name: ready.added_vectors})
     view = View(policies=(state.policy,), vectors=vectors, versions=(revoked,))
     (tmp_path / "releases").mkdir()
     build_overview(view, {state.policy.name: state}, at(10)).write(tmp_path)
