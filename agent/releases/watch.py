@@ -6,6 +6,7 @@ Tests: tests/agent/releases/test_releases.py.
 from __future__ import annotations
 
 import logging
+import os
 import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -216,9 +217,16 @@ def _remove_revoked(agent: Agent, client: Client, current: Path, triton: Triton 
             triton.revoked = revoked
     finally:  # even while the aggregator is unreachable
         if triton:
-            version = linked_version(current)
-            may_serve = version and not read_rejection(agent.state.personalised, version)
+            may_serve = current.is_symlink() and not _is_rejected(agent, linked_version(current))
             triton.reconcile(current.resolve() if may_serve else None)
+
+
+def _is_rejected(agent: Agent, version: str) -> bool:
+    """Whether this hospital has rejected a version. A client may run beside another user's agent, and not know."""
+    state = agent.state
+    reason = read_rejection(state.personalised, version) if os.access(state.root, os.X_OK) else ""
+    agent.status.update("rejection", reason and f"Triton must not serve {version}: {reason}", logging.WARNING)
+    return bool(reason)
 
 
 def _delete_releases_except(output: Path, *versions: str) -> None:

@@ -7,7 +7,6 @@ functions. Only the agent writes and removes it. It also covers the personalised
 from __future__ import annotations
 
 import json
-import os
 from contextlib import suppress
 from pathlib import Path
 
@@ -22,11 +21,9 @@ _READ_ERRORS = (OSError, ValueError, KeyError, TypeError)
 def read_rejection(folder: Path, version: str) -> str:
     """Return why the hospital has rejected a version; "" if it has not. A record that cannot be read rejects too."""
     path = _path(folder, version)
-    if not os.path.lexists(path):  # also for a client beside another user's agent, whose folder is private
-        return ""
     try:
         return str(json.loads(path.read_bytes())["reason"])
-    except FileNotFoundError:  # it was lifted just now
+    except (FileNotFoundError, NotADirectoryError):
         return ""
     except _READ_ERRORS as error:
         return f"{path} cannot be read ({error})"
