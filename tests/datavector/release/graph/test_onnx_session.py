@@ -29,6 +29,7 @@ from datavector.inference.predict import Model
 from datavector.release import MODEL_FILE, OOD_SCORE, PROBES_FILE
 from datavector.release.checksums import hash_files
 from datavector.release.graph.ensemble import Ensemble, Output
+from datavector.release.graph.onnx_session import Runtime
 from datavector.release.graph.parity_probes import load_probes, save_probes
 from datavector.release.signature import write_signature
 from datavector.utils.fs import replace_symlink
