@@ -554,7 +554,8 @@ def _read_frame(
     index = max(frame, 1) - 1
     header = frame_header(header, index)
     reserve(int(header.Rows) * int(header.Columns))
-    from pydicom.pixels import as_pixel_options, get_decoder, pixel_array
+    from pydicom.pixels.decoders.base import get_decoder
+    from pydicom.pixels.utils import as_pixel_options, pixel_array
 
     # Of a well-formed multi-frame file, only the wanted frame is read. Any other file is parsed completely, because
     # pydicom then tolerates more encoding errors.
