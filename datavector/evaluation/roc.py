@@ -27,7 +27,6 @@ BIN_EDGES = 1 / (1 + np.exp(-np.linspace(-16, 8, SCORE_BINS - 1)))
 BIN_CENTRES = np.convolve([0, *BIN_EDGES, 1], [0.5, 0.5], mode="valid")  # the midpoints of adjacent edges
 
 # The targets of the operating points.
-OLD_THRESHOLD_NAMES = {"screening": "sensitivity95", "confirming": "specificity90"}
 TARGET_SENSITIVITY = 0.95
 TARGET_SPECIFICITY = 0.90
 RULE_IN_SPECIFICITY = 0.98  # so high that a positive result confirms ("rules in") the diagnosis

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import TypeVar
+from collections.abc import Sequence
 
-from datavector.evaluation.roc import OLD_THRESHOLD_NAMES
 from datavector.release.schema import Evaluation, Metrics, ReleaseInfo
 from datavector.utils.console import format_list
-
-Value = TypeVar("Value")
 
 REFERENCE_SET = "the aggregator's reference set"  # the aggregator's own labelled images; "site" in `release.json`
 ALL_HOSPITALS = "all hospitals together"
@@ -53,12 +49,3 @@ def dataset_metrics(evaluation: Evaluation) -> list[tuple[str, Metrics]]:
     if reference:
         datasets.append((REFERENCE_SET, reference))
     return datasets
-
-
-def without_aliases(points: Mapping[str, Value]) -> dict[str, Value]:
-    """Drop the duplicates from a class's thresholds (`points`, by name).
-
-    "screening" and "confirming" are older names of "sensitivity95" and "specificity90". They are kept if a release has
-    no others.
-    """
-    return {name: point for name, point in points.items() if name not in OLD_THRESHOLD_NAMES} or dict(points)
