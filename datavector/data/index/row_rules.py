@@ -27,7 +27,7 @@ from datavector.data.records import SERIES_FILTER_KEY, ManifestOptions
 from datavector.errors import DataError
 from datavector.labels import LABEL_SEPARATOR
 from datavector.utils.console import format_count, format_list
-from datavector.utils.names import are_labels_redacted, normalize_label, normalize_name
+from datavector.utils.names import MISSING_VALUES, are_labels_redacted, normalize_label, normalize_name
 
 CONSENT = "data.consent"
 SELECT = "data.select"
@@ -152,8 +152,10 @@ def visible_header(header: Sequence[str], options: ManifestOptions) -> list[str]
 
 def is_data(row: Row, id_columns: Iterable[str], rules: Sequence[Rule]) -> bool:
     """Whether a row names a file, study or patient, or objects. Others are left over, as from a filled-down formula."""
-    if any(cell_text(row, column) or is_error_value(row.get(column, "")) for column in id_columns):
-        return True
+    for column in id_columns:
+        text = row.get(column, "")
+        if text and (text.lower() not in MISSING_VALUES or is_error_value(text)):
+            return True
     answers = (row[rule.column] for rule in rules if rule.setting == CONSENT and not rule.passes(row))
     return any(answer and not is_error_value(answer) for answer in answers)
 
