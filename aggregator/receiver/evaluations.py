@@ -74,7 +74,7 @@ class Evaluations:
     def requested_projection(self, hospital: str, version: ModelVersion) -> FloatArray | None:
         """Return the projection in which a hospital should compute feature statistics, or None if none are needed.
 
-        It has only as many rows as the hospital's size allows. Older agents would send more, or else nothing.
+        It has only as many rows as the hospital's size allows.
         """
         projection = self._awaited_projection(hospital, version)
         if projection is None:
@@ -114,7 +114,6 @@ class Evaluations:
         if projection is not None:
             max_counts = one_vs_rest_counts(self._max_announced_counts(hospital, base), base.classes)
             statistics = from_statistics_message(report.sums, len(projection), max_counts)
-            # Stored with the padding, so that an older aggregator can read them after a rollback.
             self._store.save_feature_statistics(version.spec.backbone_id, hospital, pad(statistics, len(projection)))
             self._metrics.evaluations.labels("sums").inc()
             # Do not reword "its sums make the next version's": the released versions' quickstart tests match it.

@@ -122,8 +122,7 @@ def explain_wait(state: PolicyState, now: datetime) -> WaitReason:
         grace = f"after an outage, hospitals have until {deadline} to replay withdrawals"
         reason = reason._replace(message=f"{reason.message}; {grace}")
     if state.awaited_after_restore:
-        cause = reason.cause if reason.cause.value[0] == "bad" else WaitCause.RESTORED
-        reason = WaitReason(cause, _join(describe_hold(state.awaited_after_restore), reason.message))
+        reason = WaitReason(WaitCause.RESTORED, _join(describe_hold(state.awaited_after_restore), reason.message))
     if state.is_store_full:
         return WaitReason(WaitCause.STORE_FULL, f"{STORE_FULL_MESSAGE}; {reason.message}")
     return reason
