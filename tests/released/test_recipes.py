@@ -81,8 +81,8 @@ RECIPES = {
     "7a039ed": LOW_RANK | {"epochs": 12},
     "7a039ed-erasures": LOW_RANK | {"epochs": 12},
     "7a039ed-offline": LOW_RANK | {"epochs": 12},
-    "7a039ed-cases": FULL_RANK,
-    "7a039ed-multilabel": FULL_RANK,
+    "7a039ed-cases": FULL_RANK | {"epochs": 12, "trains_on_validation": True},
+    "7a039ed-multilabel": FULL_RANK | {"trains_on_validation": True},
 }
 STORED_CNN = {"epochs": 8, "learning_rate": 3e-4, "method": "scaled-sum"}
 TUNED_HEAD = {"head_scale": 0.0, "mode": "tuned-head"}
