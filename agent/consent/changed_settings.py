@@ -14,6 +14,7 @@ from datavector.data import ImageRef
 from datavector.data.image_identity import KnownFiles
 from datavector.labels import Classes
 from datavector.utils.console import format_count, format_list
+from datavector.utils.names import normalize_name
 
 ROW_SETTINGS = ("consent", "select", "columns", "labels", "ignore_columns", "ignore_sheets")
 
@@ -38,10 +39,14 @@ def describe_changed_settings(settings: AgentSettings, classes: Classes) -> str:
         return {*read_index(state, source, classes, is_guest=settings.privacy.as_guest).image_refs}
 
     subject = f"the change of {format_list(changed)}"
+    # Nobody has to declare a column for the past: those that the earlier settings did not read were ignored.
+    read_columns = {*map(normalize_name, (*earlier_data.consent, *earlier_data.select))}
+    unread = [name for name in (*data.consent, *data.ignore_columns) if normalize_name(name) not in read_columns]
+    earlier["ignore_columns"] = (*earlier_data.ignore_columns, *unread)
     try:
         with KnownFiles.load(state.known_files, read_only=True).serving_headers():
             before = list_images(data.model_copy(update=earlier))
             now = list_images(data)
-    except ConsentUnknown as error:
-        return f"the effect of {subject} cannot be counted: {error.message}"
+    except ConsentUnknown:  # if the current settings are the cause, the next check says so
+        return f"the effect of {subject} cannot be counted, as the data cannot be read under both settings"
     return f"{subject} excludes {format_count(len(before - now), 'image')}, and admits {len(now - before):,}"

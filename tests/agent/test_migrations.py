@@ -182,6 +182,15 @@ def filtered(tmp_path):
     return state
 
 
+def test_newly_named_consent_column_is_counted(filtered, tmp_path):
+    manifest = tmp_path / "data/north/manifest.csv"
+    manifest.write_text(manifest.read_text().replace(",ok,", ",consent,"))
+    Roster.read(filtered).model_copy(update={"data": {"path": str(manifest)}}).write(filtered)
+    settings = settings_of(tmp_path, "north", **{"consent.consent": "yes"})
+    change = describe_changed_settings(settings, BaseModelFolder.load(tmp_path / "base").classes)
+    assert change == "the change of data.consent excludes 1 image, and admits 0"
+
+
 def test_dropped_filter_stops_the_work_and_erases_nothing(filtered, tmp_path):
     before = contents(filtered)
     with pytest.raises(ConsentUnknown, match=r"'ok'.*data\.consent.*data\.select.*data\.ignore_columns"):

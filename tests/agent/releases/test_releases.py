@@ -16,6 +16,7 @@ from pathlib import Path
 from threading import Event
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -46,6 +47,7 @@ from datavector.inference.predict import Model
 from datavector.pki.authority import init_authority, issue_aggregator, issue_releases
 from datavector.release import DESCRIPTION_FILE, LABELS_FILE, MODEL_FILE
 from datavector.release.checksums import write_checksums
+from datavector.release.rejections import lift_rejection, write_rejection
 from datavector.release.verify import verify_release
 from datavector.wire.v1.exchange_pb2 import FileInfo
 from tests.aggregator.receiver.evaluating_hospital import Hospital
@@ -184,6 +186,25 @@ def test_watch_unloads_release_from_triton_if_revoked_during_next_download(
     )
     with pytest.raises(UsageError, match="models is for a Triton"):
         watch.watch_releases(settings, output, verify_signed)
+
+
+def test_watch_keeps_a_rejected_release_from_triton(aggregator, upload_vectors, settings_for, authority, tmp_path):
+    upload_vectors("north", "south")
+    version = aggregator.release().name
+    output = tmp_path / "serving"
+    output.mkdir()
+    triton = Mock(releases=[])
+    with open_agent(settings_for(aggregator.address), reading=True) as agent:
+
+        def offered_to_triton():
+            for _ in range(2):
+                watch._poll(agent, output, partial(verify, ca=authority / "ca.crt"), triton, newest=False)
+            return triton.reconcile.call_args.args[0]
+
+        write_rejection(agent.state.personalised, version, "it is worse than chance")
+        assert offered_to_triton() is None
+        lift_rejection(agent.state.personalised, version)
+        assert offered_to_triton() == output / version
 
 
 def test_revocation_polling_does_not_restart_slow_download(
