@@ -339,10 +339,10 @@ def test_images_outside_the_listed_folders_are_counted(folder, column):
 
 def test_every_row_with_a_problem_can_be_listed(folder, monkeypatch):
     list_images(folder, missing=7)
-    (fault,) = check_images(folder).remarks
+    (fault,) = check_images(folder, consent={"consent": "yes"}).remarks
     assert re.search("30 and 2 more.*7 of 31 files.*remove their rows.*--show-filenames", fault.text)
     monkeypatch.setattr("datavector.utils.names._paths_are_shown", True)
-    assert "rows 26, 27, 28, 29, 30, 31, 32:" in check_images(folder).remarks[0].text
+    assert "rows 26, 27, 28, 29, 30, 31, 32:" in check_images(folder, consent={"consent": "yes"}).remarks[0].text
 
 
 @pytest.mark.parametrize(
