@@ -27,6 +27,7 @@ from google.protobuf.json_format import MessageToDict
 
 from agent.consent.restarts import reset_restarts
 from agent.consent.roster import ALL_SPLITS, record_training, record_vector
+from agent.data.splits import all_for_testing
 from agent.data.training_history import TrainingHistory, was_sent_whole
 from agent.erasures import withdraw_due_erasures
 from agent.runtime import Agent
@@ -371,7 +372,7 @@ def load_images(agent: Agent, inputs: TrainingInputs, splits: Sequence[str]) -> 
     else:
         with progress("comparing images") as on_progress:
             remarks = check_decoded_images(
-                images,
+                all_for_testing(images) if agent.settings.privacy.as_guest else images,  # a guest does not train
                 [*decoded.values()],
                 inputs.base.input,
                 max_unusable=max_corrupt,

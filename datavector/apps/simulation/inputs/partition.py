@@ -150,17 +150,15 @@ def read_partition(sources: Sources, options: ManifestOptions, agent: AgentSetti
         print_line(classes.describe())
     with prefix_data_errors("test set"):
         ImageDataset(test, classes).require_known_labels()
-    test = sorted(_with_hospitals(test, hospitals, names))
-    # If the hospitals number their patients alike, a separate test set may do so too.
-    has_own_numbering = sources.test is not None and _count_shared_ids(hospitals)
-    _require_separate_patients(
-        hospitals, [record for record in test if hospital_cell(record) or not has_own_numbering], classes
-    )
+    # An ID is one person, unless separate sources evidently number their patients alike.
+    if len(sources.paths) == 1 or not _count_shared_ids(hospitals):
+        listed = [record for records in (unassigned, *hospitals.values()) for record in records]
+        _require_separate_patients(listed, test, classes)
     notes = [*_notes_on_patients(hospitals, training, test), *column_notes, *notes_on_names(names)]
     for note in notes:
         print_line(f"note: {note}")
     titles = {name: printable(value) for value, name in names.items() if _loses_letters(value)}
-    return Partition(classes, hospitals, aggregator, test, notes, titles)
+    return Partition(classes, hospitals, aggregator, sorted(_with_hospitals(test, hospitals, names)), notes, titles)
 
 
 @contextmanager
@@ -312,15 +310,12 @@ def _require_disjoint(training: Sequence[ImageRecord], test: Sequence[ImageRecor
         )
 
 
-def _require_separate_patients(
-    hospitals: Mapping[str, Sequence[ImageRecord]], test: Sequence[ImageRecord], classes: Classes
-) -> None:
-    """Reject test patients who also train. One hospital's patients are not compared with another's."""
-    for name, records in hospitals.items():
-        training = [replace(record, split="train") for record in records if record.split != "test"]
-        tested = [replace(record, split="test") for record in test if hospital_cell(record) in (name, "")]
-        with prefix_data_errors(name):
-            raise_for_faults(check_torn_patients([*training, *tested], classes.unit))
+def _require_separate_patients(listed: Sequence[ImageRecord], test: Sequence[ImageRecord], classes: Classes) -> None:
+    """Reject patients of `test` who also train. The `listed` records train unless they are marked "test"."""
+    training = [replace(record, split="train") for record in listed if record.split != "test"]
+    raise_for_faults(
+        check_torn_patients([*training, *(replace(record, split="test") for record in test)], classes.unit)
+    )
 
 
 def _notes_on_patients(

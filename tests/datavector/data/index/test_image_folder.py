@@ -138,7 +138,7 @@ def shared_dataset() -> Callable[[str], Path]:
 @pytest.mark.parametrize("column", ["consent", "SeriesDescription"])
 def test_filter_on_a_folder_of_single_images_is_an_error(tmp_path, column):
     touch(tmp_path, "nevus/a.png")
-    with pytest.raises(DataError, match=f"filter on '{column}' cannot be applied"):
+    with pytest.raises(DataError, match=f"data.consent on '{column}' cannot be applied"):
         read_records(tmp_path, ManifestOptions(consent={column: "yes"}))
 
 

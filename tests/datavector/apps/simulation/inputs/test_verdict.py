@@ -39,5 +39,5 @@ def test_test_patient_who_also_trains_is_refused(simulate, tmp_path):
         patients[0] = "north0" if name == "test" else patients[0]
         rows = [f"{file},{file.parent.name},{patient}" for file, patient in zip(files, patients, strict=True)]
         (tmp_path / f"{name}.csv").write_text("\n".join(["file,label,patient", *rows]))
-    with pytest.raises(DataError, match="north: 1 patient has images in both training and test data"):
+    with pytest.raises(DataError, match="1 patient has images in both training and test data"):
         simulate("north.csv", "south.csv", test="test.csv")
