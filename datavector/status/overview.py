@@ -3,8 +3,8 @@
 The web UI must not see the hospitals' vectors in the store, so it reads only three folders: `overview`, `releases` and
 `seen` (each hospital's last contact).
 
-The field names of the dataclasses are keys of the stored file. Do not rename them. Add keys only to `Overview`, because
-older servers reject unknown keys in the other records.
+The field names of the dataclasses are keys of the stored file. Do not rename them. A stored file may lack later
+keys until the aggregator starts and rewrites it.
 
 Tests: tests/aggregator/control/status/test_overview.py, tests/datavector/apps/serving/test_web_ui.py.
 """
@@ -30,9 +30,7 @@ MODEL_ONLY_MESSAGE = (
     "This server has only the model. Ask the aggregator's operator about newer versions and participants."
 )
 _CONSEQUENCE = "so this page cannot say why there is no newer model, and who takes part"
-NO_OVERVIEW_MESSAGE = (
-    f"The store has no {OVERVIEW_FILE}, {_CONSEQUENCE}. Aggregators write it from version 0.3.0 on, when they start."
-)
+NO_OVERVIEW_MESSAGE = f"The store has no {OVERVIEW_FILE}, {_CONSEQUENCE}. The aggregator writes it when it starts."
 FORBIDDEN_MESSAGE = (
     f"This server may not read {OVERVIEW_FILE}, {_CONSEQUENCE}. "
     "Let its user read the folders overview, releases and seen of the store."
@@ -114,10 +112,10 @@ class Overview:
         reasons: why there is no newer version, by model name.
         versions: newest first.
         figures: by version, the balanced accuracy at hospitals and the half-width of its 95% confidence interval.
-        test_sets: by version, the number of evaluated patients at each hospital. Older aggregators omit it.
-        descriptions: by version, what it was built from, as text. Older aggregators omit it.
-        progress: by model name. Older aggregators omit it.
-        generations: by version. Older aggregators omit it.
+        test_sets: by version, the number of evaluated patients at each hospital.
+        descriptions: by version, what it was built from, as text.
+        progress: by model name.
+        generations: by version.
         missing: why the summary is unavailable; None if it was read. Not stored.
         alive: the aggregator's last heartbeat, which is the file's modification time.
         certificates: read from a file of their own.

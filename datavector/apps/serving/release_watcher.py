@@ -128,7 +128,7 @@ class ReleaseWatcher:
                 if link in self._loaded and not _exists(self._loaded[link][0].folder):  # its successor has not loaded
                     self._unload(link, models, reason)
         LAST_POLL.set_to_current_time()
-        models.confirmed = self._confirmed() if self._is_store else confirmed
+        models.confirmed = self._confirmed() if self._is_store else confirmed  # the scan detects a store
         models.is_followed = _has_any(self._path, CONFIRMATION_FILE)
         models.default_name = read_default_model(self._path.parent) if self._is_store else ""
         if models.confirmed:

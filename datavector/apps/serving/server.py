@@ -67,7 +67,7 @@ class ServerOptions:
         metrics_port: for Prometheus; 0 for none.
         max_stale_days: reject requests if the aggregator's last confirmation is older; 0 for no limit, and None
             for `ModelPool`'s default.
-        prevalence: a file with the local class prevalence; by default the one beside each release.
+        prevalence: a file with the local class prevalence.
         client_certificate: the one with which releases are fetched. Its expiry is a metric.
         is_open: other machines may use the server without a token. `tokens` overrules it.
         agent_folder: the folder `personalised` of the agent beside the server, which has the hospital's rejections.
