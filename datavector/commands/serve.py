@@ -74,7 +74,6 @@ def serve(
     log_format: Annotated[LogFormatName, typer.Option(help="Log as text, or as one JSON object per line.")] = "text",
 ) -> None:
     """Serve predictions over HTTP and gRPC. New versions are loaded and revoked ones unloaded automatically."""
-    from datavector.apps.serving.model_pool import DEFAULT_MAX_STALE_DAYS
     from datavector.apps.serving.server import BackgroundTask, ServerOptions, run
     from datavector.apps.serving.web_ui import WebHandlers
     from datavector.config import load_settings, read_state_path, read_tls_path
@@ -87,8 +86,6 @@ def serve(
     agent_folder = read_state_path(config) / PERSONALISED_FOLDER if config else None
     if not signer and agent_folder and source.resolve() == agent_folder.resolve():
         signer = source / SIGNER_FILE
-    if max_stale_days is None and config:
-        max_stale_days = DEFAULT_MAX_STALE_DAYS
     options = ServerOptions(
         resolve_trust(source, ca, signer, unsigned),
         listen,

@@ -31,7 +31,7 @@ from datavector.apps.serving.http import make_app
 from datavector.apps.serving.memory_budget import release_freed_memory_early
 from datavector.apps.serving.metrics import CERTIFICATE_EXPIRY, METRICS, READY
 from datavector.apps.serving.middleware import ClientConnection
-from datavector.apps.serving.model_pool import RESTORE_CONTACT, ModelPool
+from datavector.apps.serving.model_pool import DEFAULT_MAX_STALE_DAYS, RESTORE_CONTACT, ModelPool
 from datavector.apps.serving.release_watcher import POLL_SECONDS, ReleaseWatcher
 from datavector.errors import CertificateError, ReleaseError, UsageError
 from datavector.inference.prevalence import Prevalence
@@ -135,7 +135,10 @@ async def _serve(
     if options.prevalence:
         Prevalence.read(options.prevalence)  # only to reject an invalid file at startup
     watcher = ReleaseWatcher(source, options.ca, options.prevalence, options.agent_folder)
-    models = ModelPool(None if options.max_stale_days is None else timedelta(days=options.max_stale_days))
+    max_stale_days = options.max_stale_days
+    if max_stale_days is None and fetch_command:  # also before the fetcher has marked the folder
+        max_stale_days = DEFAULT_MAX_STALE_DAYS
+    models = ModelPool(None if max_stale_days is None else timedelta(days=max_stale_days))
     app = make_app(models, max_request_mib=options.max_request_mib, tokens=tokens, pages=pages(models))
     server = uvicorn.Server(_uvicorn_config(app, certificate))
     for signal_number in (signal.SIGTERM, signal.SIGINT):
