@@ -922,3 +922,26 @@ def test_classes_that_share_no_hospital_are_named_beside_the_pooled_auroc(uneval
     assert ("100) pooled: 83 % not tested within hospitals against b" in report) == is_named  # a third are ties
     for page in (report, model_card(release)):
         assert ("does not test a against b," in page) == ("its mean is 89 %" in page) == is_named
+
+
+@needs_chromium
+@pytest.mark.parametrize("prevalence", ["150", "-1", "e"])
+def test_impossible_prevalence_shows_an_error_at_the_field_and_no_figures(chromium, pages, prevalence):
+    chromium.open(pages["visited"], width=1280)
+    chromium.evaluate(UNFOLD)
+    for text, error, has_figures in ((prevalence, "Enter a number from 0 to 100.", False), ("10", "", True)):
+        chromium.evaluate("document.querySelector('input').select()")
+        chromium.call("Input.insertText", text=text)
+        assert chromium.evaluate("document.querySelector('[role=alert]').innerText") == error
+        assert ("%" in chromium.evaluate(PREDICTIVE_VALUE_ROWS)[0]) == has_figures
+
+
+@needs_chromium
+def test_summary_states_accuracy_and_weakest_class_beside_the_critical_one(chromium, evaluated, tmp_path):
+    page = tmp_path / "report.html"
+    page.write_text(report_page(evaluated | {"about": {"critical": "melanoma", "purpose": "Triage."}}))
+    chromium.open(page, width=1280)
+    summary = chromium.evaluate("document.querySelector('header .box').innerText")
+    assert "with melanoma" in summary.splitlines()[0]
+    assert re.search(r"its accuracy is \d+\.\d % \(\d+ to \d+\)", summary)
+    assert "Its weakest class is nevus: it detects 18 of 20 patients with it." in summary
