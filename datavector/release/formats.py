@@ -21,7 +21,8 @@ FIRST_READER = "0.23.0"  # the version of DataVector that older ones ask for
 FIRST_FORMAT = "datavector-release/2"
 READABLE_FORMATS = (FIRST_FORMAT, *(f"datavector-release/{number}" for number in (4, 5, 6)), RELEASE_FORMAT)
 
-# Formats up to 6 have these names, alone or as duplicates of today's.
+# Formats up to 6 have these names, alone or behind today's, which they then replace: in some releases, only they are
+# in the ascending order that decisions need.
 THRESHOLD_NAMES = {"screening": "sensitivity95", "confirming": "specificity90"}
 THRESHOLD_PATHS = (
     "evaluation.byClass.*.points",

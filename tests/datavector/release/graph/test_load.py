@@ -50,7 +50,7 @@ def test_undeclared_score_is_declared_to_inference_and_to_triton(tmp_path, name,
     assert (config.output[-1].name, list(config.output[-1].dims)) == ("unfamiliar", dims)
 
 
-@pytest.mark.parametrize("name", ["d6fc5a7", "d6fc5a7-multilabel", "7a039ed"])
+@pytest.mark.parametrize("name", ["d6fc5a7", "d6fc5a7-multilabel", "fd211c7-cases", "7a039ed"])
 def test_each_threshold_is_read_once_under_its_current_name(tmp_path, name):
     release = recorded_release(name, tmp_path)
     stored = json.loads((release / DESCRIPTION_FILE).read_text())["evaluation"]["byClass"][0]["points"]
