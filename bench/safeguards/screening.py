@@ -40,7 +40,7 @@ from datavector.head.nested_statistics import allowed_dimensions
 from datavector.head.ridge import FeatureStatistics, compute_feature_statistics
 from datavector.labels import Classes, encode_labels, mask_rare_classes
 from datavector.release import MODEL_FILE
-from datavector.release.graph.onnx_graph import read_head_and_features
+from datavector.release.graph.onnx_graph import read_release_features
 from datavector.training.inference import run_inference
 from datavector.utils.console import progress
 
@@ -85,7 +85,7 @@ def compute_features(images: ImageDataset, size: int, simulation: Path | None) -
     if simulation:
         base = BaseModelFolder.load(simulation / "work/base")
         pixels = images.decode(base.input, max_corrupt=0).images
-        return read_head_and_features(simulation / "release" / MODEL_FILE, base, pixels.numpy())[1]
+        return read_release_features(simulation / "release" / MODEL_FILE, base, pixels.numpy())
     with tempfile.TemporaryDirectory() as folder:
         base = create_base(Path(folder, "base"), classes=images.classes, architecture="dinov2_small", size=size)
         return run_inference(build_model(base), base, images.decode(base.input, max_corrupt=0).images).features.numpy()
