@@ -242,7 +242,8 @@ def pack(folder: Path, name: str) -> None:
     """Archive a folder with its modification times, but without keys, settings, logs and random ballast."""
 
     def without_secrets(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
-        is_omitted = member.name.endswith(("/certs", ".log", ".toml", "/key.pem", ".key", "store/reserve"))
+        is_key = member.isfile() and b"PRIVATE KEY" in (folder / member.name).read_bytes()
+        is_omitted = is_key or member.name.endswith(("/certs", ".log", ".toml", "store/reserve"))
         return None if is_omitted else member.replace(uid=0, gid=0, uname="", gname="", deep=False)
 
     with tarfile.open(RECORDINGS / f"{name}.tar.xz", "w:xz", preset=9) as archive:

@@ -20,6 +20,7 @@ README.md says what the variants and the additions have besides.
 from __future__ import annotations
 
 import hashlib
+import shutil
 import tarfile
 from pathlib import Path
 
@@ -28,6 +29,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from datavector.pki.authority import init_authority, issue_aggregator, issue_hospital, issue_releases
 from datavector.pki.certificate import write_key
 from datavector.status.overview import record_heartbeat
+from datavector.utils.fs import sha256_file
 from tests.released.deployment import AIR_GAPPED, EVALUATOR
 
 RECORDINGS = Path(__file__).with_name("recordings")
@@ -61,6 +63,8 @@ def unpack(name: str, folder: Path) -> None:
         issue_hospital(certificates, hospital)
     if any(folder.glob("*/medium")):
         write_bundle_keys(folder)
+        store_key = folder / "site/store/post/key.pem"
+        shutil.copy(store_key, folder / "backup/files" / sha256_file(store_key))  # a backup holds it too
         with (certificates / "ca.crt").open("a") as trusted:  # the recorded CA has certified the bundles' senders
             trusted.write((folder / "ca.crt").read_text())
 

@@ -13,7 +13,10 @@ from tests.released.deployment import Deployment, json_lines
 from tests.released.recording import PERSONALISED_MODEL, recorded_since
 
 TOLERANCE = 0.0002  # the recordings are from other processors, and the oldest releases resized with other rounding
-THRESHOLD_NAMES = {"screening": "sensitivity95", "confirming": "specificity90"}  # in the oldest recordings
+# The names in the earlier format of predictions. Where a line has both kinds, these have always decided.
+THRESHOLD_NAMES = {"screening": "sensitivity95", "confirming": "specificity90"}
+# Their input is smaller than the images. An export's graph resizes without the rounding that files get.
+RESIZING = ("609bb02", "0d774f8", "7a039ed-multilabel")
 
 
 def probabilities_of(result: dict[str, Any]) -> dict[str, float]:
@@ -45,23 +48,24 @@ def assert_as_recorded(results: list[dict[str, Any]], recorded_lines: str) -> No
         if before.get("unfamiliar") is not None:
             assert now["ood_check"] == "passed"
         if "above" in before:
-            above = before["above"].items()
-            reached = {(label, THRESHOLD_NAMES.get(name, name)) for label, names in above for name in names}
+            above = {(label, name) for label, names in before["above"].items() for name in names}
+            reached = {(label, THRESHOLD_NAMES[name]) for label, name in above if name in THRESHOLD_NAMES}
             assert reached_thresholds(now) == reached
 
 
-def test_release_verifies_and_predicts_as_before_also_when_exported(recorded: Deployment):
+def test_release_verifies_and_predicts_as_before_also_when_exported(recorded: Deployment, recording_name: str):
     folder = recorded.folder
     results = recorded.predict(*recorded.trust, "release")
     assert_as_recorded(results, (folder / "predictions.jsonl").read_text())
     recorded.start("release", "export", "release", "model.onnx", *recorded.trust, log="export").succeed()
     session = open_model(folder / "model.onnx")
     labels = (folder / "classes.txt").read_text().split()
+    tolerance = 0.001 if recording_name in RESIZING else 0.0001
     for result in results:
         images = {"images": np.array([Image.open(folder / entry["file"]) for entry in result.get("images", [result])])}
         if result["status"] == "classified":
             exported = dict(zip(labels, session.run(["probabilities"], images)[0][0].tolist(), strict=True))
-            assert exported == pytest.approx(probabilities_of(result), abs=1e-4)
+            assert exported == pytest.approx(probabilities_of(result), abs=tolerance)
         if result.get("ood_check") != "unavailable":
             assert (session.run(["ood_score"], images)[0].max() >= 1) == (result["status"] == "out_of_distribution")
 

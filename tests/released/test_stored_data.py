@@ -47,8 +47,7 @@ def test_upgraded_aggregator_lists_every_resource_and_serves_the_same_model(reco
     assert [name for name in (*names, "Withdrawn") if name not in status] == []
     fetch = ("release", "fetch", "--output", "again", "--unsigned")  # the recorded CA has signed it, not the fresh one
     recorded.run_hospital("south", aggregator.address, *fetch).succeed()
-    trust = recorded.trust if recorded.signs_releases else ()
-    assert "FAIL" not in recorded.start("verify", "again", *trust, log="verify").succeed()
+    assert "FAIL" not in recorded.start("verify", "again", *recorded.trust, log="verify").succeed()
     after, before = (sha256_file(recorded.folder / name / "1/model.onnx") for name in ("again", "release"))
     assert after == before
     assert aggregator.process.terminate() == 0
