@@ -76,21 +76,29 @@ def test_upgraded_consortium_goes_on_to_a_new_model(recorded: Deployment, record
     assert recorded.run_hospital("west", aggregator.address, "agent", "--once").wait() == 1, "it has withdrawn"
 
 
-@pytest.mark.parametrize(
-    "recording_name", [name for name in RECORDED if name not in GOING_ON or name in WITH_EVALUATOR]
-)
-def test_upgrade_is_no_objection(recorded: Deployment, recording_name: str):
-    """North keeps its vector. Where a hospital only evaluates, both keep their reports too."""
+@pytest.mark.parametrize("recording_name", sorted({*RECORDED} - {*GOING_ON, *WITH_EVALUATOR}))
+def test_upgraded_agent_keeps_its_vector(recorded: Deployment):
+    """The tests above and below show this for the other recordings."""
     address = recorded.start_aggregator(suspend=True).address
-    hospitals = ("north", EVALUATOR) if recording_name in WITH_EVALUATOR else ("north",)
-    states = {name: StateFolder(recorded.folder / name / "state") for name in hospitals}
-    reports = {state.page: state.page.read_bytes() for state in states.values() if state.page.exists()}
-    exclusions = {name: Answers(state)._read().closed_entries for name, state in states.items()}
-    outputs = {name: recorded.run_hospital(name, address, "agent", "--once").succeed() for name in hospitals}
+    assert "already uploaded" in recorded.run_hospital("north", address, "agent", "--once").succeed()
+
+
+@pytest.mark.parametrize("recording_name", WITH_EVALUATOR)
+def test_upgrade_is_no_objection(recorded: Deployment):
+    address = recorded.start_aggregator(suspend=True).address
+    states = {name: StateFolder(recorded.folder / name / "state") for name in ("north", EVALUATOR)}
+
+    def reports() -> list[tuple[bytes | None, int]]:
+        return [
+            (state.page.read_bytes() if state.page.exists() else None, Answers(state)._read().closed_entries)
+            for state in states.values()
+        ]
+
+    before = reports()
+    outputs = {name: recorded.run_hospital(name, address, "agent", "--once").succeed() for name in states}
     assert "already uploaded" in outputs["north"]
-    assert {name: Answers(state)._read().closed_entries for name, state in states.items()} == exclusions
-    if EVALUATOR in hospitals:
-        assert {page: page.read_bytes() for page in reports} == reports != {}
+    assert reports() == before
+    assert states[EVALUATOR].page.exists()
 
 
 @pytest.mark.parametrize("recording_name", WITH_BACKUP)
