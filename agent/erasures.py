@@ -97,11 +97,9 @@ def begin_withdrawal(state: StateFolder, request: ErasureRequest) -> None:
 
 def repeat_withdrawals(agent: Agent) -> None:
     """Send all withdrawals if that is due, as the aggregator may lack them. Log a changed outcome."""
-    ledger = agent.state.ledger
     pending = _unconfirmed(agent.state)  # before the call: `patient erase` may add to the ledger meanwhile
     agent.withdrawal_replay.schedule_for({request.name for request in pending})
-    has_withdrawn = ledger.vectors(withdrawn=True) or ledger.withdrawn_results() or pending
-    subject = "this hospital's withdrawal" if has_withdrawn else "the statement that nothing is withdrawn"
+    subject = "this hospital's " + ("list of withdrawals" if agent.withdrawal_replay.is_requested else "withdrawal")
     try:
         if reply := agent.withdrawal_replay.replay_if_due(agent.client):
             agent.status.update("withdrawal", f"the aggregator has confirmed {subject}")

@@ -24,6 +24,9 @@ class WithdrawalReplay:
 
     Args:
         due: time (`time.monotonic`) of the first replay.
+
+    Attributes:
+        is_requested: a restored aggregator has asked for the replay, which is then sent even if it lists nothing.
     """
 
     def __init__(self, due: float = 0) -> None:
@@ -31,7 +34,7 @@ class WithdrawalReplay:
         self._backoff_until = 0.0
         self._backoff_seconds = MINUTE
         self._erasures: Set[str] = set()
-        self._is_requested = False
+        self.is_requested = False
 
     def replay_if_due(self, client: Client) -> WithdrawReply | None:
         """Replay the withdrawals if that is due. Return the aggregator's reply, if a call was made."""
@@ -39,7 +42,7 @@ class WithdrawalReplay:
             return None
         self._due = time.monotonic() + MINUTE
         try:
-            reply = client.replay_withdrawals(even_if_empty=self._is_requested)
+            reply = client.replay_withdrawals(even_if_empty=self.is_requested)
         except Refused:
             self._due = time.monotonic() + HOUR
             raise
@@ -61,7 +64,7 @@ class WithdrawalReplay:
 
         If so, the replay becomes due, with exponential backoff of up to an hour. If not, the backoff is reset.
         """
-        self._is_requested = is_requested
+        self.is_requested = is_requested
         if not (is_missing or is_requested):
             self._backoff_until = 0.0
             self._backoff_seconds = MINUTE

@@ -128,7 +128,9 @@ def records(tmp_path: Path) -> list[ImageRecord]:
     for number in range(6):
         path = tmp_path / "data" / f"{number}.png"
         path.parent.mkdir(exist_ok=True)
-        Image.new("RGB", (8, 8), (40 * number, 0, 0)).save(path)
+        image = Image.new("RGB", (8, 8), (40 * number, 0, 0))
+        image.paste("white", (0, 0, 2, 2))  # blank images would fail the check
+        image.save(path)
         records.append(ImageRecord(path, (CLASSES[number % 2],), "train" if number < 4 else "val"))
     records[0].path.write_bytes(b"no image")
     return records

@@ -184,7 +184,7 @@ def test_withdrawal_by_aggregator_is_recorded_and_replayed_after_restore(
 
 def test_withdrawal_replay_is_immediate_after_restore_and_backs_off_if_repeated():
     replays = []
-    client = SimpleNamespace(replay_withdrawals=lambda: replays.append("again") or True)
+    client = SimpleNamespace(replay_withdrawals=lambda **_: replays.append("again") or True)
     replay = WithdrawalReplay()
     for is_missing in (True, False, True, False, True, True, True):
         replay.update(is_missing=is_missing)

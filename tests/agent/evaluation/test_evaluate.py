@@ -19,6 +19,7 @@ from agent.settings import AgentSettings
 from datavector.commands.main import command_line
 from datavector.errors import DataError, UsageError
 from datavector.release import DESCRIPTION_FILE, MODEL_FILE
+from datavector.release.checksums import write_checksums
 from tests.agent.evaluation.sample_settings import make_settings
 from tests.datavector.inference.raw_predictions import predict, top_label
 from tests.datavector.release.samples import CLASSES, FINDINGS, release_multilabel
@@ -82,6 +83,7 @@ def test_evaluate_reports_threshold_shortfalls_and_ood_images(release, agent_set
     model.graph.initializer.extend(detector.initializer)
     model.graph.output.extend(detector.output)
     onnx.save(model, newer / MODEL_FILE)
+    write_checksums(newer)
 
     result = evaluate(newer, agent_settings, by=[], use_all=True, page=tmp_path / "page.html", ca=None)
     pixels = result.images.images.numpy()

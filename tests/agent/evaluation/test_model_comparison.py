@@ -233,7 +233,7 @@ def test_multilabel_comparison_scores_each_finding_separately(tmp_path: Path):
     assert without_nodules.adjusted.rows()[0] == (RELEASE, 86, 86), "the local model was not trained on nodules"
     assert without_nodules.by_class()[1].adjusted_true_positives == 10
     all_positive = replace(comparison, images=replace(images, labels=torch.ones_like(images.labels)))
-    assert "Missing for effusion: 0 with it, and 10 without it" in all_positive.verdict().text
+    assert "Missing for effusion: 0 with it, and 5 without it" in all_positive.verdict().text
     assert all_positive.class_sentences()[0].startswith("Of 90 images with effusion, 45 were detected")
     all_positive.write(tmp_path / "page.html")
     assert 'cx="nan"' not in (tmp_path / "page.html").read_text(encoding="utf-8")

@@ -157,6 +157,10 @@ class Archive:
             self._delete(scan)
         self.add(len(dropped))
 
+    def record_consent(self):
+        self.is_by_patient = True
+        self._write_manifest()
+
     def _judge_by_patient(self):
         objectors = {scan.patient for scan in self.scans if "no" in (*scan.answers, *scan.side_answers)}
         for scan in self.consenting:
@@ -288,4 +292,6 @@ class Archive:
             for answer in answers
         ]
         if self.manifest:
-            self.manifest.write_text("\n".join(["file,label,patient,view,consent", *rows]))
+            self.manifest.write_text(
+                "\n".join([f"file,label,patient,view,{'consent' if self.is_by_patient else 'remark'}", *rows])
+            )

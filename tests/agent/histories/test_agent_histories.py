@@ -55,7 +55,8 @@ class History:
         self.archive.keeps_pseudonyms = self.theme == "rolling"
         self.archive.is_guest = self.mode == "guest"
         self.reads_consent = self.theme == "patients" or (has_manifest and self.random.random() < 0.6)
-        self.archive.is_by_patient = self.reads_consent
+        if self.reads_consent:
+            self.archive.record_consent()
         self.aggregator = serving.receiver
         self.relay = relay
         self.events_left = EVENTS
@@ -159,8 +160,7 @@ class History:
             return 4 * ["next month"] if self.theme == "rolling" else []
         events = ["unselected row"]
         if archive.objections < MAX_OBJECTIONS:
-            events += 2 * ["one row refuses", "refused copy"] + ["deselection"]
-            events += ["unselected refusal"]
+            events += 2 * ["one row refuses", "refused copy"] + ["deselection", "unselected refusal"]
         return events
 
     def _request(self):
@@ -291,6 +291,7 @@ def serving(start_receiver, tmp_path, monkeypatch):
     monkeypatch.setattr("tests.peers.serving.Receiver", ScriptedReceiver)
     monkeypatch.setattr("agent.training.image_watch.DAY", 0)
     monkeypatch.setattr("agent.consent.guard.TRAINING_CHECK_SECONDS", 0)
+    monkeypatch.setattr("datavector.data.checks.pixels._check_constant", lambda *_: [])  # every scan is of one colour
     monkeypatch.setattr(Ledger, "recent", lambda *_: [])  # as if a day passed between tasks
     monkeypatch.setattr(ReleaseEvaluator, "_write_local_report", lambda *_: None)  # it would take most of the time
     base = small_base(tmp_path / "base", CLASSES, SIZE)

@@ -116,6 +116,11 @@ def test_every_way_to_hear_of_a_revocation_ends_every_kind_of_model(north, membe
     assert {name: north.survivors_of(way) for name, way in ways.items()} == {name: [] for name in ways}
 
 
+def test_withdrawal_without_a_terminal_needs_yes(north):
+    north.command("withdraw", exit_code=2)
+    assert (north.state.ledger.decisions(), (north.state.personalised / "current").is_dir()) == ([], True)
+
+
 def test_own_withdrawal_ends_every_kind_of_model_of_its_base_model(north):
     assert (
         north.survivors_of(lambda: north.command("withdraw", "--yes", f"--base=sha256:{64 * '0'}"))[-1] == PERSONALISED

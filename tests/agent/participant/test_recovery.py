@@ -5,12 +5,15 @@ from __future__ import annotations
 import errno
 import logging
 import shutil
+from contextlib import nullcontext
 from unittest.mock import Mock
 
 import pytest
 
 from agent.participant import Loop, Participant
 from agent.training import finetune
+from aggregator.store.files import RESTORED_MARKER
+from aggregator.store.restore_hold import RestoreHold
 from datavector.errors import DataError, DiskFull, TryAgain
 from datavector.release import DESCRIPTION_FILE
 from datavector.utils.fs import write_json
@@ -259,3 +262,15 @@ def test_single_run_succeeds_if_its_retraining_is_only_postponed(hospital, relea
     monkeypatch.setattr("agent.training.time_window.is_within_hours", lambda _: False)
     north.run_once()
     assert "waits for its hours" in caplog.text
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_single_run_answers_a_restored_aggregator_even_if_its_data_stop_it(members, receiver, is_stopped):
+    north, _ = members
+    (receiver.store.root / RESTORED_MARKER).touch()
+    if is_stopped:
+        north.restart(consent={})
+    with pytest.raises(DataError) if is_stopped else nullcontext():
+        north.run_once()
+    assert [*RestoreHold.read(receiver.store).marks] == ["south"]
+    assert not north.agent.state.ledger.vectors(withdrawn=True)

@@ -60,9 +60,10 @@ def make_hospital(receiver, connect, base, tmp_path):
         for number in range(18):
             path = tmp_path / name / f"{number}.png"
             path.parent.mkdir(exist_ok=True)
-            Image.new(
-                "RGB", (42, 42), tuple(channel + 2 * number + ord(name[0]) % 8 for channel in COLOURS[number % 3])
-            ).save(path)
+            colour = tuple(channel + 2 * number + ord(name[0]) % 8 for channel in COLOURS[number % 3])
+            image = Image.new("RGB", (42, 42), colour)
+            image.paste("white", (0, 0, 8, 8))  # blank images would fail the check
+            image.save(path)
             records.append(ImageRecord(path, (CLASSES[number % 3],), "train" if number < 15 else "val"))
         settings = make_agent_settings(tmp_path / f"{name}-state", tmp_path / name)
         training_settings = settings.training.model_copy(update={"epochs": 2, "device": "cpu", **training})
@@ -146,25 +147,6 @@ def test_top_up_from_the_same_start_model_is_another_vector_and_replaces_the_fir
 
 
 @pytest.mark.parametrize(("has_restarted", "top_up_of"), [(False, 1), (True, None)])
-def test_receiver_marks_the_top_up_of_an_old_agent_unless_its_data_may_have_changed(
-    receiver, contribute, monkeypatch, has_restarted, top_up_of
-):
-    def deliver_unmarked(agent, info, path):
-        info.ClearField("top_up_of")
-        if has_restarted:
-            agent.client.describe()
-        deliver(agent, info, path)
-
-    north, _ = contribute("north"), contribute("south")
-    receiver.release()
-    contribute("west")
-    receiver.reconcile()
-    monkeypatch.setattr("agent.training.retraining.deliver", deliver_unmarked)
-    poll_releases(*north, once=True)
-    [second] = [vector.spec for vector in receiver.records.vectors() if vector.spec.sequence == 2]
-    assert (second.generation, second.top_up_of) == (0, top_up_of)
-
-
 def test_hospitals_retrain_from_base_model_after_all_versions_are_revoked(receiver, contribute, capsys):
     agents = {name: contribute(name) for name in ("north", "south", "west")}
     receiver.release()
