@@ -65,12 +65,13 @@ def test_valid_dataset_passes_and_training_cost_is_estimated(folder, tmp_path, c
         r"measured\), \d+\.\d GiB of memory and 0\.\d GiB of disk",
         costs,
     )
-    assert last == result.verdict == "passed"
+    assert last == result.verdict == "passed with warnings"
+    assert severity_by_kind(result) == {"few held out": "warning"}
 
 
 def test_16_bit_images_pass_only_with_intensity_options(tmp_path, capsys):
     rng = np.random.default_rng(0)
-    for number in range(40):
+    for number in range(50):
         path = tmp_path / CLASSES[number % 2] / f"{number}" / "ct.png"
         path.parent.mkdir(parents=True)
         Image.fromarray(rng.integers(0, 4000, (32, 32), dtype=np.uint16)).save(path)
@@ -340,7 +341,7 @@ def test_images_outside_the_listed_folders_are_counted(folder, column):
 def test_every_row_with_a_problem_can_be_listed(folder, monkeypatch):
     list_images(folder, missing=7)
     (fault,) = check_images(folder, consent={"consent": "yes"}).remarks
-    assert re.search("30 and 2 more.*7 of 31 files.*remove their rows.*--show-filenames", fault.text)
+    assert re.search("30 and 2 more.*7 of 30 files.*remove their rows.*--show-filenames", fault.text)
     monkeypatch.setattr("datavector.utils.names._paths_are_shown", True)
     assert "rows 26, 27, 28, 29, 30, 31, 32:" in check_images(folder, consent={"consent": "yes"}).remarks[0].text
 

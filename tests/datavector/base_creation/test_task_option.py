@@ -6,25 +6,22 @@ from typer.testing import CliRunner
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.commands.main import command_line
 
-MULTILABEL_SPELLINGS = ["multilabel", "several"]
 
-
-@pytest.mark.parametrize("spelling", ["one", *MULTILABEL_SPELLINGS])
-def test_labels_option_selects_single_label_or_multilabel_classes(tmp_path, monkeypatch, spelling):
+@pytest.mark.parametrize("task", ["multiclass", "multilabel"])
+def test_labels_option_selects_single_label_or_multilabel_classes(tmp_path, monkeypatch, task):
     monkeypatch.setattr(
         "datavector.base_creation.create_and_warm_start.write_graph", lambda *_, **__: None
     )  # the export is slow
     (tmp_path / "classes.txt").write_text("effusion\nnodule\n")
     model_options = ["--architecture", "shufflenet_v2_x0_5", "--size", "32", "--classes", str(tmp_path / "classes.txt")]
-    arguments = ["base", "create", *model_options, "--task", spelling, "--output", str(tmp_path / "base")]
+    arguments = ["base", "create", *model_options, "--task", task, "--output", str(tmp_path / "base")]
     result = CliRunner().invoke(command_line(), arguments)
     assert result.exit_code == 0
     assert "warning: each vector includes its hospital's head" in result.stderr
-    assert BaseModelFolder.load(tmp_path / "base").classes.is_multilabel == (spelling != "one")
+    assert BaseModelFolder.load(tmp_path / "base").classes.is_multilabel == (task == "multilabel")
 
 
-@pytest.mark.parametrize("spelling", MULTILABEL_SPELLINGS)
-def test_check_command_rejects_multilabel_option_combined_with_base(tmp_path, spelling):
-    result = CliRunner().invoke(command_line(), ["check", "--base", str(tmp_path), "--task", spelling])
+def test_check_command_rejects_multilabel_option_combined_with_base(tmp_path):
+    result = CliRunner().invoke(command_line(), ["check", "--base", str(tmp_path), "--task", "multilabel"])
     assert result.exception.exit_code == 2
     assert "--task" in result.exception.message  # a base model already determines the kind of labels

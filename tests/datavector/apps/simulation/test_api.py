@@ -245,12 +245,12 @@ def test_simulate_supports_multilabel_and_case_level_labels(simulate, images, tm
         for name in HOSPITALS:
             for image in sorted((images / name).rglob("*.png")):
                 label = image.parent.name
-                if "labels" in label_options and label == "nevus":
+                if "task" in label_options and label == "nevus":
                     label = "No Finding"
                 writer.writerow((image, label, f"{name}-{label}-{int(image.stem) // 2}", name))
     result = simulate(manifest, test=None, rows="merged,zero,pooled", rounds=2, generations=0, **label_options)
     assert 0.15 <= result.test_patients / 90 <= 0.45  # a fifth of each class; with findings, also of their absence
-    assert result.test_images == result.test_patients * (1 if "pictures" in label_options else 2)
+    assert result.test_images == result.test_patients * (1 if "images_per_case" in label_options else 2)
     assert [row.kind for row in result.rows] == ["merged", "zero", "fedavg", "pooled"]
     assert all(row.auroc.value > 0.7 for row in result.rows if row.kind != "fedavg")  # it has too few steps
 
