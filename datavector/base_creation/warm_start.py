@@ -37,6 +37,11 @@ WARM_START_EPOCHS = 16
 RANDOM_HEAD_LEARNING_RATE = 1e-3  # Higher than at hospitals, because the head starts from random weights.
 HELD_OUT_FRACTION = 0.2
 MAX_UNUSABLE = 0.05  # as `data.max_corrupt` is by default
+OPTION_BY_SETTING = {
+    "data.consent": "--consent",
+    "data.columns.": "--column ",
+    "data.columns": "--column",
+}
 
 
 @dataclass(frozen=True)
@@ -72,12 +77,8 @@ def read_labelled_images(source: Path, options: ManifestOptions) -> ImageDataset
 
 
 def with_consent_option(message: str) -> str:
-    """Reword a message about a manifest for `base create`, which has an option in place of the agent's setting."""
-    for setting, option in {
-        "data.consent": "--consent",
-        "data.columns.": "--column ",
-        "data.columns": "--column",
-    }.items():
+    """Reword a message about a manifest for `base create`, which has options in place of the agent's settings."""
+    for setting, option in OPTION_BY_SETTING.items():
         message = message.replace(setting, option)
     return message
 

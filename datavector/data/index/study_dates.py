@@ -21,7 +21,8 @@ DICOM_DATE_LENGTH = len("20260131")
 UNMATCHED_DATE = Problem(
     "the date is that of none of the patient's several studies, so it is not known which one has the label",
     "write the StudyDate of the DICOM headers in digits, such as 2026-01-31, or name the study in a column "
-    "StudyInstanceUID or AccessionNumber; if the label holds for all studies, name the column in data.ignore_columns",
+    "StudyInstanceUID or AccessionNumber; if the label holds for all studies, name the column in data.ignore_columns "
+    "(--ignore-column)",
 )
 
 Headers = Mapping[Path, DicomInfo]
