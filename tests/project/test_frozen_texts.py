@@ -17,6 +17,7 @@ FROZEN_TEXTS = {
         "MAY STILL ANSWER",
         "MAY STILL SERVE",
         "STOP USING",
+        "a proxy answers in its place",
         "excluded from now on",
         "going on without new images",
         "idle after withdrawal",
