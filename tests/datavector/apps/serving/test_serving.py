@@ -42,6 +42,7 @@ from datavector.config import read_tls_path
 from datavector.errors import NotReady, UnreadableData, UsageError
 from datavector.inference.predict import Model
 from datavector.release import CONFIRMATION_FILE, MODEL_FILE, SIGNATURE_FILE
+from datavector.release.checksums import write_checksums
 from datavector.release.graph.onnx_session import open_model
 from datavector.status.overview import Overview, record_default_model
 from datavector.utils.fs import replace_symlink
@@ -749,7 +750,7 @@ def test_serve_on_all_interfaces_without_token_exits_2(make_release: Callable[[s
 
 
 def test_serve_fails_at_startup_on_invalid_address_folder_or_option(
-    server: Server, image: Path, tmp_path: Path
+    make_release: Callable[[str], Path], server: Server, image: Path, tmp_path: Path
 ) -> None:
     def stderr_of(*arguments: str, code: int = 2) -> str:
         command = [sys.executable, "-m", "datavector", "serve", "--unsigned", *arguments]
@@ -763,9 +764,10 @@ def test_serve_fails_at_startup_on_invalid_address_folder_or_option(
     assert "31031 names no host" in stderr_of(str(image.parent), "--grpc=31031")
     taken = f"{server.grpc} cannot be listened on"
     assert taken in stderr_of(str(image.parent), "--listen=127.0.0.1:0", f"--grpc={server.grpc}")
-    (tmp_path / "1").mkdir()
+    shutil.copytree(make_release("brain-1"), tmp_path, dirs_exist_ok=True)
     (tmp_path / "1/model.onnx").write_bytes(b"no model")
-    assert "ONNX Runtime cannot load" in stderr_of(str(tmp_path), "--listen=127.0.0.1:0", code=1)
+    write_checksums(tmp_path)
+    assert "model.onnx is no ONNX model" in stderr_of(str(tmp_path), "--listen=127.0.0.1:0", code=1)
     assert "TLS needs both" in stderr_of(str(image.parent), f"--key={image}")
     assert "has no token" in stderr_of(str(image.parent), "--token=/dev/null")
 
