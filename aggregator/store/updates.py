@@ -5,7 +5,7 @@
 
 Neither is needed to build or serve a model. If one is lost or damaged, an update begins with all vectors so far.
 
-Tests: tests/aggregator/control/planning/test_updates.py, tests/released/test_update_record.py.
+Tests: tests/aggregator/control/planning/test_updates.py.
 """
 
 from __future__ import annotations

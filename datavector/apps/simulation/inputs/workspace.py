@@ -1,4 +1,7 @@
-"""Set up the working folder of a simulation: manifests, base model and decoded images."""
+"""Set up the working folder of a simulation: manifests, base model and decoded images.
+
+Tests: tests/datavector/apps/simulation/test_api.py.
+"""
 
 from __future__ import annotations
 
