@@ -107,7 +107,6 @@ def check_images(
     settings = _settings(config, PLACEHOLDER_CONNECTION | given | parse_settings(assignments))
     data_settings = settings.require_data()
     from agent.data.dataset_check import run_check
-    from agent.data.splits import is_evaluation_only
     from agent.state_folder import StateFolder
     from datavector.artifacts.base_model import InputOptions
     from datavector.utils.names import show_file_paths
@@ -115,6 +114,7 @@ def check_images(
     if names:
         show_file_paths()
     preprocessing = InputOptions(values=STORED_PIXEL_TYPES[pixel_type or "rgb"], window=window, percentiles=percentiles)
+    state = StateFolder(settings.state) if os.access(settings.state, os.R_OK | os.X_OK) else None
     result = run_check(
         data_settings,
         settings.training,
@@ -125,9 +125,9 @@ def check_images(
         page=report,
         table=table,
         summary_file=summary,
-        state=StateFolder(settings.state) if os.access(settings.state, os.R_OK | os.X_OK) else None,
+        state=state,
         min_patients=settings.privacy.min_class_size,
-        trains=not is_evaluation_only(settings),
+        trains=settings.training.enabled or bool(state and state.vector.is_file()),
         **preprocessing,
     )
     if result.verdict == "failed":

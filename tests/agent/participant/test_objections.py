@@ -119,20 +119,20 @@ def test_large_loss_is_an_objection_with_allow_fewer_images(north, trainings):
 
 
 @pytest.mark.parametrize("trains", [True, False])
-def test_every_start_warns_that_the_consent_column_has_no_filter(hospital, caplog, trains):
+def test_unread_consent_column_stops_the_agent_before_it_sends_anything(hospital, trains):
     north = hospital("north", watch=False)
     training = north.agent.settings.training.model_copy(update={"enabled": trains})
     north.agent.settings = north.agent.settings.model_copy(update={"training": training})
     north.write_manifest(north.files[0])
-    caplog.set_level("INFO")
-    north.run_once()
-    north.run_once()
-    assert [line.levelname for line in caplog.records if "excludes nobody" in line.message] == 2 * ["WARNING"]
+    with pytest.raises(ConsentUnknown, match="no setting reads 'consent'"):
+        north.run_once()
+    assert not north.agent.state.ledger.entries()
 
 
 def test_manifest_is_given_up_only_on_purpose(hospital):
     north = hospital("north")
     north.write_manifest()
+    north.restart(ignore_columns=("consent",))
     north.run_once()
     (north.folder / "manifest.csv").unlink()
     with pytest.raises(ConsentUnknown) as raised:
