@@ -444,6 +444,11 @@ class Receiver:
         answered = {*request.base_digests, *(sent.base_digest for sent in request.sent)}
         vectors = (vector for vector in self.resources.vectors() if vector.spec.hospital == call.hospital)
         needed = {vector.spec.base_model_ref for vector in vectors if vector.has_consent}
+        for version in self.resources.all(ModelVersion):
+            if version.status.phase is Phase.READY and any(
+                guest.hospital == call.hospital for guest in version.spec.guests
+            ):
+                needed.add(version.spec.base_model_ref)
         with suppress(OSError):  # the withdrawal is saved, and the next poll asks again
             record_replay(self.store, call.hospital, answered, needed, call.written_at)
 

@@ -118,9 +118,7 @@ def _is_valid_announcement(info: VectorInfo, base: BaseModelFolder, start_versio
         return False
     if start_version is None:
         return info.generation == 0 and info.erases_through < info.sequence
-    # Retraining advances the generation by 1, except for a top-up that DataVector 0.15 or older has asked for.
-    start_generation = start_version.spec.generation
-    return info.generation in (max(start_generation, 1), start_generation + 1) and not info.erases_through
+    return info.generation == start_version.spec.generation + 1 and not info.erases_through
 
 
 @dataclass(eq=False)

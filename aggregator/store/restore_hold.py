@@ -78,7 +78,7 @@ def record_replay(store: Store, hospital: str, answered: Set[str], needed: Set[s
 
     Args:
         answered: The base models for which that agent has uploaded, by digest.
-        needed: Those for which the hospital has a vector with consent.
+        needed: Those for which the hospital has a vector with consent, or is a guest of a model.
         written_at: The Unix time of a call in an offline bundle, or None for a live call. A call from before the
             restore counts for nothing, since a withdrawal may have followed it.
     """

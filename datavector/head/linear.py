@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorFile
 from datavector.evaluation.patient_counts import softmax
-from datavector.head.case_pooling import CaseSizes, pool_logits, pooling_weights
+from datavector.head.case_pooling import CaseSizes, pooling_weights
 from datavector.head.ridge import FeatureStatistics, compute_row_statistics, solve_head_by_group
 from datavector.labels import UNKNOWN, Classes, Labels, competing_classes, has_competing_classes, known_labels
 
@@ -111,10 +111,6 @@ class LinearHead:
         weight, bias = self.to_network()
         logits: FloatArray = features @ weight.T + bias
         return logits
-
-    def sample_logits(self, features: FloatArray, case_sizes: CaseSizes) -> FloatArray:
-        """Return the `logits`, pooled over each case if there are cases."""
-        return pool_logits(self.logits(features), case_sizes, is_multilabel=self.classes.is_multilabel)
 
     def with_bias_offsets(self, offsets: FloatArray) -> LinearHead:
         """Return a head that adds `offsets`, `(num_classes,)`, to the logits."""

@@ -22,7 +22,7 @@ from datavector.head.ridge import (
 )
 
 IMAGES_PER_SQUARED_DIMENSION = 4  # A patient's images count as one where `allowed_dimensions` is given the patients.
-MIN_IMAGES_PER_DIMENSION = 8  # The default of a further, linear limit, and the only one that older agents apply.
+MIN_IMAGES_PER_DIMENSION = 8  # The default of a further, linear limit.
 MAX_PROJECTION_DIMENSIONS = 100  # More did not improve the models of large hospitals.
 # Donors need this many images of a class for its imputed means to follow theirs halfway. With 5, the head relied on the
 # few melanomas of the largest skin clinic, and lost 3 points of AUROC.
@@ -49,10 +49,7 @@ def leading_dimensions(statistics: FeatureStatistics, dimensions: int) -> Featur
 
 
 def pad(statistics: FeatureStatistics, dimensions: int) -> FeatureStatistics:
-    """Append dimensions that hold no information: sums of 0, no correlation, and the others' mean second moment.
-
-    That variance keeps an older aggregator, which takes the padding for features, from relying on these dimensions.
-    """
+    """Append dimensions that hold no information: sums of 0, no correlation, and the others' mean second moment."""
     added = dimensions - statistics.dimensions
     second = np.pad(statistics.second, (0, added))
     padding = np.arange(statistics.dimensions, dimensions)

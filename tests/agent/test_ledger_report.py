@@ -72,7 +72,7 @@ def test_listed_line_numbers_show_uploaded_content(state, small_base, capsys):
             {"sha256": "ab", "sampleCount": "9"},
             "It announces vector ab, trained on 9 images:\n",
         ),
-        (EntryKind.ANNOUNCEMENT, None, "did not record the content"),
+        (EntryKind.ANNOUNCEMENT, None, "The content was not recorded"),
         (EntryKind.EVALUATION, {"version": "small-2", "ofANewerVersion": 7}, '"ofANewerVersion": 7'),
         (EntryKind.EVALUATION, {"validation": {"labels": [5], "predictions": [5], "images": ["7"]}}, '"images": [\n'),
         (EntryKind.EVALUATION, {"sums": {"counts": [30]}}, "Another version of DataVector wrote this line"),

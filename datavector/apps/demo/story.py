@@ -230,9 +230,7 @@ class Consortium:
         """Wait until the aggregator serves a model, and download its release with a hospital's certificate."""
         with spinner(lambda: "downloading"):
             wait_for_model(self.registry, lambda version: version.name == model.name and version.is_served)
-            # The test images are from all hospitals, so one hospital's prevalence would mislead.
-            options = ("--output", str(self.options.output / "release"), "--set", "export_class_counts=false")
-            self.deployment.run([hospital], "release", "fetch", *options)
+            self.deployment.run([hospital], "release", "fetch", "--output", str(self.options.output / "release"))
         print_detail(f"{hospital} downloaded {model.name} and verified its signature")
 
     def _ask_to_retrain(self, hospitals: Sequence[str]) -> list[str]:
