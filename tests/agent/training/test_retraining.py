@@ -146,7 +146,6 @@ def test_top_up_from_the_same_start_model_is_another_vector_and_replaces_the_fir
     assert len(receiver.store.blobs()) == 6
 
 
-@pytest.mark.parametrize(("has_restarted", "top_up_of"), [(False, 1), (True, None)])
 def test_hospitals_retrain_from_base_model_after_all_versions_are_revoked(receiver, contribute, capsys):
     agents = {name: contribute(name) for name in ("north", "south", "west")}
     receiver.release()
