@@ -57,7 +57,7 @@ def use_programs(tmp_path, monkeypatch):
 
 
 def test_guide_refuses_an_old_curl(use_programs):
-    use_programs(curl="echo curl 7.61.1")
+    use_programs(curl="echo curl 7.61.1", openssl="true")
     with pytest.raises(NoCluster, match=r"curl 7\.61 is too old"):
         guide.check_prerequisites()
 

@@ -62,15 +62,16 @@ def test_fetch_triton_requires_watch():
     assert isinstance(result.exception, UsageError)
 
 
-@pytest.mark.parametrize(("flags", "withdraws"), [([], True), (["--yes"], True), (["--preview"], False)])
-def test_withdraw_does_not_prompt_without_terminal(monkeypatch: pytest.MonkeyPatch, flags: list[str], withdraws: bool):
+@pytest.mark.parametrize(("flags", "answers"), [([], []), (["--yes"], [True]), (["--preview"], [False])])
+def test_withdraw_needs_yes_without_a_terminal(monkeypatch: pytest.MonkeyPatch, flags: list[str], answers: list[bool]):
     confirmations = []
     monkeypatch.setattr("agent.commands._settings_without_data", lambda *_: None)
     monkeypatch.setattr(
         "agent.withdrawal.withdraw", lambda *_, confirm, **__: confirmations.append(confirm("this revokes: a"))
     )
     result = CliRunner().invoke(command_line(), ["withdraw", *flags])
-    assert (result.output, confirmations) == ("this revokes: a\n", [withdraws])
+    assert (result.output, confirmations) == ("this revokes: a\n", answers)
+    assert isinstance(result.exception, UsageError) == (not flags)
 
 
 def test_certs_init_with_invalid_server_name_leaves_no_ca_behind(tmp_path: Path):

@@ -25,7 +25,7 @@ from datavector.training import settings, trainer
 STORED_FIELDS = {
     disclosure_ledger.Entry: "time state what bytes sha256 to base version payload",
     training_history.TrainingHistory: (
-        "format images held_out unrevoked unrevoked_pixels labelled_pixels whole trained samples delivered seed"
+        "format images held_out unrevoked_pixels labelled_pixels whole trained delivered seed"
     ),
     offline_spool._SpoolState: "format site taken written",
     offline._ExchangeState: "format taken written answered",

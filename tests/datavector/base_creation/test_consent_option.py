@@ -21,7 +21,7 @@ def create(tmp_path, monkeypatch):
         Image.fromarray(pixels).save(tmp_path / f"{number}.png")
 
     def create(answer, *options):
-        rows = [f"{number}.png,{'xy'[number % 2]},p{number // 2},{'yes' if number else answer}" for number in range(60)]
+        rows = [f"{row}.png,{'xy'[row % 59 % 2]},p{row // 2},{'yes' if row else answer}" for row in range(60)]
         (tmp_path / "manifest.csv").write_text("\n".join(["file,label,patient,consent", *rows]))
         network = ["--architecture", "dinov2_tiny", "--weights", "random", "--size", "42"]
         arguments = ["base", "create", "--images", str(tmp_path), *network, "--output", str(tmp_path / "base")]

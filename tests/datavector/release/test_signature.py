@@ -79,7 +79,7 @@ def test_signature_detects_swapped_classes_despite_rewritten_checksums(sign: Sig
         .checks[0]
         .detail.startswith("the release was altered after it was signed: altered: 1/model.onnx, ")
     )
-    with pytest.raises(ReleaseError, match="was altered after it was signed"):
+    with pytest.raises(ReleaseError, match="was altered after the release was made"):
         predict(release, [], ca)
 
 
@@ -174,8 +174,8 @@ def test_tampered_signature_payload_is_rejected(sign: Sign, ca: Path) -> None:
         read_signature(release, ca)
 
 
-@pytest.mark.parametrize(("state", "is_verified"), [("signed", True), ("unsigned", False)])
-def test_evaluate_verifies_a_signed_release_with_the_agents_ca(sign, ca, tmp_path, state, is_verified):
+@pytest.mark.parametrize(("state", "error"), [("signed", "was altered after"), ("unsigned", "is not signed")])
+def test_evaluate_verifies_a_signed_release_with_the_agents_ca(sign, ca, tmp_path, state, error):
     release = sign()
     with (release / "1/model.onnx").open("ab") as model:
         model.write(b"\x28\x01")  # a valid change: it sets model_version
@@ -184,21 +184,19 @@ def test_evaluate_verifies_a_signed_release_with_the_agents_ca(sign, ca, tmp_pat
     (tmp_path / "agent.toml").write_text(f'state = "state"\n[tls]\nca = "{ca}"\n')
     arguments = ["evaluate", release, tmp_path / "no images", "--config", tmp_path / "agent.toml"]
     result = CliRunner().invoke(command_line(), [*map(str, arguments)])
-    assert ("altered after it was signed" in str(result.exception)) == is_verified
-    assert ("may be forged" in result.stderr) != is_verified
+    assert error in str(result.exception)
 
 
-def test_verify_and_predict_warn_if_signature_is_not_checked(sign: Sign, ca: Path, tmp_path: Path) -> None:
+def test_verify_and_predict_need_a_ca_or_unsigned(sign: Sign, ca: Path, tmp_path: Path) -> None:
     release = sign()
     image = tmp_path / "image.png"
     Image.new("RGB", (8, 8)).save(image)
     for command in (["verify", release], ["predict", release, image]):
         arguments = [str(argument) for argument in command]
         result = CliRunner().invoke(app, arguments)
-        assert result.exit_code == 0
-        assert "no signature is verified, so this release may be forged; pass --ca ca.crt" in result.stderr
-        assert "warning" not in CliRunner().invoke(app, arguments, env={"DATAVECTOR_CA": str(ca)}).stderr
-        assert "warning" not in CliRunner().invoke(app, [*arguments, "--ca", str(ca)]).stderr
+        assert "pass --ca ca.crt" in result.exception.remedy
+        assert CliRunner().invoke(app, arguments, env={"DATAVECTOR_CA": str(ca)}).exit_code == 0
+        assert CliRunner().invoke(app, [*arguments, "--ca", str(ca)]).exit_code == 0
         assert (
             "the signature of this release is not verified"
             in CliRunner().invoke(app, [*arguments, "--unsigned"]).output
