@@ -100,7 +100,7 @@ def load_known_settings(
     prefix: str,
     environment: Mapping[str, str] = os.environ,
 ) -> tuple[Settings, UnknownSetting | None]:
-    """Like `load_settings`, but return the error for the first unknown setting, if the known ones are valid."""
+    """Like `load_settings`, but return the error for unknown settings, if the known ones are valid."""
     variables = {name: value for name, value in environment.items() if not _SERVICE_LINK.match(f"{name}={value}")}
     unknown = [
         UnknownSetting(
@@ -113,6 +113,8 @@ def load_known_settings(
     for source, values, folder in _sources(file, flags, variables, prefix):
         _warn_about_suspicious_values(values, kind, source=source)
         unknown += _merge(content, _resolve_paths(values, kind, folder) if folder else values, source, kind)
+    if len(unknown) > 1:
+        unknown = [UnknownSetting("; ".join(error.message for error in unknown), remedy=UPGRADE_HINT)]
     try:
         return _validate(kind, content, file, prefix), next(iter(unknown), None)
     except ConfigError:
@@ -163,10 +165,10 @@ def read_tls_path(file: Path, name: str) -> Path | None:
 def read_state_path(file: Path) -> Path:
     """Return the state folder of the agent that has this settings file and this process's environment."""
     if state := os.environ.get("DATAVECTOR_AGENT_STATE"):
-        return Path(state).expanduser()
+        return Path(state)
     match _read_file(file):
         case {"state": str(state)}:
-            return file.parent / Path(state).expanduser()
+            return file.parent / state
     return Path("datavector-state")
 
 

@@ -113,7 +113,7 @@ def _migrate_view(root: Path) -> None:
             vectors=tuple(decode(DataVector, content) for content in stored["vectors"]),
             versions=tuple(decode(ModelVersion, content) for content in stored["versions"]),
         )
-    except (FileNotFoundError, ValueError):  # the reconciler writes it from the registry
+    except (FileNotFoundError, KeyError, TypeError, ValueError):  # the reconciler writes it from the registry
         return
     view.write(root)
 

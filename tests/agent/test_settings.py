@@ -11,7 +11,7 @@ import pytest
 
 from agent.settings import PLACEHOLDER_CONNECTION, PREFIX, AgentSettings
 from datavector.commands.groups import parse_settings
-from datavector.config import load_settings
+from datavector.config import load_settings, read_state_path
 from datavector.errors import ConfigError, UnknownSetting
 from tests.charts.rendering import AGENT, HelmFailed, agent_settings, render
 
@@ -40,6 +40,17 @@ def test_unknown_setting_points_to_the_upgrade_table_in_every_source(tmp_path, n
 def test_variable_that_no_program_reads_is_unknown(variable):
     with pytest.raises(UnknownSetting, match=f"{variable}.*upgrade table"):
         load(environment={variable: "1"})
+
+
+def test_all_unknown_settings_are_named_at_once():
+    with pytest.raises(UnknownSetting, match=r"DATAVECTOR_FOO.*'data\.only'.*'visits'"):
+        load(flags={"data.only": "{}", "visits.a_day": "1"}, environment={"DATAVECTOR_FOO": "1"})
+
+
+@pytest.mark.parametrize("state", ["state", "~/state", "/state"])
+def test_server_looks_for_rejections_in_the_agents_state_folder(tmp_path, state):
+    (tmp_path / "agent.toml").write_text(f'state = "{state}"')
+    assert read_state_path(tmp_path / "agent.toml") == load(tmp_path / "agent.toml").state
 
 
 def test_other_programs_variables_and_service_links_are_no_settings():

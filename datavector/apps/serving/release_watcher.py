@@ -126,7 +126,7 @@ class ReleaseWatcher:
                 await self._load(link, release, models)
             with suppress(OSError):
                 if link in self._loaded and not _exists(self._loaded[link][0].folder):  # its successor has not loaded
-                    self._unload(link, models, reason)
+                    self._unload(link, models, "has ended before its successor could be loaded")
         LAST_POLL.set_to_current_time()
         models.confirmed = self._confirmed() if self._is_store else confirmed  # the scan detects a store
         models.is_followed = _has_any(self._path, CONFIRMATION_FILE)
