@@ -154,6 +154,7 @@ class ManifestOptions:
         encoding: the codec of a manifest that is a text file.
         ignore_columns, ignore_sheets: those that the hospital has declared irrelevant. They are not read.
         digest_files: a `KnownFiles.digest_files` that remembers, so that the search for copies reads no file twice.
+        allows_unread_consent: only for counting what earlier settings admitted; such images must not be used.
     """
 
     columns: Mapping[str, str] = field(default_factory=dict)
@@ -171,6 +172,7 @@ class ManifestOptions:
     ignore_columns: Sequence[str] = ()
     ignore_sheets: Sequence[str] = ()
     digest_files: DigestFiles | None = None
+    allows_unread_consent: bool = False
 
     @property
     def findings(self) -> Sequence[str]:

@@ -566,7 +566,8 @@ def _parse_sheet(location: str, sheet: Sheet, options: ManifestOptions, add_note
         label_format = SingleLabelFormat(columns["label"], classes, options)
     if label_format is None:
         raise _missing_column_error(location, "label", header, numbered_rows, options)
-    reject_unread_consent(location, header, rules)
+    if not options.allows_unread_consent:
+        reject_unread_consent(location, header, rules)
     findings = (columns["label"], *label_format.columns) if options.classes.is_multilabel else ()
     data_cells = [(number, cells) for number, cells in cell_rows if number in data_numbers]
     require_complete(location, full_header, data_cells, rules, sheet.delimiter, {*findings} - {""})

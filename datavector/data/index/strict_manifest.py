@@ -76,7 +76,8 @@ def read_strict_manifest(
     header, names, rows = _read_csv(path, options)
     root = options.root or path.parent
     rules = column_rules(options, header)
-    reject_unread_consent(str(path), header, rules)
+    if not options.allows_unread_consent:
+        reject_unread_consent(str(path), header, rules)
     rows = [
         (number, row) for number, row in rows if is_data(row, (names["file"], names["study"], names["patient"]), rules)
     ]
