@@ -99,7 +99,7 @@ class Workspace:
         """Return the command line of a second aggregator with its own store."""
         (self.folder / "policy.yaml").write_text(policy or policy_file(POLICY))
         defaults = {"store": self.folder / "store", "policy": self.folder / "policy.yaml", "base": self.consortium.base}
-        return ["aggregator", *serving(self.consortium.certificates, owner, **defaults | settings)]
+        return ["aggregator", *serving(self.consortium.certificates, owner, unsigned=True, **defaults | settings)]
 
 
 def with_corrupt_images(workspace: Workspace) -> list[str | Path]:
@@ -252,7 +252,7 @@ CASES: dict[str, BadInput] = {
     ),
     # settings and flags
     "an unknown key in agent.toml": BadInput(
-        2, ("unknown setting 'epoch'", "did you mean 'epochs'?"), lambda ws: ws.agent(training={"epoch": 3})
+        2, ("unknown setting 'training.epoch'", "did you mean 'epochs'?"), lambda ws: ws.agent(training={"epoch": 3})
     ),
     "a wrong value in agent.toml": BadInput(
         2,

@@ -29,7 +29,7 @@ from tests.integration.conftest import draw_images
 from tests.integration.processes import ENVIRONMENT, Process, members, until
 
 HOSPITAL_COLUMN = {"north": "north", "south": "south_bank", "west": "west"}  # their values in the manifest
-PATIENT_ID_PREFIX = "0815"
+PATIENT_ID_PREFIX = "MRN0815"  # no digest contains it
 
 
 @pytest.fixture(scope="module")

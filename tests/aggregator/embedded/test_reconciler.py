@@ -102,7 +102,7 @@ def test_update_shows_in_status_log_and_metric(store, registry, arrive, small_ba
     reconciler.reconcile()
     assert (update.number, update.reason, update.step, update.outcome) == (1, "FirstModel", "Collecting", None)
     assert metrics.get_sample_value(*gauge) == update.step_started_at.timestamp()
-    assert View.read(store.root).policies[0].status.update is None, "older releases could not read the view"
+    assert View.read(store.root).policies[0].status.update == update
     print_status(store.root)
     assert update.message in " ".join(capsys.readouterr().out.split())
 

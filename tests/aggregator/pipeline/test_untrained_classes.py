@@ -32,7 +32,7 @@ def write_manifest(folder, seed, pictures, **counts):
 
 @pytest.mark.parametrize("has_reference_set", [False, True], ids=["no reference set", "reference set"])
 @pytest.mark.parametrize("pictures", [1, 2], ids=["images", "cases"])
-@pytest.mark.parametrize("labels", ["one", "multilabel"])
+@pytest.mark.parametrize("labels", ["multiclass", "multilabel"])
 def test_other_classes_are_released_and_the_rare_one_is_named(
     tmp_path, monkeypatch, labels, pictures, has_reference_set
 ):
@@ -44,8 +44,8 @@ def test_other_classes_are_released_and_the_rare_one_is_named(
     )
     reference = write_manifest(tmp_path / "reference", 9, pictures, blue=12, red=12) if has_reference_set else None
     result = datavector.simulate(
-        [north, south], test=test, aggregator_images=reference, output=tmp_path / "out", rows="merged", epochs=2,
-        labels=labels, images_per_case=pictures, architecture=ARCHITECTURE, weights="random", size=42,
+        [north, south], test=test, reference_images=reference, output=tmp_path / "out", rows="merged", epochs=2,
+        task=labels, images_per_case=pictures, architecture=ARCHITECTURE, weights="random", size=42,
         settings={"data.assessed_findings": [*COLOURS]} if labels == "multilabel" else {},
     )  # fmt: skip
     assert result.merged.model == "Merged, generation 1"

@@ -79,9 +79,10 @@ def test_vector_is_needed_while_another_policy_serves_it(federation):
     assert needed(federation, "north") == {first}
 
 
-def test_nothing_is_said_of_needed_vectors_during_the_hold_after_a_restore(federation):
+def test_vectors_of_a_model_that_is_withheld_after_a_restore_stay_needed(federation):
+    before = needed(federation, "north")
     (federation.receiver.store.root / RESTORED_MARKER).touch()
-    assert needed(federation, "north") is None
+    assert needed(federation, "north") == before != set()
 
 
 def test_mark_must_be_below_the_sequence_of_a_first_vector(start):  # noqa: F811
