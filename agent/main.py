@@ -48,7 +48,8 @@ def run(settings: AgentSettings, *, once: bool) -> None:
             require_connection(settings, "with `offline_dir` the agent needs --once")
         check_this_machine(settings, preflight.log_check)
         with lock_state_folder(StateFolder(settings.state)), open_agent(settings) as agent:
-            migrate(agent.state)
+            if not settings.unknown_setting:  # the agent will stop, and the hospital may go back to its earlier version
+                migrate(agent.state)
             loop = Loop(Participant(agent, scans=not once), once=once)
             if settings.metrics_port:
                 serve_metrics(agent.metrics.registry, settings.metrics_port, is_ready=loop.is_ready)

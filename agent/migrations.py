@@ -35,6 +35,7 @@ from agent.state_folder import AGENT, StateFolder
 from datavector.artifacts.base_model import Input
 from datavector.data import RASTER_EXTENSIONS, VIDEO_EXTENSIONS, VOLUME_EXTENSIONS, ImageRecord, extension
 from datavector.data.image_identity import KnownFiles, short_digest
+from datavector.release import CURRENT_LINK
 from datavector.utils.console import format_list
 from datavector.utils.fs import canonical_json, write_json
 from datavector.utils.names import normalize_name
@@ -63,7 +64,9 @@ def migrate(state: StateFolder) -> None:
 
 def erase_local_heads(state: StateFolder) -> None:
     """Erase the heads that versions up to 0.22 fitted, and their exports. They hold patients' features."""
-    exports = (Path(f"{Path(folder).resolve()}.local.onnx") for folder in state.release_folders())
+    releases = [*map(Path, state.release_folders())]
+    exports = {Path(f"{release.resolve()}.local.onnx") for release in releases}
+    exports.update(*(link.parent.glob("*.local.onnx") for link in releases if link.name == CURRENT_LINK))
     for path in (state.root / "local-heads", *exports):
         try:
             if path.is_dir():
@@ -77,13 +80,15 @@ def erase_local_heads(state: StateFolder) -> None:
 # --- The setting `data.filter`, up to 0.22
 
 
-def upgrade_settings(stored: dict[str, Any]) -> dict[str, Any]:
-    """Upgrade a roster's `data`. Only `select` drops the rows of a filter without making their patients objectors.
+def upgrade_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Upgrade a roster's `data`, for counting. Only `select` drops a filter's rows without making patients objectors.
 
-    The key `filter` stays until a consent check has passed `require_moved_filter`. `Data` rejects it, so no work enters
-    an offline bundle before that.
+    That may admit an image which the filter refused, so it must not decide what is sent.
     """
-    return {**stored, "select": {**stored.get("select", {}), **stored["filter"]}} if "filter" in stored else stored
+    settings = {**stored}
+    if rules := settings.pop("filter", None):
+        settings["select"] = {**settings.get("select", {}), **rules}
+    return settings
 
 
 def require_moved_filter(stored: Mapping[str, Any], data: Data) -> None:

@@ -5,16 +5,16 @@ The preflight checks show these counts before the agent acts on the new settings
 
 from __future__ import annotations
 
-from agent.consent.errors import ConsentUnknown
-from agent.consent.review import read_index
+from dataclasses import replace
+
 from agent.consent.roster import Roster
 from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
-from datavector.data import ImageRef
+from datavector.data import ImageDataset, ImageRef
 from datavector.data.image_identity import KnownFiles
+from datavector.errors import DataError
 from datavector.labels import Classes
 from datavector.utils.console import format_count, format_list
-from datavector.utils.names import normalize_name
 
 ROW_SETTINGS = ("consent", "select", "columns", "labels", "ignore_columns", "ignore_sheets")
 
@@ -27,26 +27,31 @@ def describe_changed_settings(settings: AgentSettings, classes: Classes) -> str:
     """
     data = settings.require_data()
     state = StateFolder(settings.state)
-    stored = Roster.read(state).data
-    kept = {name: value for name, value in stored.items() if name in ROW_SETTINGS}
-    earlier_data = Data(path=data.path, **kept)
-    earlier = {name: getattr(earlier_data, name) for name in ROW_SETTINGS}
-    changed = [f"data.{name}" for name in ROW_SETTINGS if earlier[name] != getattr(data, name)]
-    if not (stored and changed):
+    roster = Roster.read(state)
+    if not roster.data:
+        return ""
+    earlier = {name: getattr(roster.nearest_data, name) for name in ROW_SETTINGS}
+    now = data.model_dump(mode="json", exclude_defaults=True)
+    names = (*roster.removed_settings, *ROW_SETTINGS)
+    changed = [f"data.{name}" for name in names if roster.data.get(name) != now.get(name)]
+    if not changed:
         return ""
 
-    def list_images(source: Data) -> set[ImageRef]:
-        return {*read_index(state, source, classes, is_guest=settings.privacy.as_guest).image_refs}
+    def list_images(source: Data, files: KnownFiles) -> set[ImageRef]:
+        options = replace(
+            source.manifest_options(classes),
+            strict=settings.privacy.as_guest,
+            digest_files=files.digest_files,
+            allows_unread_consent=True,
+        )
+        return {*ImageDataset.read(source.path, options).image_refs}
 
     subject = f"the change of {format_list(changed)}"
-    # Nobody has to declare a column for the past: those that the earlier settings did not read were ignored.
-    read_columns = {*map(normalize_name, (*earlier_data.consent, *earlier_data.select))}
-    unread = [name for name in (*data.consent, *data.ignore_columns) if normalize_name(name) not in read_columns]
-    earlier["ignore_columns"] = (*earlier_data.ignore_columns, *unread)
+    files = KnownFiles.load(state.known_files, read_only=True)
     try:
-        with KnownFiles.load(state.known_files, read_only=True).serving_headers():
-            before = list_images(data.model_copy(update=earlier))
-            now = list_images(data)
-    except ConsentUnknown:  # if the current settings are the cause, the next check says so
+        with files.serving_headers():
+            before = list_images(data.model_copy(update=earlier), files)
+            after = list_images(data, files)
+    except (DataError, OSError):  # if the current settings are the cause, the next check says so
         return f"the effect of {subject} cannot be counted, as the data cannot be read under both settings"
-    return f"{subject} excludes {format_count(len(before - now), 'image')}, and admits {len(now - before):,}"
+    return f"{subject} excludes {format_count(len(before - after), 'image')}, and admits {len(after - before):,}"

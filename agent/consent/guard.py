@@ -435,9 +435,11 @@ def may_write_spooled_work(settings: AgentSettings) -> bool:
     reason = "it is not known which images they have read"
     try:
         settings.require_known()
-        if roster.base:
+        if roster.removed_settings:
+            reason = f"their images were chosen by data.{roster.removed_settings[0]}, which no longer exists"
+        elif roster.base:
             base = BaseModelFolder.load(state.base(roster.base))
-            sources = [Data.model_validate(roster.data)]
+            sources = [roster.nearest_data]
             if settings.data and _describe(settings.data) != roster.data:
                 sources.append(settings.data)
             reviews = (review_images(state, roster, data, base, read_only=True) for data in sources)

@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Set
-from typing import Annotated, Any, Literal
+from typing import Any, Literal
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict, Field
 
 from agent import migrations
 from agent.consent.roster_state import Outdated, RosterState, Trained, TrainingBegun, Untrained
 from agent.consent.samples import Sample
+from agent.settings import Data
 from agent.state_folder import StateFolder
 from datavector.utils.fs import atomic_write
 
@@ -53,7 +54,7 @@ class Roster(BaseModel):
     samples: tuple[Sample, ...] = ()
     base: str = ""
     settings: str = ""
-    data: Annotated[dict[str, Any], AfterValidator(migrations.upgrade_settings)] = {}
+    data: dict[str, Any] = {}
     is_guest: bool = False
     training_size: int = 0
     training_classes: tuple[str, ...] = ()
@@ -86,6 +87,16 @@ class Roster(BaseModel):
     def vector(self) -> str:
         """The SHA-256 of the vector that was trained from the base model on these images; "" if there is none yet."""
         return self.state.vector if isinstance(self.state, Trained | Outdated) else ""
+
+    @property
+    def removed_settings(self) -> list[str]:
+        """The names in `data` that are no settings any more."""
+        return sorted(self.data.keys() - Data.model_fields.keys())
+
+    @property
+    def nearest_data(self) -> Data:
+        """Today's settings that come nearest to `data`, which they equal unless there are `removed_settings`."""
+        return Data.model_validate(migrations.upgrade_settings(self.data))
 
     def images(self, splits: tuple[str, ...]) -> list[object]:
         """Return the digests of the images in `splits`.

@@ -115,12 +115,13 @@ def test_exported_local_heads_are_erased_also_after_a_restore(tmp_path):
     state.root.mkdir()
     for file in {*BACKUP_FILES} & {*os.listdir(tmp_path / "south/state")}:  # noqa: PTH208
         shutil.copy(tmp_path / "south/state" / file, state.root)
-    (tmp_path / "current").symlink_to("small-0123456789")
-    write_json(state.releases, [str(tmp_path / name) for name in ("release", "current", "gone/model")])
-    for name in ("release", "small-0123456789", "unrelated"):
+    (tmp_path / "watched").mkdir()
+    (tmp_path / "watched/current").symlink_to("small-1")
+    write_json(state.releases, [str(tmp_path / name) for name in ("release", "watched/current", "gone/model")])
+    for name in ("release", "watched/small-1", "watched/small-2", "unrelated"):
         (tmp_path / f"{name}.local.onnx").touch()
     start(state)
-    assert [path.name for path in tmp_path.glob("*.onnx")] == ["unrelated.local.onnx"]
+    assert [path.name for path in tmp_path.rglob("*.local.onnx")] == ["unrelated.local.onnx"]
 
 
 def test_fit_that_gave_no_model_is_repeated(tmp_path):
@@ -168,23 +169,22 @@ def test_objection_during_the_upgrade_from_0_19_excludes_only_that_image(tmp_pat
 
 @pytest.fixture
 def filtered(tmp_path):
-    """North's state folder, as if 0.22.0 had left a new image out by `data.filter = {ok = "yes"}`."""
+    """North's state folder, as if 0.22.0 had left a new image out by `data.filter = {consent = "yes"}`."""
     unpack("7a039ed", tmp_path)
     folder = tmp_path / "data/north"
     rows = [f"{file},{file.parent.name},yes" for file in sorted(folder.glob("*/*.png"))]
     refused = shutil.copy(tmp_path / "data/centre/nevus/nevus00a.png", folder / "nevus/refused.png")
     rows = [f"{row},patient{number}" for number, row in enumerate([*rows, f"{refused},nevus,no"])]
-    (folder / "manifest.csv").write_text("\n".join(["file,label,ok,patient", *rows]))
+    (folder / "manifest.csv").write_text("\n".join(["file,label,consent,patient", *rows]))
     state = StateFolder(tmp_path / "north/state")
     roster = json.loads(state.roster.read_bytes())
-    write_json(state.roster, roster | {"data": {"path": str(folder), "filter": {"ok": "yes"}}})
+    write_json(state.roster, roster | {"data": {"path": str(folder), "filter": {"consent": "yes"}}})
     start(state)
     return state
 
 
 def test_newly_named_consent_column_is_counted(filtered, tmp_path):
     manifest = tmp_path / "data/north/manifest.csv"
-    manifest.write_text(manifest.read_text().replace(",ok,", ",consent,"))
     Roster.read(filtered).model_copy(update={"data": {"path": str(manifest)}}).write(filtered)
     settings = settings_of(tmp_path, "north", **{"consent.consent": "yes"})
     change = describe_changed_settings(settings, BaseModelFolder.load(tmp_path / "base").classes)
@@ -193,19 +193,18 @@ def test_newly_named_consent_column_is_counted(filtered, tmp_path):
 
 def test_dropped_filter_stops_the_work_and_erases_nothing(filtered, tmp_path):
     before = contents(filtered)
-    with pytest.raises(ConsentUnknown, match=r"'ok'.*data\.consent.*data\.select.*data\.ignore_columns"):
+    with pytest.raises(ConsentUnknown, match=r"'consent'.*data\.consent.*data\.select.*data\.ignore_columns"):
         guard_of(tmp_path, "north").check()
     assert not may_write_spooled_work(settings_of(tmp_path, "north"))
     assert contents(filtered) == before
 
 
-@pytest.mark.parametrize(
-    ("data", "added"), [({"consent.OK": "yes"}, 0), ({"select.ok": "yes"}, 0), ({"ignore_columns": ["ok"]}, 1)]
-)
+@pytest.mark.parametrize(("data", "added"), [({"consent.Consent": "yes"}, 0), ({"ignore_columns": ["consent"]}, 1)])
 def test_moved_filter_is_no_objection(filtered, tmp_path, data, added):
     settings = settings_of(tmp_path, "north", **data)
     change = describe_changed_settings(settings, BaseModelFolder.load(tmp_path / "base").classes)
-    assert not change or change.endswith(f"excludes 0 images, and admits {added}")
+    assert change.startswith("the change of data.filter, data.")
+    assert change.endswith(f"excludes 0 images, and admits {added}")
     review = guard_of(tmp_path, "north", **data).check()
     assert (review.removals, review.added) == ([], added)
     assert may_write_spooled_work(settings)
