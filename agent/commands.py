@@ -358,6 +358,15 @@ def release_fetch(
             help="The header that Triton requires if its --http-restricted-api includes model-repository.",
         ),
     ] = "",
+    max_stale_days: Annotated[
+        float,
+        typer.Option(
+            min=0,
+            max=36500,
+            metavar="DAYS",
+            help="With --triton: unload the model after this long without contact with the aggregator; 0 for no limit.",
+        ),
+    ] = 7,
     unsigned: UnsignedOption = False,
 ) -> None:
     """Download and verify the served model. Needs a hospital's or a read-only client's certificate."""
@@ -370,7 +379,15 @@ def release_fetch(
     settings = _settings_without_data(config, parse_settings(assignments))
     verify = partial(verify_download, ca=None if unsigned else settings.tls.ca)
     if watch:
-        watch_releases(settings, output, verify, newest=newest, triton=triton, triton_header=triton_header)
+        watch_releases(
+            settings,
+            output,
+            verify,
+            newest=newest,
+            triton=triton,
+            triton_header=triton_header,
+            max_stale_days=max_stale_days,
+        )
     else:
         fetch_release(settings, output, partial(verify, report=typer.echo), newest=newest)
 

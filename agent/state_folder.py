@@ -26,6 +26,7 @@ baselines/              cached outputs of networks, for that report and for the 
 personalised/           the model to serve in this hospital: see agent.releases.personalised_folder; never sent
 personalised.json       what it was fitted from
 signer.key              signs it
+judged.json             the releases that were judged on the held-out patients: see agent.releases.judgements
 post/                   an air-gapped hospital's pending requests and replies: see agent.transport.offline_spool
 lock                    held by the running agent
 .datavector-agent       marks the folder as an agent's, and names its format: see agent.migrations
@@ -98,6 +99,7 @@ class StateFolder:
         self.personalised = root / PERSONALISED_FOLDER
         self.personalised_outputs = self.baselines / PERSONALISED_FOLDER
         self.last_fit = root / "personalised.json"
+        self.judgements = root / "judged.json"
         self.signer_key = root / "signer.key"
         self.signer_certificate = self.personalised / SIGNER_FILE
         self.lock = root / "lock"

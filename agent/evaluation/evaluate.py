@@ -39,6 +39,7 @@ from datavector.evaluation.roc import format_percent_interval
 from datavector.inference.heatmap import compute_heatmap
 from datavector.inference.predict import Model
 from datavector.inference.prevalence import Prevalence
+from datavector.personalisation.choice import HeldOut
 from datavector.personalisation.overview import RELEASE, Predictions
 from datavector.release import (
     IMAGE_WEIGHTS,
@@ -208,6 +209,18 @@ def _select_images(
     if validation and StateFolder(settings.state).training.is_dir():
         return validation, [f"These {unit}s have chosen the epoch of this hospital's own model."]
     return images, [f"There is no test split. These {unit}s may have been used in training."]
+
+
+def find_contradiction(release: Path, images: DecodedImages, *, use_gpu: bool) -> str:
+    """Run a release on labelled images, and return `HeldOut.contradiction`."""
+    if not len(images):
+        return ""
+    model = Model.open(release, None, use_gpu=use_gpu)
+    logits, is_ood, _ = run_release(model, images)
+    patients = [record.group for record in images.records]
+    untrained = np.zeros(len(model.classes), dtype=bool)
+    test = HeldOut(model.classes, images.labels.numpy(), patients, logits, None, untrained, release_abstains=is_ood)
+    return test.contradiction
 
 
 def run_release(

@@ -27,12 +27,12 @@ import torch
 from numpy.typing import NDArray
 
 from agent.consent.answers import Answers
-from agent.data.splits import digest_held_out, is_test_split_independent
+from agent.data.splits import is_test_split_independent
 from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import write_tables
 from agent.evaluation.model_comparison import Comparison
 from agent.identity import Identity
-from agent.releases.personalised_folder import PersonalisedFolder
+from agent.releases.judgements import judge
 from agent.settings import PrivacySettings
 from agent.state_folder import StateFolder
 from agent.transport.client import Client
@@ -252,8 +252,7 @@ class ReleaseEvaluator:
             is_provisional=poll.is_provisional,
             is_independent=self._is_test_set_independent,
         )
-        contradiction = comparison.overview.held_out.contradiction
-        PersonalisedFolder(self.state.personalised).judge(poll.version, contradiction, digest_held_out(self.records))
+        judge(self.state, poll.version, comparison.overview.held_out.contradiction, self.records)
         comparison.write(self.state.page)
         write_tables(comparison, self.state.page)
         gain = comparison.overview.gains.get((RELEASE, OWN_MODEL))

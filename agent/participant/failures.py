@@ -64,7 +64,7 @@ class Activity(Enum):
     SCAN = "the search for new images", "going on without new images"
     EVALUATION = "the evaluation", "the newest release could not be evaluated"
     RETRAINING = "retraining", "retraining will be retried"
-    REJECTION = "the check of a rejected release", "the rejected release will be checked again"
+    JUDGEMENT = "the check of the served release", "the served release will be checked again"
     PERSONALISATION = "the personalised model", "the personalised model will be retried"
 
 

@@ -34,6 +34,7 @@ from datavector.errors import (
     DataVectorError,
     GpuBusy,
     Interrupted,
+    UnknownSetting,
 )
 from datavector.wire.causes import Cause
 from datavector.wire.poll_reply import PollReply
@@ -42,7 +43,7 @@ logger = logging.getLogger(__name__)
 
 DEFAULT_POLL_SECONDS = 60.0  # the polling interval until a reply from the aggregator sets another
 # Failures of these tasks are not reported to the aggregator, because no other hospital waits for them.
-UNREPORTED = (Activity.POLL, Activity.ERASURE, Activity.REJECTION, Activity.PERSONALISATION)
+UNREPORTED = (Activity.POLL, Activity.ERASURE, Activity.JUDGEMENT, Activity.PERSONALISATION)
 
 
 class Loop:
@@ -242,7 +243,7 @@ class Loop:
                 check_held_models(self._agent)
                 if isinstance(error, AlreadyWithdrawn):
                     self._replace_withdrawn_model()
-                elif isinstance(error, DataError) and activity not in UNREPORTED:
+                elif isinstance(error, DataError | UnknownSetting) and activity not in UNREPORTED:
                     self._poll_despite(activity, retry)
                 raise error
             case Reaction.START_OVER:
@@ -289,7 +290,7 @@ class Loop:
         self._agent.status.update(activity.name, message, level)
 
     def _poll_despite(self, activity: Activity, retry: Retry) -> None:
-        """Poll before a member exits for its data. An erasure, or an aggregator that was restored, may wait for it."""
+        """Poll before a member exits for its data or settings. An erasure, or a restored aggregator, may wait."""
         self._retries[activity] = retry
         with suppress(DataVectorError, OSError), self._agent.client.single_attempts():
             if has_ever_delivered(self._agent.state):

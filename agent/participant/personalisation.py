@@ -17,13 +17,14 @@ from pydantic import BaseModel, ValidationError
 from agent.consent.errors import WorkOutdated
 from agent.consent.guard import ConsentGuard
 from agent.consent.roster import ALL_SPLITS
-from agent.data.splits import digest_held_out, is_test_split_independent
+from agent.data.splits import is_test_split_independent
 from agent.data.training_history import delivered_vectors, has_complete_history
 from agent.participant.phases import Participating, Phase, StandingBy
 from agent.releases.confirmation import write_confirmation
 from agent.releases.download import ReleaseDownload, download_release, verify_download
+from agent.releases.judgements import WAY_BACK, judge
 from agent.releases.page_header import update_page_header
-from agent.releases.personalised_folder import WAY_BACK, PersonalisedFolder
+from agent.releases.personalised_folder import PersonalisedFolder
 from agent.releases.personalised_model import install_model, run_cached
 from agent.releases.revocation import check_held_models, end_models
 from agent.runtime import Agent
@@ -241,8 +242,7 @@ def _fit(agent: Agent, phase: Participating, release: Path, own_model: OwnModel 
     record_fit = partial(guard.record_fit, permit, vector=own_model.sha256 if own_model else "")
     record_fit(release.name)
     model = fit_personalised_model(release, base, own_model, training, test, partial(run_cached, agent))
-    labels = digest_held_out(phase.inputs.images.records)
-    PersonalisedFolder(agent.state.personalised).judge(release.name, model.test.contradiction, labels)
+    judge(agent.state, release.name, model.test.contradiction, phase.inputs.images.records)
     if reason := model.test.why_unusable():
         return release.name, reason
     record_fit(describe_model(model)["version"])

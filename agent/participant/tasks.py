@@ -27,6 +27,7 @@ from agent.data.training_history import delivered_vectors
 from agent.identity import record_hospital
 from agent.participant.evaluations import evaluate_release
 from agent.participant.failures import Activity, NotTrained, Task
+from agent.participant.judging import judge_served_release
 from agent.participant.phases import (
     Participating,
     Paused,
@@ -53,7 +54,6 @@ from agent.transport.privacy_budget import PrivacyBudget
 from agent.transport.withdrawal_replay import DAY, HOUR
 from datavector.data import describe_training_minimum
 from datavector.errors import UnreadableData
-from datavector.release.rejections import list_rejections
 from datavector.wire.causes import Cause
 from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import AgentLimits, PolicyInfo, VectorInfo
@@ -129,8 +129,8 @@ class Participant:
         if isinstance(self.phase, Participating) and self.trains and self.can_train:
             subject = poll.retraining.name if poll.retraining else ""
             yield Task(Activity.RETRAINING, partial(self._retrain, self.phase, poll), subject)
-        if isinstance(self.phase, Participating) and list_rejections(self.agent.state.personalised):
-            yield Task(Activity.REJECTION, partial(self._reconsider_rejection, self.phase))
+        if isinstance(phase := self.phase, Participating):
+            yield Task(Activity.JUDGEMENT, partial(judge_served_release, self.agent, phase.inputs, self._guard(phase)))
         if isinstance(self.phase, Participating):
             yield from self.personalisation()
 
@@ -359,12 +359,6 @@ class Participant:
     def _evaluate(self, phase: Participating, poll: PollReply) -> None:
         if evaluate_release(self.agent, phase, poll, self._guard(phase)):
             self.outcome = "done"
-
-    def _reconsider_rejection(self, phase: Participating) -> None:
-        # Imported late, because it loads ONNX Runtime.
-        from agent.participant.rejections import reconsider_rejection
-
-        reconsider_rejection(self.agent, phase.inputs, self._guard(phase))
 
     def _retrain(self, phase: Participating, poll: PollReply) -> None:
         # Imported late, because it loads torchvision, which takes seconds.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from datavector.release import CONFIRMATION_FILE
@@ -18,6 +18,14 @@ def was_ever_confirmed(folder: Path) -> bool:
     """Return whether a poll is recorded. In a watched folder, the file begins as `claim_folder`'s empty one."""
     path = folder / CONFIRMATION_FILE
     return path.is_file() and path.stat().st_size > 0
+
+
+def is_stale(folder: Path, max_days: float) -> bool:
+    """Return whether the last recorded poll is older than this; never for 0."""
+    if not (max_days and was_ever_confirmed(folder)):
+        return False
+    confirmed = datetime.fromisoformat(json.loads((folder / CONFIRMATION_FILE).read_bytes())["confirmed"])
+    return datetime.now(UTC) - confirmed > timedelta(days=max_days)
 
 
 def write_confirmation(folder: Path, *, no_release: bool = False) -> None:

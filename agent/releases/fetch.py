@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from agent.releases.download import Verify, describe_release, download_release
-from agent.releases.fetched import register_release, versions_in
+from agent.releases.fetched import find_rejection, register_release, versions_in
 from agent.releases.revocation import ask_what_has_ended
 from agent.runtime import open_agent
 from agent.settings import AgentSettings
@@ -43,6 +43,8 @@ def fetch_release(settings: AgentSettings, output: Path, verify: Verify, *, newe
         download.replace_folder()
     version = download.release.version
     print_line(f"{output}: {version}")
+    if reason := find_rejection(agent.state, version):  # it is still fetched, as `evaluate` needs it to find the cause
+        logger.critical("DO NOT SERVE %s, only evaluate it: %s is rejected, because %s", output, version, reason)
     if not register_release(agent.state, output):
         logger.warning(
             "no agent works in %s, so a revocation will not be reported: fetch again regularly", settings.state

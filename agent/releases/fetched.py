@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
 from agent.state_folder import StateFolder
 from datavector.release import DESCRIPTION_FILE
+from datavector.release.rejections import read_rejection
 from datavector.utils.fs import write_json
 
 
@@ -24,6 +26,11 @@ def register_release(state: StateFolder, release: Path) -> bool:
 def fetched_releases(state: StateFolder) -> dict[Path, str]:
     """Return the version of each fetched release that is still on disk, by folder."""
     return versions_in(map(Path, state.release_folders()))
+
+
+def find_rejection(state: StateFolder, version: str) -> str:
+    """Return why the hospital rejects a version, or "". A client beside another user's agent cannot know."""
+    return read_rejection(state.personalised, version) if os.access(state.root, os.X_OK) else ""
 
 
 def versions_in(folders: Iterable[Path]) -> dict[Path, str]:

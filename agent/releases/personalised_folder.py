@@ -22,12 +22,10 @@ from datavector.errors import ReleaseError, TryAgain
 from datavector.release import CURRENT_LINK
 from datavector.release.lineage import read_description
 from datavector.release.personalised import is_personalised, release_of
-from datavector.release.rejections import REJECTED_FOLDER, lift_rejection, read_rejection, write_rejection
+from datavector.release.rejections import REJECTED_FOLDER
 from datavector.utils.fs import locked, replace_symlink
 
 logger = logging.getLogger(__name__)
-
-WAY_BACK = "if labels are swapped, correct them and restart the agent; otherwise wait for the next version"
 
 
 class PersonalisedFolder:
@@ -56,22 +54,6 @@ class PersonalisedFolder:
                 raise TryAgain(f"{version} was removed meanwhile", remedy="the next release takes its place")
             replace_symlink(self.current, version)
         self._erase(lambda folder: folder.name not in (version, release_of(version)))
-
-    def judge(self, release: str, contradiction: str, labels: str) -> None:
-        """Reject a release that is clearly worse than chance, and stop serving it. Otherwise lift its rejection.
-
-        Args:
-            contradiction: from `HeldOut.contradiction`.
-            labels: from `digest_held_out`.
-        """
-        if contradiction:
-            write_rejection(self.root, release, f"on this hospital's held-out patients, {contradiction}", labels)
-            logger.warning("%s is rejected, as here %s; %s", release, contradiction, WAY_BACK)
-            if release_of(self.served) == release:
-                self.serve_nothing(release)
-        elif read_rejection(self.root, release):
-            lift_rejection(self.root, release)
-            logger.info("%s is no longer rejected", release)
 
     def serve_nothing(self, rejected: str) -> None:
         """Remove `current`, and erase all models but the rejected release, which would only be downloaded again."""

@@ -133,7 +133,7 @@ def check_held_models(agent: Agent) -> None:
 
 def held_versions(state: StateFolder) -> set[str]:
     """Return the versions of which this hospital has any model, or the agent's page."""
-    return _held_releases(state) | version_on_page(state)
+    return held_releases(state) | version_on_page(state)
 
 
 def versions_for_poll(state: StateFolder, *, trains: bool) -> set[str]:
@@ -142,8 +142,8 @@ def versions_for_poll(state: StateFolder, *, trains: bool) -> set[str]:
     In a bundle, a poll that names versions without `trains` passes for `release fetch`, so the aggregator does not
     count it as the agent's. The agent's page alone is not worth that.
     """
-    return held_versions(state) if trains or _held_releases(state) else set()
+    return held_versions(state) if trains or held_releases(state) else set()
 
 
-def _held_releases(state: StateFolder) -> set[str]:
+def held_releases(state: StateFolder) -> set[str]:
     return {*fetched_releases(state).values(), *PersonalisedFolder(state.personalised).releases()}

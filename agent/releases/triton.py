@@ -114,7 +114,13 @@ class Triton:
     """
 
     def __init__(
-        self, address: str, header: str, models: Path, on_status: Callable[[str, int], None], revoked_gauge: Gauge
+        self,
+        address: str,
+        header: str,
+        models: Path,
+        on_status: Callable[[str, int], None],
+        revoked_gauge: Gauge,
+        max_stale_days: float = 0,
     ) -> None:
         self._connect, self.url = _parse_address(address)
         self._headers = _parse_header(header)
@@ -126,6 +132,7 @@ class Triton:
         self._loading: TritonCopy | None = None  # set if the load request timed out
         self._served: TritonCopy | None = None
         self.revoked: Collection[str] = ()
+        self.max_stale_days = max_stale_days  # without contact with the aggregator; 0 for no limit
 
     @property
     def releases(self) -> list[str]:

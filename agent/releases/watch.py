@@ -6,7 +6,6 @@ Tests: tests/agent/releases/test_releases.py.
 from __future__ import annotations
 
 import logging
-import os
 import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -16,9 +15,9 @@ from functools import partial
 from pathlib import Path
 from threading import Event
 
-from agent.releases.confirmation import was_ever_confirmed, write_confirmation
+from agent.releases.confirmation import is_stale, was_ever_confirmed, write_confirmation
 from agent.releases.download import ReleaseDownload, Verify, describe_release, download_release, staging_folder
-from agent.releases.fetched import linked_version
+from agent.releases.fetched import find_rejection, linked_version
 from agent.releases.personalised_folder import PersonalisedFolder
 from agent.releases.revocation import ask_what_has_ended
 from agent.releases.triton import Triton
@@ -29,7 +28,6 @@ from agent.transport.client import Client, safe_join
 from datavector.errors import CertificateError, DataVectorError, Denied, Interrupted, NotReady, TryAgain, UsageError
 from datavector.release import CURRENT_LINK
 from datavector.release.personalised import SIGNER_FILE
-from datavector.release.rejections import read_rejection
 from datavector.utils.fs import claim_folder, replace_symlink
 from datavector.utils.log import configure_logging
 from datavector.utils.prometheus import serve_metrics
@@ -37,6 +35,7 @@ from datavector.utils.prometheus import serve_metrics
 logger = logging.getLogger(__name__)
 
 POLL_SECONDS = 3.0  # between polls for a newer release and for revocations
+CUT_OFF = "Triton serves nothing until the aggregator is reached again, as --max-stale-days have passed"
 MODELS = "models"  # Triton's model repository in a watched folder
 
 
@@ -48,17 +47,20 @@ def watch_releases(
     newest: bool = False,
     triton: str | None = None,
     triton_header: str = "",
+    max_stale_days: float = 7,
 ) -> None:
     """Keep the symlink `output/current` at the served release, until stopped by a signal.
 
     The link moves to a new release once that is complete and verified, and older releases are deleted. A revoked
-    release is deleted at the next poll, even if there is no newer one. In an agent's folder `personalised`, revoked
-    models are deleted, and none is added. Errors are retried, except those that `_ends_watch` names.
+    release is deleted at the next poll, even if there is no newer one. There is no link while the hospital rejects the
+    release. In an agent's folder `personalised`, revoked models are deleted, and none is added. Errors are retried,
+    except those that `_ends_watch` names.
 
     Args:
         newest: follow the newest Ready release, even if the policy's gate holds it back.
         triton: HTTP address of a Triton server to keep up to date, with `output/models` as its repository.
         triton_header: KEY=VALUE of Triton's --http-restricted-api; empty for none.
+        max_stale_days: Triton unloads the model after this long without contact with the aggregator; 0 for never.
     """
     configure_logging(settings.log_format, settings.log_level)
     require_connection(settings, "with `offline_dir` there is no --watch")
@@ -78,7 +80,9 @@ def watch_releases(
         server = None
         if triton is not None:
             on_status = partial(agent.status.update, "Triton")
-            server = Triton(triton, triton_header, output / MODELS, on_status, agent.metrics.serving_revoked)
+            server = Triton(
+                triton, triton_header, output / MODELS, on_status, agent.metrics.serving_revoked, max_stale_days
+            )
         if settings.metrics_port:
             try:
                 serve_metrics(agent.metrics.registry, settings.metrics_port)
@@ -145,7 +149,10 @@ def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, 
     if release is None or not offered:
         return False
     folder_of = partial(safe_join, output)
-    if offered == installed and ReleaseDownload(release, folder_of(offered)).is_installed():
+    is_rejected = _is_rejected(agent, offered)  # it is downloaded all the same, so that a server can name it
+    if is_rejected:
+        current.unlink(missing_ok=True)
+    if (offered == installed or is_rejected) and ReleaseDownload(release, folder_of(offered)).is_installed():
         return False
     try:
         with _polling_revocations(agent, current, triton):
@@ -155,6 +162,9 @@ def _poll(agent: Agent, output: Path, verify: Verify, triton: Triton | None, *, 
     except DataVectorError as error:
         raise TryAgain(f"{offered} is not taken: {error.message}", remedy=error.remedy) from error
     offered = download.release.version
+    if _is_rejected(agent, offered):
+        download.replace_folder()
+        return True
     if offered != installed:
         download.replace_folder()
         replace_symlink(current, offered)
@@ -209,23 +219,27 @@ def _polling_revocations(agent: Agent, current: Path, triton: Triton | None) -> 
 
 
 def _remove_revoked(agent: Agent, client: Client, current: Path, triton: Triton | None) -> None:
-    """Delete the symlink `current` and its target if that release is revoked, and bring Triton up to date."""
+    """Delete the symlink `current` if its release is revoked or rejected, and bring Triton up to date."""
+    if current.is_symlink() and _is_rejected(agent, linked_version(current)):
+        current.unlink(missing_ok=True)
+    is_cut_off = False
     try:
         versions = {linked_version(current), *(triton.releases if triton else ())} - {""}
         revoked = ask_what_has_ended(agent, versions, current.parent, client)
         if triton:
             triton.revoked = revoked
+    except DataVectorError:
+        is_cut_off = bool(triton and is_stale(current.parent, triton.max_stale_days))
+        raise
     finally:  # even while the aggregator is unreachable
         if triton:
-            may_serve = current.is_symlink() and not _is_rejected(agent, linked_version(current))
-            triton.reconcile(current.resolve() if may_serve else None)
+            agent.status.update("contact", CUT_OFF if is_cut_off else "", logging.ERROR)
+            triton.reconcile(current.resolve() if current.is_symlink() and not is_cut_off else None)
 
 
 def _is_rejected(agent: Agent, version: str) -> bool:
-    """Whether this hospital has rejected a version. A client may run beside another user's agent, and not know."""
-    state = agent.state
-    reason = read_rejection(state.personalised, version) if os.access(state.root, os.X_OK) else ""
-    agent.status.update("rejection", reason and f"Triton must not serve {version}: {reason}", logging.WARNING)
+    reason = find_rejection(agent.state, version)
+    agent.status.update(f"rejection of {version}", reason and f"{version} is not served: {reason}", logging.WARNING)
     return bool(reason)
 
 

@@ -7,7 +7,6 @@ functions. Only the agent writes and removes it. It also covers the personalised
 from __future__ import annotations
 
 import json
-from contextlib import suppress
 from pathlib import Path
 
 from datavector.release.personalised import release_of
@@ -15,7 +14,6 @@ from datavector.utils.fs import write_json
 
 REJECTED_FOLDER = "rejected"
 FORMAT = "datavector-rejection/1"
-_READ_ERRORS = (OSError, ValueError, KeyError, TypeError)
 
 
 def read_rejection(folder: Path, version: str) -> str:
@@ -25,23 +23,12 @@ def read_rejection(folder: Path, version: str) -> str:
         return str(json.loads(path.read_bytes())["reason"])
     except (FileNotFoundError, NotADirectoryError):
         return ""
-    except _READ_ERRORS as error:
+    except (OSError, ValueError, KeyError, TypeError) as error:
         return f"{path} cannot be read ({error})"
 
 
-def list_rejections(folder: Path) -> dict[str, str]:
-    """Return the rejected versions, each with the `labels` of its record; "" if that cannot be read."""
-    rejections = {}
-    for path in (folder / REJECTED_FOLDER).glob("*.json"):
-        rejections[path.stem] = ""
-        with suppress(*_READ_ERRORS):
-            rejections[path.stem] = json.loads(path.read_bytes())["labels"]
-    return rejections
-
-
-def write_rejection(folder: Path, version: str, reason: str, labels: str = "") -> None:
-    """Reject a version. `labels` is a digest of the labelled images on which it was judged."""
-    write_json(_path(folder, version), {"format": FORMAT, "reason": reason, "labels": labels})
+def write_rejection(folder: Path, version: str, reason: str) -> None:
+    write_json(_path(folder, version), {"format": FORMAT, "reason": reason})
 
 
 def lift_rejection(folder: Path, version: str) -> None:

@@ -30,7 +30,7 @@ class Holder:
         self._agent = hospital.agent
         names = {"aggregator", "state", "tls", "personalised_model"}
         settings = hospital.agent.settings.model_dump(include=names)
-        write_toml(folder / "agent.toml", settings | {"data": {"path": hospital.folder}})
+        write_toml(folder / "agent.toml", settings | {"data": {"path": hospital.folder, "consent.consent": "yes"}})
         hospital.run_once()
         self.command("release", "fetch", "--output=downloads/fetched")
         self.watch(until="current: ")

@@ -1,11 +1,15 @@
 """A hospital rejects a release that is clearly worse than chance on its patients, until labels or version change."""
 
+import shutil
+from unittest.mock import Mock
+
 import pytest
 
+from agent.evaluation import evaluate
 from agent.releases.personalised_folder import PersonalisedFolder
 from agent.settings import Training
 from datavector.release.personalised import release_of
-from datavector.release.rejections import REJECTED_FOLDER, list_rejections, read_rejection, write_rejection
+from datavector.release.rejections import REJECTED_FOLDER, read_rejection, write_rejection
 from tests.integration.conftest import CLASSES
 
 
@@ -35,7 +39,7 @@ def served(hospital):
     return release_of(PersonalisedFolder(hospital.agent.state.personalised).served)
 
 
-@pytest.mark.parametrize(("personalises", "evaluates"), [(False, True), (True, True), (True, False)])
+@pytest.mark.parametrize(("personalises", "evaluates"), [(False, True), (True, True), (True, False), (False, False)])
 def test_swapped_labels_reject_the_release_and_corrected_ones_lift_that(west, version, personalises, evaluates):
     evaluation = west.agent.settings.evaluation.model_copy(update={"enabled": evaluates})
     west.configure(personalised_model=personalises, evaluation=evaluation)
@@ -63,6 +67,18 @@ def test_rejection_is_judged_again_although_an_objection_forbids_a_second_report
     assert not [*west.agent.state.evaluation_folder.iterdir()]
 
 
+def test_lost_rejection_is_found_again_and_a_release_is_run_only_once(west, version, monkeypatch):
+    run = Mock(wraps=evaluate.find_contradiction)
+    monkeypatch.setattr(evaluate, "find_contradiction", run)
+    swap_labels(west)
+    west.run_once()
+    west.agent.state.judgements.unlink()
+    shutil.rmtree(west.agent.state.personalised)
+    for _ in range(2):
+        west.run_once()
+        assert (bool(rejection(west, version)), run.call_count) == (True, 1)
+
+
 def test_model_in_use_is_removed_when_its_release_is_rejected(west, version):
     west.configure(personalised_model=True)
     west.run_once()
@@ -77,7 +93,7 @@ def test_rejection_of_another_version_stops_nothing(west, version):
     write_rejection(west.agent.state.personalised, "small-0123456789", "it is worse than chance")
     west.configure(personalised_model=True)
     west.run_once()
-    assert (served(west), [*list_rejections(west.agent.state.personalised)]) == (version, ["small-0123456789"])
+    assert (served(west), bool(rejection(west, "small-0123456789"))) == (version, True)
 
 
 def test_too_few_patients_reject_nothing(west, version):

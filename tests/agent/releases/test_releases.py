@@ -24,6 +24,7 @@ from agent.releases import watch
 from agent.releases.confirmation import write_confirmation
 from agent.releases.download import verify_download
 from agent.releases.fetch import fetch_release
+from agent.releases.triton import Triton
 from agent.runtime import Agent, open_agent
 from agent.settings import AgentSettings, Tls
 from agent.state_folder import StateFolder
@@ -45,10 +46,11 @@ from datavector.errors import (
 )
 from datavector.inference.predict import Model
 from datavector.pki.authority import init_authority, issue_aggregator, issue_releases
-from datavector.release import DESCRIPTION_FILE, LABELS_FILE, MODEL_FILE
+from datavector.release import CONFIRMATION_FILE, DESCRIPTION_FILE, LABELS_FILE, MODEL_FILE
 from datavector.release.checksums import write_checksums
 from datavector.release.rejections import lift_rejection, write_rejection
 from datavector.release.verify import verify_release
+from datavector.utils.fs import write_json
 from datavector.wire.v1.exchange_pb2 import FileInfo
 from tests.aggregator.receiver.evaluating_hospital import Hospital
 from tests.peers.model_server import FakeTriton
@@ -188,23 +190,53 @@ def test_watch_unloads_release_from_triton_if_revoked_during_next_download(
         watch.watch_releases(settings, output, verify_signed)
 
 
-def test_watch_keeps_a_rejected_release_from_triton(aggregator, upload_vectors, settings_for, authority, tmp_path):
+def test_watch_has_no_link_while_the_release_is_rejected(aggregator, upload_vectors, settings_for, tmp_path, caplog):
     upload_vectors("north", "south")
     version = aggregator.release().name
     output = tmp_path / "serving"
     output.mkdir()
-    triton = Mock(releases=[])
-    with open_agent(settings_for(aggregator.address), reading=True) as agent:
+    settings = settings_for(aggregator.address)
+    with open_agent(settings, reading=True) as agent:
 
-        def offered_to_triton():
-            for _ in range(2):
-                watch._poll(agent, output, partial(verify, ca=authority / "ca.crt"), triton, newest=False)
-            return triton.reconcile.call_args.args[0]
+        def is_linked():
+            changes = [watch._poll(agent, output, lambda _: None, None, newest=False) for _ in range(2)]
+            assert (changes[1], (output / version / MODEL_FILE).is_file()) == (False, True)
+            return (output / "current").is_symlink()
 
+        for _ in range(2):  # before the download, and after it
+            write_rejection(agent.state.personalised, version, "it is worse than chance")
+            assert not is_linked()
+            lift_rejection(agent.state.personalised, version)
+            assert is_linked()
         write_rejection(agent.state.personalised, version, "it is worse than chance")
-        assert offered_to_triton() is None
-        lift_rejection(agent.state.personalised, version)
-        assert offered_to_triton() == output / version
+    fetch_release(settings, tmp_path / "model", lambda _: None)
+    assert f"DO NOT SERVE {tmp_path / 'model'}" in caplog.text
+
+
+@pytest.mark.parametrize(("days", "limit", "is_served"), [(6, 7, True), (8, 7, False), (8, 0, True)])
+def test_triton_serves_nothing_after_a_week_without_contact(
+    aggregator, upload_vectors, connect, settings_for, tmp_path, days, limit, is_served
+):
+    upload_vectors("north", "south")
+    aggregator.release()
+    output = tmp_path / "serving"
+    (output / "models").mkdir(parents=True)
+    server = FakeTriton(output / "models")
+    with open_agent(settings_for(aggregator.address), reading=True) as agent:
+        triton = Triton(f"localhost:{server.port}", "", output / "models", lambda *_: None, Mock(), limit)
+
+        def poll(client):
+            watch._remove_revoked(agent, client, output / "current", triton)
+            return bool(triton.releases)
+
+        watch._poll(agent, output, lambda _: None, triton, newest=False)
+        assert poll(agent.client)
+        write_json(output / CONFIRMATION_FILE, {"confirmed": (datetime.now(UTC) - timedelta(days)).isoformat()})
+        with pytest.raises(Unreachable):
+            poll(connect("localhost:1", patience_seconds=0))
+        assert bool(triton.releases) == is_served
+        assert poll(agent.client)
+    server.stop()
 
 
 def test_revocation_polling_does_not_restart_slow_download(
