@@ -38,6 +38,7 @@ RANDOM_HEAD_LEARNING_RATE = 1e-3  # Higher than at hospitals, because the head s
 HELD_OUT_FRACTION = 0.2
 MAX_UNUSABLE = 0.05  # as `data.max_corrupt` is by default
 OPTION_BY_SETTING = {
+    "--set data.consent.": "--consent ",
     "data.consent": "--consent",
     "data.columns.": "--column ",
     "data.columns": "--column",

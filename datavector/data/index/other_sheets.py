@@ -40,7 +40,8 @@ def reject_unread_sheets(path: Path, sheets: Iterable[Sheet], telltales: Telltal
         if content := _describe_content(sheet, telltales, options):
             raise DataError(
                 f"{path}: the {'hidden ' * sheet.is_hidden}sheet {sheet.name!r} {content}, but only one sheet is read",
-                remedy=f"move its rows into the manifest's sheet; if the sheet is irrelevant, {IGNORE_SHEET}",
+                remedy="move its rows into the manifest's sheet (for a list of objectors, see \"A separate list "
+                f'of opt-outs" in docs/consent.md); if the sheet is irrelevant, {IGNORE_SHEET}',
             )
 
 

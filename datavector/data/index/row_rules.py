@@ -38,8 +38,8 @@ CONSENT_WORD = re.compile(
     r"consent|\bconsenso\b|einwilligung|einverst|zustimmung|toestemming|samty[ck]ke|\bopt(ed)? ?in\b"
 )
 REFUSAL_WORD = re.compile(
-    r"opt(ed)? ?out|withdr[ae]wn?\b|objection|objected|dissent|opposition|widerspr[uü]ch|widerruf|bezwaar"
-    r"|^(withdrawal|refusal|refused|revoked)s?$|^(?=.*consent).*(withdraw|revo[ck]|refus)"
+    r"opt(ed)? ?out|object(ion|ed|or)|refus|revo[ck]|dissent|opposition|widerspr[uü]ch|widerruf|bezwaar"
+    r"|withdr[ae]w(?!al ?time)|^(?=.*consent).*withdraw"  # a colonoscopy has a withdrawal time
 )
 YES_OR_NO = (
     {"yes", "y", "true", "t", "1", "x", "ja", "j", "wahr", "oui", "si", "sí"},
@@ -245,9 +245,14 @@ def speaks_of_consent(column: str) -> bool:
 def reject_unread_consent(location: str, header: Collection[str], rules: Sequence[Rule]) -> None:
     """Raise UnreadConsent for such columns, whatever their values: only the hospital knows which of them mean yes."""
     read_columns = {rule.column for rule in rules if rule.setting == CONSENT}
-    if unread := [repr(column) for column in header if column not in read_columns and speaks_of_consent(column)]:
-        raise UnreadConsent(
-            f"{location}: no setting reads {format_list(unread)} as consent, so patients who refuse would be used",
-            remedy=f"name each such column in {CONSENT}, with the values that mean yes; if it records no refusals, "
-            "name it in data.ignore_columns (--ignore-column)",
-        )
+    unread = [column for column in header if column not in read_columns and speaks_of_consent(column)]
+    if not unread:
+        return
+    is_selected = any(rule.column in unread for rule in rules)  # and so it cannot be ignored
+    otherwise = f"rename it, also in {SELECT}" if is_selected else "name it in data.ignore_columns (--ignore-column)"
+    raise UnreadConsent(
+        f"{location}: no setting reads {format_list([*map(repr, unread)])} as consent, "
+        "so patients who refuse would be used",
+        remedy=f"name each such column in {CONSENT}, with the values that allow a patient's use, as in "
+        f"--set {CONSENT}.COLUMN=yes; if it records no refusals, {otherwise}",
+    )

@@ -330,12 +330,24 @@ def test_ten_objections_without_any_match_cause_a_warning(read, header, others, 
 
 
 @also_for_guests
-@pytest.mark.parametrize("column", ["consent_withdrawn", "Date consent withdrawn", "OptOut", "Widerspruch", "Refused"])
+@pytest.mark.parametrize(
+    "column",
+    [
+        *("consent_withdrawn", "Date consent withdrawn", "OptOut", "Widerspruch", "Refused", "WithdrawnDate"),
+        *("WITHDRAWNFLAG", "withdrawal_date", "date_of_withdrawal", "refusal_date", "patient_refused", "revoked_at"),
+    ],
+)
 def test_unread_column_beside_a_configured_one_is_an_error_unless_ignored(read, column, strict):
     options = {"header": f"{HEADER},{column},consent_date,withdrawal_time", "strict": strict}
     with pytest.raises(UnreadConsent, match=f"no setting reads {column!r} as consent.*data.consent.*ignore_columns"):
         read("a.png,x,P1,yes", **options)
     assert kept(read("a.png,x,P1,yes", ignore_columns=[column.upper()], **options)) == "a"
+
+
+def test_selected_column_that_speaks_of_consent_is_to_be_renamed(read):
+    with pytest.raises(UnreadConsent, match=r"rename it, also in data\.select"):
+        read("a.png,x,P1,yes,3", header=f"{HEADER},consent_form_version", select={"consent_form_version": "3"})
+    assert len(read("a.png,x,P1,yes,3", header=f"{HEADER},form_version", select={"form_version": "3"})) == 1
 
 
 @also_for_guests

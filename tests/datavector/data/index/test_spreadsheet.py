@@ -213,7 +213,10 @@ CONSENT = ManifestOptions(consent={"ok": "yes"})
         ("2025", [["MRN", "Widerspruch"], ["p-01", "ja"]], "may record refusals"),
         ("2025", [["Patients who have withdrawn from the study"], ["P1"]], "may record refusals"),
         ("2025", [["patient", "status"], ["P1", "withdrawn"]], "may record refusals"),
-        ("Opt-outs", [["P1"]], "may record refusals"),
+        *(
+            (name, [["P1"]], "may record refusals")
+            for name in ("Opt-outs", "Withdrawals 2025", "Patient withdrawals", "Refused patients", "Objectors")
+        ),
     ],
 )
 def test_other_sheet_with_consent_or_labels_is_an_error_unless_ignored(path: Path, name, rows, content, is_later):
