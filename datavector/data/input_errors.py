@@ -94,10 +94,10 @@ NOT_ONE_HOT = Problem(
 INVALID_SPLIT = Problem("the split is unknown", "write train, val or test, or leave it empty")
 INVALID_FRAME = Problem("the frame is not a positive integer", "number the file's frames from 1, or leave it empty")
 CONFLICTING_STUDY_ROWS = Problem(
-    "it contradicts an earlier row for this patient or study",
+    "they contradict each other for one patient or study",
     f"correct the wrong row; if both are right, as for the left and the right side, {LABEL_ONE_SIDE}",
 )
-CONFLICTING_IMAGE_ROWS = Problem("it contradicts an earlier row for this image", "keep one of the rows")
+CONFLICTING_IMAGE_ROWS = Problem("they contradict each other for one image", "keep one of the rows")
 NORMAL_WITH_FINDING = Problem(
     '"No Finding" or "normal" appears together with a finding',
     "correct one of them; 'No Finding' = '' or normal = '' in data.labels ignores it",

@@ -268,11 +268,14 @@ def read_sheet(
             records = refusals.apply(row_number, records_or_problem)
             if len(records) > 1:
                 row_sides.append(RowSides.of(row_number, row, records, headers))
-            if all(collector.add(row_number, record, row, reader) for record in records):
+            disputed = next((record for record in records if not collector.add(row_number, record, row, reader)), None)
+            if disputed is None:
                 continue
             records_or_problem = (
                 CONFLICTING_STUDY_ROWS if isinstance(target, RowTarget) and target.is_group else CONFLICTING_IMAGE_ROWS
             )
+            if row_number not in objectors_rows:
+                problems[records_or_problem].append(collector.earlier_row(disputed, reader))
         if row_number not in objectors_rows:
             problems[records_or_problem].append(row_number)
     labelled_rows = collector.labelled_rows(location, options, problems, add_note)

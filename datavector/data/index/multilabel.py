@@ -456,6 +456,11 @@ class LabelCollector:
         by_reader[reader] = (values, first_row_number)
         return True
 
+    def earlier_row(self, record: ImageRecord, reader: str) -> int:
+        """Return the number of the row that `add` has found to be contradicted."""
+        *_, by_reader = self._images[record.path, record.frame]
+        return (by_reader.get(reader) or next(iter(by_reader.values())))[1]
+
     def labelled_rows(
         self, location: str, options: ManifestOptions, problems: defaultdict[Problem, list[int]], add_note: AddNote
     ) -> list[tuple[ImageRecord, Row]]:

@@ -246,7 +246,7 @@ def test_duplicate_rows_are_read_once(tmp_path: Path) -> None:
         ("file,label\na.png,x\n\nlost.png,x\n", "row 4: the file does not exist"),
         ("file,label\na.png\n", "row 2: there is no label"),
         ("file,label,patient\n,x,P1\n", "row 2: no file is named"),
-        ("file,label\na.png,x\na.png,y\n", "row 3: it contradicts an earlier row for this image"),
+        ("file,label\na.png,x\na.png,y\n", "rows 2, 3: they contradict each other for one image"),
         ("file,label\na.doc,x\n", "row 2: the file does not have an image extension"),
         ("file,label\na.nii.gz,x\n", r"row 2: the file is a volume \(NIfTI\)"),
         ("file,label,frame\na.png,x,first\n", "row 2: the frame is not a positive integer"),

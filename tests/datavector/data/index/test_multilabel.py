@@ -142,7 +142,7 @@ def test_vindr_image_label_layout_merges_readers_and_rejects_self_contradiction(
     path = create_dataset(tmp_path, text, "a.png", "b.png")
     assert labels_by_stem(path) == {"a": "effusion", "b": "no effusion|no nodule"}
     path.write_text(text.replace("R2", "R1"))
-    with pytest.raises(UnreadableData, match="row 3: it contradicts an earlier row for this image"):
+    with pytest.raises(UnreadableData, match="rows 2, 3: they contradict each other for one image"):
         read_records(path, OPTIONS)
 
 

@@ -86,7 +86,7 @@ def test_unmatched_patient_and_contradicting_row_are_both_reported(pacs_export: 
     path = pacs_export / "list.csv"
     path.write_text("patient,label\n010,x\n11,x\n010,y\n")
     with pytest.raises(
-        UnreadableData, match=r"row 3: no DICOM file has this patient.*row 4: it contradicts an earlier row"
+        UnreadableData, match=r"row 3: no DICOM file has this patient.*rows 2, 4: they contradict each other"
     ):
         read_records(path)
 
