@@ -13,11 +13,12 @@ from datavector.apps.demo.images.synthetic import ImageGroup, equal_shares, gene
 from datavector.apps.simulation.inputs.partition import hospital_names, notes_on_names
 from datavector.artifacts.reference_images import MIN_REFERENCE_IMAGES
 from datavector.data import ImageRecord, ManifestOptions
+from datavector.data.index.image_folder import find_masks
 from datavector.data.index.label_spelling import Spellings
 from datavector.data.index.manifest import RecordsWithRows, read_manifest
 from datavector.data.index.row_rules import UnreadConsent
 from datavector.errors import UsageError
-from datavector.utils.console import format_list
+from datavector.utils.console import format_list, print_line
 from datavector.utils.cpu_memory import available_cores
 
 # The division of synthetic images. No party can learn all classes well alone, which is when merging matters.
@@ -95,7 +96,8 @@ def divide_manifest(
         error.remedy = "the demo reads no consent: use `datavector simulate`, or --ignore-column if nobody refuses"
         raise
     spellings = Spellings.most_frequent(record.label for record, _ in rows)
-    rows = [(spellings.respell(record), row) for record, row in rows]
+    masks = find_masks([record.path for record, _ in rows], print_line)
+    rows = [(spellings.respell(record), row) for record, row in rows if record.path not in masks]
     records_by_value = by_column(rows, column)
     reference = [record for record in records_by_value.get(aggregator_value, ()) if record.split != "test"]
     if aggregator_value and not reference:
