@@ -35,11 +35,13 @@ from datavector.data import (
     ImageDataset,
     ImageRecord,
     ImageRef,
+    SkipNote,
     WarningNote,
     is_image_folder,
 )
 from datavector.data.image_identity import MAX_EXPORTS, DigestFiles, KnownFiles, short_digest
 from datavector.data.index.copies import CopyWarning
+from datavector.data.linked_patients import without_leaks
 from datavector.errors import DataError
 from datavector.labels import Classes
 from datavector.utils.console import format_count, format_list
@@ -107,7 +109,7 @@ class Review:
     @property
     def remaining(self) -> ImageDataset:
         """The images that the agent goes on using. They keep their order and splits, with current paths and labels."""
-        return replace(self.current, records=[pair.record for pair in self.pairs if pair.record.split])
+        return without_leaks(replace(self.current, records=[pair.record for pair in self.pairs if pair.record.split]))
 
     @property
     def copies(self) -> Set[ImageRef]:
@@ -238,6 +240,10 @@ def _compare(
     # 3. Remove the excluded samples from the roster (the list of images in use).
     excluded = matching.missing
     current = _warn_of_kept_copies(current, excluded)
+    if excluded:
+        text = "Those that were used before count as excluded, without any patient's objection."
+        notes = [WarningNote(f"{note} {text}") if isinstance(note, SkipNote) else note for note in current.notes]
+        current = replace(current, notes=notes)
     has_lost_training_image = any(sample.split in TRAINING_SPLITS for sample in excluded)
     changes = {
         "state": after_check(roster.state, update, has_lost_training_image=has_lost_training_image),
@@ -321,7 +327,8 @@ def find_loss(before: int, now: int, lost_classes: Sequence[str], unit: str) -> 
     return ConsentUnknown(
         f"{format_count(before, unit)} went into this hospital's last vector, and now there are {now}{lost}",
         remedy="check that the drive is mounted, with all its folders; if the images were "
-        "removed on purpose, set data.allow_fewer_images = true",
+        "removed on purpose, or `datavector check` skips them as masks, scouts or previews, "
+        "set data.allow_fewer_images = true",
     )
 
 

@@ -22,10 +22,10 @@ from google.protobuf.message import Message
 from pydantic import BaseModel, Field, ValidationError
 
 from agent.data.pseudonyms import Pseudonyms
-from agent.data.shared_images import MAX_EXPORTS
 from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import noise_scales, timestamp
 from datavector.data import ImageDataset, ImageRecord
+from datavector.data.image_identity import MAX_EXPORTS
 from datavector.data.index.patient_lookup import find_spelling_keys
 from datavector.release.personalised import release_of
 from datavector.utils.fs import atomic_write

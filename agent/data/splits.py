@@ -6,7 +6,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from agent.data.patient_recognition import group_by_patient
-from agent.data.shared_images import join_patients, restore_patients
 from agent.data.training_history import EMPTY, TrainingHistory
 from agent.settings import AgentSettings, Data
 from agent.state_folder import StateFolder
@@ -14,6 +13,8 @@ from datavector.artifacts.base_model import Input
 from datavector.artifacts.training_recipe import Recipe
 from datavector.data import ImageDataset, ImageRecord, sufficient_test_fraction
 from datavector.data.image_identity import KnownFiles, short_digest
+from datavector.data.linked_patients import join_patients, restore_patients, without_leaks
+from datavector.utils.console import format_count
 
 
 def is_evaluation_only(settings: AgentSettings) -> bool:
@@ -62,7 +63,7 @@ def split_for_training(
 
     A patient who was trained on earlier is never chosen for testing. An earlier test patient stays in the test split,
     unless the hospital defines that split itself or sets `data.test` to 0, or all of the patient's images are copies of
-    training or validation images.
+    training or validation images. Test patients who are linked to another split's are left out.
 
     Args:
         images: the images, which must already have their pixel digests.
@@ -71,6 +72,7 @@ def split_for_training(
     """
     history = TrainingHistory.read(state) if state else EMPTY
     trained, held_out = history.find_splits(images.records, data.folder)
+    images = without_leaks(images)  # first, so that the agent chooses a test split if none of the hospital's is left
 
     def was_trained_on(record: ImageRecord) -> bool:
         return record.image_refs[0] in trained
@@ -81,7 +83,11 @@ def split_for_training(
     moved = {record.group or record for record in images.subset("test") if was_trained_on(record)}
     moved -= {record.group for record in images.subset("train", "val")}
     usable = replace(images, records=[record for record in images if (record.group or record) not in moved])
-    joined = join_patients(usable) if history.joins_patients else usable
+    if moved:
+        unused = format_count(len(images) - len(usable), images.classes.unit)
+        note = f"Not used: {unused} marked test, of patients whom this agent has trained on before."
+        usable = replace(usable, notes=[*usable.notes, note])
+    joined = join_patients(usable, by_headers=history.joins_by_headers) if history.joins_patients else usable
     assigned = joined.with_splits(
         validation=data.validation,
         seed=seed,
@@ -93,11 +99,11 @@ def split_for_training(
     agent_chooses_test_split = data.test > 0 and not len(images.subset("test"))
     # The hospital has defined its own test split, or wants none. So earlier test patients need not stay test patients.
     if not agent_chooses_test_split:
-        return assigned
+        return without_leaks(assigned)
     # Put the earlier test images (`held_out`) back into the test split. Otherwise some would move into training as the
     # dataset grows.
     records = [replace(record, split="test") if record.image_refs[0] in held_out else record for record in assigned]
-    return replace(assigned, records=sorted(_with_twins_in_training(records)))
+    return without_leaks(replace(assigned, records=sorted(_with_twins_in_training(records))))
 
 
 def _with_twins_in_training(records: Sequence[ImageRecord]) -> Iterator[ImageRecord]:

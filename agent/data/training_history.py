@@ -52,6 +52,7 @@ class TrainingHistory(BaseModel):
             example because the images have changed.
         joins_patients: whether patients who share an image are kept in one split. Once False, it stays so,
             since the existing splits must not change.
+        joins_by_headers: the same for patients whose DICOM headers name one person.
     """
 
     model_config = ConfigDict(frozen=True)
@@ -67,6 +68,7 @@ class TrainingHistory(BaseModel):
     delivered: str = ""
     seed: int = 0
     joins_patients: bool = False
+    joins_by_headers: bool = False
 
     @classmethod
     def read(cls, state: StateFolder) -> TrainingHistory:
@@ -197,7 +199,7 @@ class TrainingHistory(BaseModel):
         return self.model_copy(update={"unrevoked_pixels": frozenset()})
 
 
-EMPTY = TrainingHistory(format="datavector-taught/1", joins_patients=True)
+EMPTY = TrainingHistory(format="datavector-taught/1", joins_patients=True, joins_by_headers=True)
 
 
 def history_digests(patients: Set[str]) -> set[str]:

@@ -206,9 +206,6 @@ def _split_and_check(
     if is_evaluation_only(settings):
         images.require_known_labels()
         return images, f"{format_count(len(images), unit)} to evaluate releases on"
-    if unused := len(listed) - len(images):
-        note = f"Not used: {format_count(unused, unit)} marked test, of patients whom this agent has trained on before."
-        images = replace(images, notes=[*images.notes, note])
     if settings.training.enabled and not data.allow_fewer_images:
         _require_no_data_loss(state, base, policy, images)
     if images.can_train(settings.privacy.min_class_size):

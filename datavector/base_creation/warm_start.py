@@ -20,6 +20,7 @@ from datavector.artifacts.training_recipe import with_reference_set
 from datavector.backbones.factory import build_model, load_weights
 from datavector.backbones.timm_network import TimmClassifier, compute_probe_features
 from datavector.data import DecodedImages, ImageDataset, ManifestOptions, check_decoded_images
+from datavector.data.linked_patients import join_patients, restore_patients, without_leaks
 from datavector.errors import DataError
 from datavector.evaluation.classification import accuracy, balanced_accuracy
 from datavector.head.linear import LinearHead
@@ -29,7 +30,7 @@ from datavector.training.head_init import RIDGE_PENALTY
 from datavector.training.inference import run_inference
 from datavector.training.settings import DeviceName, Precision, TrainSettings
 from datavector.training.train import train
-from datavector.utils.console import ProgressCallback
+from datavector.utils.console import ProgressCallback, print_line
 
 # Trained on 128 brain MRI slices, the base model scores 0.790 on 400 others. With half the learning rate it scores
 # 0.775, and with 32 epochs 0.792.
@@ -88,7 +89,11 @@ def read_labelled_split(
     source: Path, options: ManifestOptions, input: Input, *, progress: ProgressCallback | None = None
 ) -> LabelledSplit:
     """Read, decode and check the labelled images of a folder or manifest, and hold some out."""
-    dataset = read_labelled_images(source, options).with_splits(validation=HELD_OUT_FRACTION, seed=0)
+    listed = replace(read_labelled_images(source, options), notes=()).identified(input)
+    listed = without_leaks(listed, held_out=("val", "test"))
+    for note in listed.notes:
+        print_line(f"{source}: {note}")
+    dataset = restore_patients(join_patients(listed).with_splits(validation=HELD_OUT_FRACTION, seed=0), listed)
     decoded = dataset.decode(input, max_corrupt=1, progress=progress)
     # All held-out images test the model, also those marked "val".
     records = [record if record.split == "train" else replace(record, split="test") for record in dataset]

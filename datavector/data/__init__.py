@@ -22,6 +22,7 @@ from datavector.data.index.loader import is_image_folder as is_image_folder
 from datavector.data.index.loader import manifest_path as manifest_path
 from datavector.data.index.multilabel import is_no_finding_label as is_no_finding_label
 from datavector.data.index.spreadsheet import require_manifest_size as require_manifest_size
+from datavector.data.input_errors import SkipNote as SkipNote
 from datavector.data.input_errors import WarningNote as WarningNote
 from datavector.data.input_errors import file_error as file_error
 from datavector.data.input_warning import PARTIAL_STUDY_CODES as PARTIAL_STUDY_CODES

@@ -31,6 +31,10 @@ class WarningNote(str):
     """A note from indexing the data that `datavector check` shows as a warning."""
 
 
+class SkipNote(str):
+    """A note on files that the data list, but that are no images to learn from: masks, scouts and previews."""
+
+
 # A remedy: ask for a model that takes "measured" pixel values, such as Hounsfield units, instead of 8-bit images.
 REQUEST_MEASURED_MODEL = (
     "ask the aggregator's operator for a base model of raw intensities; "

@@ -83,6 +83,7 @@ class ImageRecord:
         series_kind: the kind of series that was selected automatically, such as "MR axial T1". "" if the user selected
             the series, and for image-level labels.
         ids: one for each image; empty until the record is identified.
+        dicom_person: a digest of the person whom the DICOM header names, whatever `group` says; "" if it names none.
     """
 
     path: Path
@@ -95,6 +96,7 @@ class ImageRecord:
     extra_images: tuple[ImageRef, ...] = ()
     series_kind: str = field(default="", compare=False)
     ids: tuple[ImageId, ...] = field(default=(), compare=False)
+    dicom_person: str = field(default="", compare=False)
 
     @property
     def image_refs(self) -> tuple[ImageRef, ...]:
@@ -307,7 +309,7 @@ def _with_split(record: ImageRecord, split: str) -> ImageRecord:
     if record.split == split:
         return record
     other_fields = record.group, record.frame, record.subgroups, record.study, record.extra_images, record.series_kind
-    return ImageRecord(record.path, record.labels, split, *other_fields, record.ids)
+    return ImageRecord(record.path, record.labels, split, *other_fields, record.ids, record.dicom_person)
 
 
 def _choose_test_set(

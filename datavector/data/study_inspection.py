@@ -2,7 +2,7 @@
 
     inspect_study(headers).warnings(files_that_the_model_saw)
 
-Every route to a prediction reports these, and so does `datavector check`. They select no images for training.
+Every route to a prediction reports these, and so does `datavector check`. Training skips only what a header declares.
 
 Tests: tests/datavector/apps/pacs/test_every_route.py, tests/datavector/data/io/test_dicom.py.
 """
@@ -75,7 +75,7 @@ class StudyInspection:
 def inspect_study(headers: Headers) -> StudyInspection:
     """Inspect the files of one study, or of several."""
     kinds = find_non_diagnostic_files(headers)
-    kinds |= {file: _declared_kind(header) for file, header in headers.items() if header.kind}
+    kinds |= {file: declared_kind(header) for file, header in headers.items() if header.kind}
     kinds |= find_scouts_and_screens(headers)
     # A plain secondary capture is an X-ray or a photograph that was converted to DICOM.
     non_diagnostic = {file: kind for file, kind in kinds.items() if kind != CAPTURE_KIND}
@@ -115,7 +115,7 @@ def find_scouts_and_screens(headers: Headers) -> dict[Path, str]:
     return kinds
 
 
-def _declared_kind(header: DicomInfo) -> str:
+def declared_kind(header: DicomInfo) -> str:
     """Return a file's kind; for a secondary capture, what its ImageType says that it shows."""
     words = image_type_words(header.modality, header.image_type) if header.kind == CAPTURE_KIND else ()
     return next((KIND_BY_KEYWORD[word] for word in words if word in KIND_BY_KEYWORD), header.kind)

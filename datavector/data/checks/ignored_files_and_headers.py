@@ -105,7 +105,6 @@ def check_dicom_headers(records: Sequence[ImageRecord]) -> list[Remark]:
     return [
         Remark("note", "DICOM", text),
         *_check_header_patients(records, patient_or_study_ids),
-        *_check_id_spellings(records, headers),
         *_check_non_diagnostic(records, headers, inspection),
         *_check_gaps(records, headers, inspection),
     ]
@@ -157,34 +156,13 @@ def _check_header_patients(records: Sequence[ImageRecord], owners: Mapping[Path,
     return remarks
 
 
-def _check_id_spellings(records: Sequence[ImageRecord], headers: Mapping[Path, DicomInfo]) -> list[Remark]:
-    """Find people who are in several splits because their PatientID has several spellings, such as 0012 and 12."""
-    people = defaultdict[tuple[str, str], list[ImageRecord]](list)
-    for record in records:
-        if (header := headers.get(record.path)) and header.normalized_patient:
-            people[header.normalized_patient, header.birth_sex_hash].append(record)
-    leaks = find_split_leaks(
-        person_records
-        for person_records in people.values()
-        if len({headers[record.path].patient for record in person_records}) > 1
-    )
-    if not leaks:
-        return []
-    text = (
-        f"{format_count(len(leaks), 'person has', 'people have')} a PatientID that is written in several ways, such "
-        "as 0012 and 12, and images in more than one split, which makes results look better than they are: give all "
-        "images of each the same patient in a manifest (`--write-manifest` writes one)."
-    )
-    return [Remark("warning", "torn patients", text, tuple(leaks))]
-
-
 def _check_non_diagnostic(
     records: Sequence[ImageRecord], headers: Mapping[Path, DicomInfo], inspection: StudyInspection
 ) -> list[Remark]:
     """Find non-diagnostic images, such as scouts (localizers), that are part of the dataset.
 
-    They are included if a manifest lists them, if their study has no other images, or if only the description or the
-    geometry of their series shows what they are.
+    Scouts are included if there is nothing else, or if only the description or the geometry of their series shows what
+    they are. Other kinds are included if a manifest lists them, or if their study has no other images.
     """
     # A header's `kind` is empty for an ordinary image.
     kind_by_file = {path: header.kind for path, header in headers.items() if header.kind}

@@ -183,6 +183,7 @@ def check_pixels(
     remarks += _check_duplicates(records, signatures, input, allowed, classes)
     if classes.is_case_level:  # normal slices of different patients look alike
         return remarks
+    remarks += _check_converted_copies(records, signatures, non_constant, allowed)
     remarks += [] if classes.is_multilabel else _check_similar_with_other_label(records, signatures, non_constant)
     return [*remarks, *_check_near_duplicates(records, signatures, non_constant)]
 
@@ -303,6 +304,26 @@ def _check_duplicates(
         text = f"{subject} more than once ({images}){leak_text}.{window_hint}"
         remarks.append(Remark("warning", "copies", text, tuple(copies)))
     return remarks
+
+
+def _check_converted_copies(
+    records: Sequence[ImageRecord], signatures: ImageSignatures, non_constant: NDArray[np.intp], allowed: float
+) -> list[Remark]:
+    """Find too many test images that decode as training images do. Splitting sees only copies in the same format."""
+    from datavector.data.image_identity import MAX_EXPORTS  # predictions do without its pydantic
+
+    leaks = tuple(
+        copies
+        for copies in _find_duplicates(records, signatures, non_constant, UNNAMED_CLASSES)
+        if len(copies) <= MAX_EXPORTS and len({record.split == "test" for record in copies}) > 1
+    )
+    if len(leaks) <= allowed * sum(record.split == "test" for record in records):
+        return []
+    text = (
+        f"{format_count(len(leaks), 'image is', 'images are')} in both training and test data, which makes results "
+        "look better than they are: remove the copies, or give them the patient and split of the original."
+    )
+    return [Remark("fault", "copies in the test split", text, leaks)]
 
 
 def _check_similar_with_other_label(

@@ -131,6 +131,7 @@ def check_dataset(
         note_kind = "table"
     remarks = (
         *(Remark("warning" if isinstance(note, WarningNote) else "note", note_kind, note) for note in dataset.notes),
+        *(Remark("note", "splits", note) for note in split_dataset.notes[len(dataset.notes) :]),
         *check_unlisted_images(source, options, dataset.records),
         *summary.remarks,
         *check_dicom_headers(split_dataset.records),

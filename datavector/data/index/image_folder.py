@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from datavector.data.input_errors import WarningNote
+from datavector.data.input_errors import SkipNote, WarningNote
 from datavector.data.io.dicom import is_dicom
 from datavector.data.io.formats import VOLUME_EXTENSIONS, extension, is_image, lacks_extension, supported_extensions
 from datavector.data.records import MANIFEST_FILE, SPLIT_ALIASES, ImageRecord
@@ -126,7 +126,7 @@ def find_masks(files: Collection[Path], add_note: Callable[[str], None]) -> set[
         images = set(stems.values())
         masks |= {path for path, stem in stems.items() if _masked_stem(stem) in images}
     if masks:
-        add_note(f"{format_count(len(masks), 'image')} left out, by name the masks of others.")
+        add_note(SkipNote(f"{format_count(len(masks), 'image')} left out, by name the masks of others."))
     return masks
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import replace
 from pathlib import Path
 from unicodedata import normalize
@@ -27,10 +27,11 @@ from datavector.data.index.image_folder import find_masks, read_folder
 from datavector.data.index.label_spelling import Spellings
 from datavector.data.index.manifest import find_manifest_sheet, read_sheet
 from datavector.data.index.multilabel import AddNote, label_folders
-from datavector.data.index.patient_ids import assign_patients
+from datavector.data.index.patient_ids import assign_patients, with_dicom_persons
 from datavector.data.index.row_rules import column_rules, requested_series
-from datavector.data.input_errors import WarningNote
-from datavector.data.io.dicom import DicomInfo
+from datavector.data.input_errors import SkipNote, WarningNote
+from datavector.data.io.dicom import SCOUT_KIND, SCREEN_KIND, DicomInfo
+from datavector.data.io.formats import RASTER_EXTENSIONS, extension
 from datavector.data.records import (
     MANIFEST_EXTENSIONS,
     MANIFEST_FILE,
@@ -39,9 +40,10 @@ from datavector.data.records import (
     ImageRecord,
     ManifestOptions,
 )
+from datavector.data.study_inspection import declared_kind
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import Classes
-from datavector.utils.console import format_list
+from datavector.utils.console import format_count, format_list
 
 logger = logging.getLogger(__name__)
 
@@ -198,19 +200,38 @@ def _placeholder_study(records: Sequence[ImageRecord], headers: Mapping[Path, Di
     )
 
 
+def _find_previews(files: Set[Path], headers: Mapping[Path, DicomInfo]) -> set[Path]:
+    """Find the previews of DICOM files, such as `7.png` or `7.dcm.png` beside `7.dcm`."""
+    names = {*headers, *(path.with_suffix("") for path in headers if path.suffix[1:].isalpha())}
+    rasters = (path for path in files if names and extension(path.name) in RASTER_EXTENSIONS)
+    return {path for path in rasters if path.with_suffix("") in names}
+
+
+def _find_declared_scouts(files: Set[Path], headers: Mapping[Path, DicomInfo]) -> dict[Path, str]:
+    """Find the files whose ImageType says scout or dose screen, each with its kind; none if there is no other image."""
+    kinds = {path: declared_kind(header) for path, header in headers.items() if path in files}
+    scouts = {path: kind for path, kind in kinds.items() if kind in (SCOUT_KIND, SCREEN_KIND)}
+    has_other_images = len(scouts) < len(kinds) or any(extension(path.name) in RASTER_EXTENSIONS for path in files)
+    return scouts if has_other_images else {}
+
+
 def _apply_dicom_headers(
     source: Path, records: list[ImageRecord], add_note: AddNote, classes: Classes, *, in_folders: bool
 ) -> list[ImageRecord]:
-    """Refine the patients from DICOM headers, and drop non-diagnostic files unless a manifest lists them.
+    """Refine the patients from DICOM headers, and drop non-diagnostic files: of a manifest's, scouts and previews.
 
     Args:
         classes: for case-level labels, records from folders also get the study of their header.
         in_folders: whether the records come from an image folder, so that their groups are folder names.
     """
-    if not in_folders and all(record.group for record in records):
-        return records
     headers = read_headers(record.path for record in records)
-    if in_folders and (excluded := find_non_diagnostic_files(headers)):
+    files = {record.path for record in records}
+    if previews := _find_previews(files, headers):
+        records = [record for record in records if record.path not in previews]
+        add_note(SkipNote(f"{format_count(len(previews), 'image')} left out, by name the previews of DICOM files."))
+    excluded = find_non_diagnostic_files(headers) if in_folders else {}
+    excluded |= _find_declared_scouts(files - previews - excluded.keys(), headers)
+    if excluded:
         kinds = format_kind_counts(excluded.values())
         records = [record for record in records if record.path not in excluded]
         if not records:
@@ -218,7 +239,10 @@ def _apply_dicom_headers(
                 f"{source} holds no image to train on, only {kinds}",
                 remedy="export the images of these studies, too; to train on such files, list them in a manifest",
             )
-        add_note(f"Non-diagnostic DICOM files are skipped: {kinds}.")
+        add_note(SkipNote(f"Non-diagnostic DICOM files are skipped: {kinds}."))
+    records = with_dicom_persons(records, headers)
+    if not in_folders and all(record.group for record in records):
+        return records
     for note in () if classes.is_case_level else describe_repeated_positions(headers):
         add_note(note)
     placeholder = _placeholder_study(records, headers) if classes.is_case_level else ""

@@ -72,6 +72,24 @@ def find_owners(headers: Mapping[Path, DicomInfo]) -> dict[Path, Owner]:
     return {path: Owner(patient, is_patient=True) for path, patient in patients.items()} | studies
 
 
+def with_dicom_persons(records: Sequence[ImageRecord], headers: Mapping[Path, DicomInfo]) -> list[ImageRecord]:
+    """Set `dicom_person`. Spellings such as 0012 and 12 are one person, unless the birth date or the sex differs."""
+    headers = {record.path: headers[record.path] for record in records if record.path in headers}
+    names = {
+        path: (owner.is_patient and headers[path].normalized_patient) or owner.name
+        for path, owner in find_owners(headers).items()
+    }
+    births = defaultdict[str, set[str]](set)
+    for path, name in names.items():
+        births[name] |= {headers[path].birth_sex_hash} - {""}
+    persons = {
+        path: name + (headers[path].birth_sex_hash if len(births[name]) > 1 else "") for path, name in names.items()
+    }
+    return [
+        replace(record, dicom_person=persons[record.path]) if record.path in persons else record for record in records
+    ]
+
+
 def assign_patients(
     records: Sequence[ImageRecord], headers: Mapping[Path, DicomInfo], *, in_folders: bool
 ) -> list[ImageRecord]:

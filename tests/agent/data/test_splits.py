@@ -1,3 +1,5 @@
+from dataclasses import replace
+
 import pytest
 
 from agent.data.splits import split_for_training
@@ -54,7 +56,7 @@ def split_patients(folder, images_by_patient, marked=None):
     ]
     listed = ImageDataset(records, Classes("ab"))
     images = split_for_training(listed, Data(path=folder), 0, CNN_RECIPE, StateFolder(folder))
-    assert {(record.path, record.group) for record in images} == {(record.path, record.group) for record in records}
+    assert {(record.path, record.group) for record in images} <= {(record.path, record.group) for record in records}
     return images
 
 
@@ -68,7 +70,7 @@ CHAINS = [images for first in range(0, 100, 2) for images in ([first], [first, f
 @pytest.mark.parametrize("patients", [2 * [[n] for n in range(50)], 3 * [[n] for n in range(50)], CHAINS])
 def test_patients_who_share_an_image_stay_together_in_a_full_test_split(tmp_path, patients):
     images = split_patients(tmp_path, patients)
-    assert (count_leaks(images), 5 * len(images.subset("test"))) == (0, len(images))
+    assert (count_leaks(images), 5 * len(images.subset("test"))) == (0, sum(map(len, patients)))
     EMPTY.after_training(images, tmp_path, "0").write(StateFolder(tmp_path))
     assert split_patients(tmp_path, patients).records == images.records
 
@@ -77,16 +79,19 @@ def test_blank_image_joins_nobody(tmp_path):
     assert len(split_patients(tmp_path, [[number, "blank"] for number in range(50)]).subset("test")) == 20
 
 
-def test_shared_image_draws_no_training_patient_into_a_marked_test_split(tmp_path):
-    images = split_patients(tmp_path, [[1], [1, 2]], marked={(0, 1): "test", (1, 1): "train"})
-    assert [record.group for record in images.subset("test")] == ["P0"]
+def test_marked_test_patient_who_shares_an_image_with_training_is_left_out(tmp_path):
+    images = split_patients(tmp_path, [[1, 3], [1, 2], [4]], marked={(0, 3): "test", (1, 1): "train", (2, 4): "test"})
+    assert [(record.group, record.split) for record in images] == [("P1", "train"), ("P1", "train"), ("P2", "test")]
 
 
-def test_split_of_an_older_release_stays(tmp_path):
-    older = TrainingHistory(format="datavector-taught/1")
-    older.write(StateFolder(tmp_path))
-    patients = [[number, 100 + number // 2] for number in range(100)]
+def test_split_of_an_older_release_stays_but_for_its_leaks(tmp_path):
+    patients = [[number, 100 + number // 2] for number in range(100)]  # P0 shares an image with P1, P2 with P3
+    listed = split_patients(tmp_path, patients)
+    listed = replace(listed, records=[replace(record, split="") for record in listed])
+    stored = listed.with_splits(validation=0.15, seed=0, test=0.2)
+    TrainingHistory(format="datavector-taught/1").after_training(stored, tmp_path, "0").write(StateFolder(tmp_path))
     images = split_patients(tmp_path, patients)
-    older.after_training(images, tmp_path, "0").write(StateFolder(tmp_path))
-    assert count_leaks(images)
-    assert split_patients(tmp_path, patients).records == images.records
+    assert images.subset("train", "val").records == stored.subset("train", "val").records
+    held_out = {int(record.group[1:]) for record in stored.subset("test")}
+    tested = {int(record.group[1:]) for record in images.subset("test")}
+    assert tested == {number for number in held_out if number ^ 1 in held_out} != held_out

@@ -7,9 +7,12 @@ import shutil
 import pytest
 from PIL import Image
 
+from agent.consent.review import review_images
+from agent.consent.roster import Roster
 from agent.state_folder import AGENT
 from agent.transport.disclosure_ledger import EntryKind
 from agent.withdrawal import withdraw
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import DataError
 from datavector.release import DESCRIPTION_FILE
 from datavector.utils.fs import claim_folder, write_json
@@ -47,6 +50,30 @@ def test_nothing_is_uploaded_while_a_test_patient_also_trains(hospital):
     with pytest.raises(DataError, match="1 patient has images in both training and test"):
         north.run_once()
     assert not count_uploads(north)
+
+
+def test_upgrade_leaves_out_leaks_and_masks_and_says_why(hospital, monkeypatch, caplog):
+    north = hospital("north")
+    first, second, third, *_ = north.files
+    shutil.copy(first, second)
+    Image.open(third).rotate(90).save(third.with_stem(f"{third.stem}_mask"))
+    rows = [f"{file},{file.parent.name},{number},train" for number, file in enumerate(north.files)]
+    for number in (1, -1):
+        rows[number] = rows[number].removesuffix("train") + "test"
+    (north.folder / "manifest.csv").write_text("\n".join(["file,label,patient,split", *rows]))
+    with monkeypatch.context() as earlier_version:
+        for module in ("agent.data.splits", "agent.consent.review"):
+            earlier_version.setattr(f"{module}.without_leaks", lambda images: images)
+        earlier_version.setattr("datavector.data.index.loader.find_masks", lambda *_: set())
+        earlier_version.setattr("datavector.data.checks.pixels._check_converted_copies", lambda *_: [])
+        north.run_once()
+    state = north.agent.state
+    base = BaseModelFolder.load(next(state.root.glob("bases/*/")))
+    review = review_images(state, Roster.read(state), north.agent.settings.data, base, read_only=True)
+    assert sum(pair.after.split == "test" for pair in review.pairs) == 2
+    assert [record.path for record in review.remaining.subset("test")] == north.files[-1:]
+    north.run_once()
+    assert "masks of others. Those that were used before count as excluded, without any patient's" in caplog.text
 
 
 def test_agent_that_only_evaluates_is_stopped_too(hospital, receiver):

@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from agent.data.shared_images import join_patients
 from agent.settings import AgentSettings
 from datavector.apps.simulation.inputs.deal import deal_patients, patient_id
 from datavector.apps.simulation.inputs.hospital_column import (
@@ -28,6 +27,7 @@ from datavector.data.image_identity import ANY_INPUT
 from datavector.data.index.label_spelling import Spellings
 from datavector.data.index.loader import is_image_folder
 from datavector.data.index.row_rules import column_rules, requested_series
+from datavector.data.linked_patients import join_patients, without_leaks
 from datavector.data.records import (
     MIN_TEST_PATIENTS_PER_CLASS,
     OTHER_LABELS_KEY,
@@ -154,7 +154,8 @@ def read_partition(sources: Sources, options: ManifestOptions, agent: AgentSetti
     if len(sources.paths) == 1 or not _count_shared_ids(hospitals):
         listed = [record for records in (unassigned, *hospitals.values()) for record in records]
         _require_separate_patients(listed, test, classes)
-    notes = [*_notes_on_patients(hospitals, training, test), *column_notes, *notes_on_names(names)]
+    test, leak_notes = _without_leaks(training, test, classes, by_headers=not _share_numbering(sources, hospitals))
+    notes = [*leak_notes, *_notes_on_patients(hospitals, training, test), *column_notes, *notes_on_names(names)]
     for note in notes:
         print_line(f"note: {note}")
     titles = {name: printable(value) for value, name in names.items() if _loses_letters(value)}
@@ -316,6 +317,36 @@ def _require_separate_patients(listed: Sequence[ImageRecord], test: Sequence[Ima
     raise_for_faults(
         check_torn_patients([*training, *(replace(record, split="test") for record in test)], classes.unit)
     )
+
+
+def _share_numbering(sources: Sources, hospitals: Mapping[str, Sequence[ImageRecord]]) -> bool:
+    """Whether separate sources have the same DICOM PatientIDs, as if each anonymiser had started at 1."""
+    persons = [{record.dicom_person for record in records} - {""} for records in hospitals.values()]
+    return len(sources.paths) > 1 and sum(map(len, persons)) > len(set[str]().union(*persons))
+
+
+def _without_leaks(
+    training: Sequence[ImageRecord], test: Sequence[ImageRecord], classes: Classes, *, by_headers: bool
+) -> tuple[list[ImageRecord], Sequence[str]]:
+    """Return `test` without the patients who are linked to a training patient, and notes on them."""
+    pooled = [
+        replace(
+            record,
+            split=split,
+            group=record.group and f"{split}/{record.group}",  # sources may number their patients alike
+            dicom_person=record.dicom_person if by_headers else "",
+        )
+        for split, records in (("train", training), ("test", test))
+        for record in records
+    ]
+    images = without_leaks(ImageDataset(pooled, classes).identified(ANY_INPUT))
+    kept = {record.image_refs for record in images.subset("test")}
+    if not kept:
+        raise DataError(
+            "every test patient shares an identical image or the DICOM PatientID with a training patient",
+            remedy="give a test set of other patients with IDs of their own, or none, to hold some out",
+        )
+    return [record for record in test if record.image_refs in kept], images.notes
 
 
 def _notes_on_patients(

@@ -150,23 +150,6 @@ def test_patient_ids_differing_by_side_date_or_spelling_across_splits_are_report
     assert not any("seems to be several patients" in str(remark) for remark in check_patients(unrelated, Classes("ab")))
 
 
-def test_patient_ids_differing_by_leading_zeros_across_splits_are_reported(tmp_path: Path) -> None:
-    demographics = {"PatientBirthDate": "19500101", "PatientSex": "F"}
-    records = [
-        ImageRecord(
-            write_dicom(tmp_path / f"{number}.dcm", np.zeros((8, 8), np.uint8), PatientID=number, **demographics),
-            ("a",),
-            split,
-        )
-        for number, split in (("0004700", "train"), ("4700", "val"), ("4701", "train"))
-    ]
-    assert any(
-        "1 person has a PatientID that is written in several ways" in str(remark)
-        for remark in check_dicom_headers(records)
-    )
-    assert not any("several ways" in str(remark) for remark in check_dicom_headers(records[1:]))
-
-
 def test_unassigned_images_count_as_training_in_leakage_check(tmp_path: Path) -> None:
     records = [
         ImageRecord(
