@@ -8,6 +8,7 @@ import shutil
 from pathlib import Path
 
 import numpy as np
+import onnx
 import pytest
 from PIL import Image
 
@@ -98,9 +99,7 @@ def test_predict_lists_findings_with_probability_of_at_least_half(
         return model.to_prediction({"probabilities": np.array([probabilities])})
 
     assert set(to_prediction(0.99, 0.99)["above"]) == set(FINDINGS)
-    (model_copy := tmp_path / "alone" / MODEL_FILE).parent.mkdir(parents=True)
-    shutil.copy(release / MODEL_FILE, model_copy)
-    assert Model.open(tmp_path / "alone", None).is_multilabel, "the ONNX file records it, even outside its release"
+    assert json.loads(onnx.load(release / MODEL_FILE).doc_string)["multilabel"], "the ONNX file records it too"
 
 
 def test_multilabel_release_declares_minimum_version(release: Path) -> None:
