@@ -19,6 +19,7 @@ from datavector.errors import UsageError
 from datavector.evaluation.patient_counts import EvaluationResults, PatientEvaluation, evaluate_logits, softmax
 from datavector.inference.predict import Model
 from datavector.release import CARD_ITEMS_FILE, DESCRIPTION_FILE, MODEL_FILE
+from datavector.release.formats import parse_description
 from datavector.release.graph.onnx_graph import extract_features
 from datavector.release.graph.onnx_session import open_model
 from datavector.release.graph.parity_probes import generate_probes
@@ -99,7 +100,7 @@ def test_predict_lists_findings_with_probability_of_at_least_half(
         return model.to_prediction({"probabilities": np.array([probabilities])})
 
     assert set(to_prediction(0.99, 0.99)["above"]) == set(FINDINGS)
-    assert json.loads(onnx.load(release / MODEL_FILE).doc_string)["multilabel"], "the ONNX file records it too"
+    assert parse_description(onnx.load(release / MODEL_FILE).doc_string)["multilabel"], "the ONNX file has it too"
 
 
 def test_multilabel_release_declares_minimum_version(release: Path) -> None:
