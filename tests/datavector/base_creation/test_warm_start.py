@@ -84,6 +84,8 @@ def test_warm_start_learns_from_four_images_per_class(base, tmp_path):
 def test_warm_start_holds_out_the_test_split(create_warm_base, images, tmp_path):
     copy_images(images, tmp_path / "given" / "train", dark=10, red=10)
     copy_images(images, tmp_path / "given" / "test", dark=3, red=3)
+    for path in (tmp_path / "given" / "test").rglob("*.png"):  # copies of training images would be left out
+        Image.open(path).rotate(90).save(path)
     summary = create_warm_base(images=tmp_path / "given").reference_summary
     assert summary["images"] == {"dark": 16, "red": 16}
     assert summary["held_out"]["images"] == 8 + 12

@@ -206,6 +206,8 @@ def test_folder_of_0_17_repeats_only_its_pooled_training(simulate, tmp_path):
 
 def test_notes_report_test_set_leakage_untrainable_hospital_and_capped_generations(simulate, images, tmp_path):
     shutil.copytree(images / "test", tmp_path / "copies")
+    for file in (tmp_path / "copies").rglob("*.png"):  # stored alike, they would be left out of the test set
+        Image.open(file).copy().save(file, compress_level=0)
     draw_images(tmp_path / "tiny", seed=9, images=4)
     data = [images / "north", tmp_path / "tiny"]
     copies, untrained, capped = simulate(data, reference_images=tmp_path / "copies", rows="base", generations=5).notes
