@@ -27,8 +27,9 @@ from datavector.apps.demo.images.synthetic import HOSPITALS, hospital_look
 from datavector.data.io.resize import to_graph_input, to_network_input
 from datavector.inference.heatmap import compute_heatmap
 from datavector.inference.predict import Model
-from datavector.release import MODEL_FILE
+from datavector.release.graph.load import load_graph
 from datavector.release.graph.onnx_session import Runtime
+from datavector.release.graph.subgraph import split_at_pixels
 
 RADIUS = 0.38  # of a lesion, as a share of half the image
 OFFSET = 0.27  # of its centre, as a share of the image
@@ -41,7 +42,8 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0, help="the demo's")
     arguments = parser.parse_args()
     model = Model.open(arguments.release, None)
-    shuffled = replace(model, runtime=Runtime(shuffle_weights(arguments.release / MODEL_FILE)))
+    resizing, network = split_at_pixels(shuffle_weights(load_graph(arguments.release)))
+    shuffled = replace(model, runtime=Runtime(network, resizing=resizing))
     hits = defaultdict(list)
     for number in range(arguments.images):
         image, is_lesion = draw_off_centre(arguments.seed, number)
@@ -80,13 +82,12 @@ def peaks_inside(model: Model, image: Image.Image, is_lesion: NDArray[np.bool_])
     return bool(heat.any() and is_lesion.flat[heat.argmax()])
 
 
-def shuffle_weights(path: Path) -> bytes:
-    model = onnx.load(path)
+def shuffle_weights(model: onnx.ModelProto) -> onnx.ModelProto:
     rng = np.random.default_rng(0)
     for tensor in model.graph.initializer:
         if tensor.name.startswith("network."):
             tensor.CopyFrom(numpy_helper.from_array(rng.permuted(numpy_helper.to_array(tensor)), tensor.name))
-    return bytes(model.SerializeToString())
+    return model
 
 
 if __name__ == "__main__":

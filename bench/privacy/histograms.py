@@ -206,8 +206,8 @@ def report_figures(pools: Sequence[Patients], sizes: Sequence[int], disclosure: 
         for histograms, true_histograms in zip(reported, truth, strict=True):
             area = auroc(*histograms)
             true_area = auroc(*true_histograms)
-            if area and true_area:
-                point = operating_points(*histograms)["sensitivity95"]
+            point = operating_points(*histograms).get("sensitivity95")
+            if area and true_area and point:
                 true_point = at_threshold(true_histograms[0], true_histograms[1], point.threshold)
                 figures.append(
                     [

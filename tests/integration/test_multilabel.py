@@ -39,7 +39,7 @@ def test_partially_annotated_hospitals_merge_into_one_multilabel_model(new_conso
     for seed, (name, annotated) in enumerate(ANNOTATED.items()):
         draw_findings(consortium.data / name, annotated, seed)
     consortium.start(
-        "base", "create", "--task", "several", "--architecture", "mobilenet_v3_small", "--size", "32",
+        "base", "create", "--task", "multilabel", "--architecture", "mobilenet_v3_small", "--size", "32",
         "--name", "tiny", "--images", consortium.data / "own", "--epochs", "4", "--output", consortium.base, log="base",
     ).succeed()  # fmt: skip
     aggregator = consortium.aggregator(POLICY)
