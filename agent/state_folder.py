@@ -18,7 +18,7 @@ runs.json               the times of the recent runs with --once, by which an er
 answers.json            which evaluation reports were sent before the last exclusion of an image
 uses-manifest           exists once the images were read through a manifest
 again/<hash>/           one folder per retraining that the aggregator requests: training/, vector, starting weights
-visit/                  weights of the release that is being evaluated
+visit/                  the release that is being evaluated or judged
 releases.json           the folders into which releases were fetched
 revoked/                an empty file for each release that is known to be revoked: see agent.releases.revoked_versions
 evaluation.*            local report on the newest release, as HTML, JSON and CSV

@@ -19,7 +19,11 @@ from datavector.utils.fs import sha256_file
 def erase_reports(state: StateFolder) -> None:
     """Delete what evaluations have left in the state folder: cached features and logits, and the local report."""
     _delete([state.baselines, *state.root.glob(f"{state.page.stem}.*")])
-    # An evaluation that was killed leaves a folder of cached activations behind.
+    erase_scratch_folders(state)
+
+
+def erase_scratch_folders(state: StateFolder) -> None:
+    """Delete what a killed task has left: an evaluation's cached activations, or a release that may be revoked."""
     _delete(filter(Path.is_dir, state.evaluation_folder.glob("*")))
 
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 import logging
 from contextlib import nullcontext, suppress
 
+from agent.consent.erasure import erase_scratch_folders
 from agent.consent.errors import ConsentUnknown, RosterOutdated
 from agent.consent.mounts import restart_renews_mounts
 from agent.consent.restarts import is_starved
@@ -93,6 +94,7 @@ class Loop:
                     has_contributed = isinstance(participant.phase, Participating)
             with suppress(OSError):
                 self._agent.state.evaluation_weights.unlink(missing_ok=True)
+                erase_scratch_folders(self._agent.state)
             if was_participating:
                 self._agent.metrics.polls.labels(participant.outcome).inc()
             # 3. Sleep until the next poll. Skip the sleep if the training and upload have just finished

@@ -79,6 +79,14 @@ def test_lost_rejection_is_found_again_and_a_release_is_run_only_once(west, vers
         assert (bool(rejection(west, version)), run.call_count) == (True, 1)
 
 
+def test_release_that_a_killed_judgement_has_left_is_erased(west):
+    west.run_once()
+    (left := west.agent.state.evaluation_folder / "brain-revoked" / "1").mkdir(parents=True)
+    (left / "model.onnx").touch()
+    west.run_once()
+    assert not left.parent.exists()
+
+
 def test_model_in_use_is_removed_when_its_release_is_rejected(west, version):
     west.configure(personalised_model=True)
     west.run_once()
