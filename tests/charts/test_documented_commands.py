@@ -64,8 +64,9 @@ def test_documented_agent_upgrades_render(helm: Path, tmp_path: Path):
     install_flags = value_flags(shlex.split(install), tmp_path)
     upgrades = [line for line in commands(text, "helm") if line.startswith("upgrade")]
     assert upgrades
+    (tmp_path / "north-values.yaml").write_text("{}")  # `helm get values` would repeat `install_flags`
     for line in upgrades:
-        upgrade_flags = value_flags(shlex.split(line), Path())
+        upgrade_flags = value_flags(shlex.split(line), tmp_path)
         run_helm(
             helm,
             "template",
