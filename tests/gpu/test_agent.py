@@ -204,7 +204,7 @@ def test_federated_evaluation_waits_for_gpu_and_runs_in_float32(gpu, north, monk
     (report,) = north.sent(EntryKind.EVALUATION)
     assert report.payload.keys() >= {"validation", "sums"}
     assert gpu.dtypes.keys() == {torch.float32}
-    assert len(downloads) == 1
+    assert downloads.count(north.agent.state.evaluation_weights) == 1
 
 
 def test_guest_waits_for_gpu_and_spends_one_dp_query(gpu, north, hospital, receiver, monkeypatch):
