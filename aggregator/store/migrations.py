@@ -14,7 +14,6 @@ from __future__ import annotations
 import json
 import logging
 import shutil
-import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, TypeVar
@@ -92,6 +91,8 @@ def _migrate_registry(path: Path) -> None:
     """Rewrite the resources of a standalone aggregator, in one transaction."""
     if not path.is_file():
         return
+    import sqlite3  # a cluster's receiver does without it
+
     try:
         with closing(sqlite3.connect(path)) as connection, connection:
             if not connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'objects'").fetchone():

@@ -133,7 +133,7 @@ def start_aggregator(site: Consortium, metrics_port: int) -> str:
     policy = site.folder / "policy.yaml"
     policy.write_text(policy_file(POLICY))
     settings = {"store": site.folder / "store", "base": site.base, "policy": policy, "metrics_port": metrics_port}
-    process = site.start("aggregator", *serving(site.certificates, **settings), log="aggregator")
+    process = site.start("aggregator", *serving(site.certificates, unsigned=True, **settings), log="aggregator")
     return process.wait_for("listening on ").split()[0]
 
 
