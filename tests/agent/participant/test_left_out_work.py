@@ -103,7 +103,7 @@ def test_swapped_results_move_no_threshold_and_are_replaced_after_a_correction(c
     release = consortium.receiver.store.release(consortium.name)
     assert "At west, the model does clearly worse than chance" in (release / "report.html").read_text()
     evaluate(release, west.agent.settings, by=(), use_all=True, page=tmp_path / "page.html", ca=None)
-    assert "warning: Here the model does clearly worse than chance" in capsys.readouterr().out
+    assert "Serve nothing, as here the model does clearly worse than chance" in capsys.readouterr().out
 
     consortium.swap_labels()
     consortium.connect(west, west)
