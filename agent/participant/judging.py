@@ -36,6 +36,9 @@ def judge_served_release(agent: Agent, inputs: TrainingInputs, guard: ConsentGua
         if not release.files or is_judged(state, release.version, records):
             return
         permitted = guard.permit(ALL_SPLITS).images
+        if is_judged(state, release.version, permitted.records):  # by an evaluation, on the images that are left
+            mark_judged(state, release.version, records)
+            return
         # Like the weights of an evaluation, it is never served, and so needs no signature.
         download = download_release(agent, release, describe, folder_of, verify=lambda _: None)
     except NotReady:  # there is no release, or it has not arrived in an offline bundle
