@@ -38,6 +38,8 @@ data:
   # Folder inside the volume that the manifest's paths are relative to; by default the manifest's folder. Use a dot for
   # the volume's root.
   root: ""
+  # Encoding of a manifest that is a text file, such as cp1252 or utf-16.
+  encoding: utf-8
   # Your names for the manifest's columns, such as {label: Diagnose, patient: PID}. The columns are file, label, split,
   # patient, study, date, frame and reader.
   columns: {}

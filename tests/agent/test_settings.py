@@ -159,3 +159,8 @@ def test_chart_lets_no_variable_replace_consent_or_a_selection(helm, name):
     assert getattr(agent_settings(render(helm, "agent", values)).data, name) == table
     with pytest.raises(HelmFailed, match="would replace"):
         render(helm, "agent", values | {"extraEnv": [{"name": f"{PREFIX}DATA__{name.upper()}", "value": "{}"}]})
+
+
+def test_chart_passes_the_manifests_encoding(helm):
+    values = {**AGENT, "data": {**AGENT["data"], "encoding": "cp1252"}}
+    assert agent_settings(render(helm, "agent", values)).data.encoding == "cp1252"
