@@ -38,6 +38,7 @@ from datavector.commands.groups import (
 )
 from datavector.commands.table_options import EncodingOption, IgnoreColumnOption, IgnoreSheetOption, table_settings
 from datavector.errors import DataError, UsageError
+from datavector.release import DEFAULT_MAX_STALE_DAYS
 from datavector.utils.choices import (
     STORED_PIXEL_TYPES,
     PixelTypeChoice,
@@ -366,7 +367,7 @@ def release_fetch(
             metavar="DAYS",
             help="With --triton: unload the model after this long without contact with the aggregator; 0 for no limit.",
         ),
-    ] = 7,
+    ] = DEFAULT_MAX_STALE_DAYS,
     unsigned: UnsignedOption = False,
 ) -> None:
     """Download and verify the served model. Needs a hospital's or a read-only client's certificate."""

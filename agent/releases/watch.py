@@ -26,7 +26,7 @@ from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from agent.transport.client import Client, safe_join
 from datavector.errors import CertificateError, DataVectorError, Denied, Interrupted, NotReady, TryAgain, UsageError
-from datavector.release import CURRENT_LINK
+from datavector.release import CURRENT_LINK, DEFAULT_MAX_STALE_DAYS
 from datavector.release.personalised import SIGNER_FILE
 from datavector.utils.fs import claim_folder, replace_symlink
 from datavector.utils.log import configure_logging
@@ -47,7 +47,7 @@ def watch_releases(
     newest: bool = False,
     triton: str | None = None,
     triton_header: str = "",
-    max_stale_days: float = 7,
+    max_stale_days: float = DEFAULT_MAX_STALE_DAYS,
 ) -> None:
     """Keep the symlink `output/current` at the served release, until stopped by a signal.
 

@@ -18,6 +18,7 @@ CHECKSUMS_FILE = "SHA256SUMS"  # covers every other file except the signature
 CURRENT_LINK = "current"  # the symlink to the newest release, maintained by `datavector release fetch --watch`
 # Beside that symlink. It records when the aggregator last confirmed which releases are still valid.
 CONFIRMATION_FILE = ".datavector-watch"
+DEFAULT_MAX_STALE_DAYS = 7  # once that confirmation is older, serving stops
 SIGNATURE_FILE = "model.sig"  # covers every other file; only if the aggregator signs its releases
 
 IMAGES = "images"  # the graph's input: decoded images of any size

@@ -40,7 +40,7 @@ from datavector.inference.predict import Batch, Model, adjust_for_prevalence
 from datavector.inference.prediction_types import RawPrediction, with_warnings
 from datavector.inference.prevalence import Prevalence
 from datavector.labels import Classes
-from datavector.release import IMAGE_WEIGHTS, IMAGES
+from datavector.release import DEFAULT_MAX_STALE_DAYS, IMAGE_WEIGHTS, IMAGES
 from datavector.release.graph.gpu_check import is_allocation_failure
 from datavector.utils.console import format_count
 from datavector.utils.cpu_memory import available_cores
@@ -50,7 +50,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-DEFAULT_MAX_STALE_DAYS = 7
 MAX_IMAGES_PER_STUDY = 16  # an image-level model classifies at most this many images of a study from the PACS
 IMAGE_FORMATS_HINT = "send a PNG, JPEG, TIFF or DICOM file; if it has several frames, choose one, as in `?frame=1`"
 CASE_FORMATS_HINT = "send the DICOM files of one study, or a zip with them; a volume (NIfTI), a clip, or images"

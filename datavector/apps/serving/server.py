@@ -31,12 +31,12 @@ from datavector.apps.serving.http import make_app
 from datavector.apps.serving.memory_budget import release_freed_memory_early
 from datavector.apps.serving.metrics import CERTIFICATE_EXPIRY, METRICS, READY
 from datavector.apps.serving.middleware import ClientConnection
-from datavector.apps.serving.model_pool import DEFAULT_MAX_STALE_DAYS, RESTORE_CONTACT, ModelPool
+from datavector.apps.serving.model_pool import RESTORE_CONTACT, ModelPool
 from datavector.apps.serving.release_watcher import POLL_SECONDS, ReleaseWatcher
 from datavector.errors import CertificateError, ReleaseError, UsageError
 from datavector.inference.prevalence import Prevalence
 from datavector.pki.certificate import expiry_timestamp
-from datavector.release import MODEL_FILE
+from datavector.release import DEFAULT_MAX_STALE_DAYS, MODEL_FILE
 from datavector.release.signature import Trust
 from datavector.status.overview import MAX_HEARTBEAT_AGE
 from datavector.utils.log import LogFormatName, LogLevelName, configure_logging
