@@ -119,7 +119,7 @@ class Chunk(_message.Message):
     def __init__(self, data: _Optional[bytes] = ...) -> None: ...
 
 class VectorInfo(_message.Message):
-    __slots__ = ("base_digest", "sha256", "size", "sequence", "sample_count", "class_counts", "start", "generation", "top_up_of", "erases_through")
+    __slots__ = ("base_digest", "sha256", "size", "sequence", "sample_count", "class_counts", "start", "generation", "top_up_of", "erases_through", "training", "sent_before")
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     SHA256_FIELD_NUMBER: _ClassVar[int]
     SIZE_FIELD_NUMBER: _ClassVar[int]
@@ -130,6 +130,8 @@ class VectorInfo(_message.Message):
     GENERATION_FIELD_NUMBER: _ClassVar[int]
     TOP_UP_OF_FIELD_NUMBER: _ClassVar[int]
     ERASES_THROUGH_FIELD_NUMBER: _ClassVar[int]
+    TRAINING_FIELD_NUMBER: _ClassVar[int]
+    SENT_BEFORE_FIELD_NUMBER: _ClassVar[int]
     base_digest: str
     sha256: str
     size: int
@@ -140,7 +142,21 @@ class VectorInfo(_message.Message):
     generation: int
     top_up_of: int
     erases_through: int
-    def __init__(self, base_digest: _Optional[str] = ..., sha256: _Optional[str] = ..., size: _Optional[int] = ..., sequence: _Optional[int] = ..., sample_count: _Optional[int] = ..., class_counts: _Optional[_Iterable[int]] = ..., start: _Optional[str] = ..., generation: _Optional[int] = ..., top_up_of: _Optional[int] = ..., erases_through: _Optional[int] = ...) -> None: ...
+    training: Training
+    sent_before: bool
+    def __init__(self, base_digest: _Optional[str] = ..., sha256: _Optional[str] = ..., size: _Optional[int] = ..., sequence: _Optional[int] = ..., sample_count: _Optional[int] = ..., class_counts: _Optional[_Iterable[int]] = ..., start: _Optional[str] = ..., generation: _Optional[int] = ..., top_up_of: _Optional[int] = ..., erases_through: _Optional[int] = ..., training: _Optional[_Union[Training, _Mapping]] = ..., sent_before: bool = ...) -> None: ...
+
+class Training(_message.Message):
+    __slots__ = ("epochs", "steps", "learning_rate", "noise")
+    EPOCHS_FIELD_NUMBER: _ClassVar[int]
+    STEPS_FIELD_NUMBER: _ClassVar[int]
+    LEARNING_RATE_FIELD_NUMBER: _ClassVar[int]
+    NOISE_FIELD_NUMBER: _ClassVar[int]
+    epochs: int
+    steps: int
+    learning_rate: float
+    noise: float
+    def __init__(self, epochs: _Optional[int] = ..., steps: _Optional[int] = ..., learning_rate: _Optional[float] = ..., noise: _Optional[float] = ...) -> None: ...
 
 class BeginUploadReply(_message.Message):
     __slots__ = ("offset", "committed", "vector")
@@ -498,9 +514,11 @@ class DescribeReleaseRequest(_message.Message):
     def __init__(self, policy: _Optional[str] = ..., newest: bool = ..., allow_none: bool = ...) -> None: ...
 
 class DescribeReleaseReply(_message.Message):
-    __slots__ = ("version", "files")
+    __slots__ = ("version", "files", "interim")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     FILES_FIELD_NUMBER: _ClassVar[int]
+    INTERIM_FIELD_NUMBER: _ClassVar[int]
     version: str
     files: _containers.RepeatedCompositeFieldContainer[FileInfo]
-    def __init__(self, version: _Optional[str] = ..., files: _Optional[_Iterable[_Union[FileInfo, _Mapping]]] = ...) -> None: ...
+    interim: bool
+    def __init__(self, version: _Optional[str] = ..., files: _Optional[_Iterable[_Union[FileInfo, _Mapping]]] = ..., interim: bool = ...) -> None: ...
