@@ -17,10 +17,11 @@ from numpy.typing import NDArray
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorFile
 from datavector.evaluation.patient_counts import softmax
-from datavector.head.case_pooling import CaseSizes, pooling_weights
+from datavector.head.case_pooling import CaseSizes, pool_logits, pooling_weights
 from datavector.head.ridge import FeatureStatistics, compute_row_statistics, solve_head_by_group
 from datavector.labels import UNKNOWN, Classes, Labels, competing_classes, has_competing_classes, known_labels
 
+RIDGE_PENALTY = 1.0
 BIAS_OFFSET_ITERATIONS = 100  # The more confident a head is, the more iterations its offsets need to converge.
 
 
@@ -112,6 +113,10 @@ class LinearHead:
         logits: FloatArray = features @ weight.T + bias
         return logits
 
+    def sample_logits(self, features: FloatArray, case_sizes: CaseSizes) -> FloatArray:
+        """Map the images' features to the logits of their cases; without `case_sizes`, to their own."""
+        return pool_logits(self.logits(features), case_sizes, is_multilabel=self.classes.is_multilabel)
+
     def with_bias_offsets(self, offsets: FloatArray) -> LinearHead:
         """Return a head that adds `offsets`, `(num_classes,)`, to the logits."""
         weight, bias = self.to_network()
@@ -136,22 +141,28 @@ class LinearHead:
         return replace(self, weight=weight, bias=bias)
 
     def fit(
-        self, features: FloatArray, labels: Labels, case_sizes: CaseSizes, *, penalty: float, passes: int = 1
+        self, features: FloatArray, labels: Labels, case_sizes: CaseSizes, *, penalty: float = RIDGE_PENALTY
     ) -> LinearHead:
-        """`refit` from the features of labelled images or cases.
+        """Fit a class-balanced ridge classifier, shrunk towards this head. Classes without samples keep their rows.
+
+        A case's features are the mean of its images'. The biases are then shifted, so that pooling favours no class.
 
         Args:
-            passes: The first pools a case's features by their mean, and each further one by the previous head. That can
-                oscillate if every case has images of one class, such as healthy slices.
+            features: `(num_images, num_features)`.
+            labels: Of the images, or of the cases.
+            case_sizes: Empty if every image has its own label.
+            penalty: Ridge strength, in units of the mean feature variance.
         """
-        labels = one_vs_rest_labels(labels, self.classes)
-        head = self
-        logits = np.zeros((len(features), len(self.classes)), dtype=FLOAT)
-        for _ in range(passes):
-            rows, class_indices = features_by_label(features, labels, case_sizes, logits, self.classes)
-            head = self.refit(compute_row_statistics(rows, class_indices, len(self.bias)), penalty=penalty)
-            logits = head.logits(features)
-        return head
+        samples, class_indices = known_labels(one_vs_rest_labels(labels, self.classes))
+        if len(case_sizes):
+            rows = np.stack([case.mean(axis=0) for case in np.split(features, np.cumsum(case_sizes)[:-1])])
+        else:
+            rows = features
+        head = self.refit(compute_row_statistics(rows[samples], class_indices, len(self.bias)), penalty=penalty)
+        if not len(case_sizes):
+            return head
+        logits = head.sample_logits(features, case_sizes)
+        return head.with_bias_offsets(fit_bias_offsets(logits, labels, self.classes.softmax_size))
 
 
 def features_by_label(
