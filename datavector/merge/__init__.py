@@ -13,3 +13,4 @@ from datavector.merge.registry import configure_method as configure_method
 from datavector.merge.registry import get_method as get_method
 from datavector.merge.registry import method as method
 from datavector.merge.registry import method_names as method_names
+from datavector.merge.registry import noise_refusal as noise_refusal

@@ -57,6 +57,7 @@ class Method:
         prepare: Optional pass over all vectors, whose result is passed to `function`.
         whole: Whether `function` takes whole tensors instead of blocks.
         exposure: Text for a privacy warning: what a merged model reveals of individual vectors; see `method`.
+        tolerates_noise: Whether it may merge the vectors of a base model with noise.
         parameters: Default value of each parameter.
         ranges: Valid values of each parameter.
     """
@@ -66,6 +67,7 @@ class Method:
     prepare: Callable[..., Any] | None
     whole: bool
     exposure: str
+    tolerates_noise: bool
     parameters: Mapping[str, float]
     ranges: Mapping[str, Range]
 
@@ -100,7 +102,12 @@ _METHODS: dict[str, Method] = {}
 
 
 def method(
-    name: str, *, prepare: Callable[..., Any] | None = None, whole: bool = False, exposure: str = UNDECLARED_EXPOSURE
+    name: str,
+    *,
+    prepare: Callable[..., Any] | None = None,
+    whole: bool = False,
+    exposure: str = UNDECLARED_EXPOSURE,
+    tolerates_noise: bool = True,
 ) -> Callable[[FunctionT], FunctionT]:
     """Register a function as the merge method `name`.
 
@@ -121,6 +128,7 @@ def method(
         exposure: For a privacy warning: how the result exposes individual vectors, worded to complete the sentence
             "each version ...". Only `NO_EXPOSURE` claims that cohorts protect hospitals. A method that omits this
             argument claims no protection: cohorts are turned off, with a warning.
+        tolerates_noise: False if the result has more noise than a single vector, or loses the signal in it.
     """
 
     def register(function: FunctionT) -> FunctionT:
@@ -133,7 +141,7 @@ def method(
             defaults |= _keyword_defaults(stage)
             hints |= get_type_hints(stage, include_extras=True)
         ranges = {parameter: hints[parameter].__metadata__[0] for parameter in defaults}
-        _METHODS[name] = Method(name, function, prepare, whole, exposure, defaults, ranges)
+        _METHODS[name] = Method(name, function, prepare, whole, exposure, tolerates_noise, defaults, ranges)
         return function
 
     return register
@@ -153,6 +161,13 @@ def get_method(name: str) -> Method:
     if name not in _METHODS:
         raise ConfigError(f"unknown merge method {name!r}", remedy=_suggest(name, method_names()))
     return _METHODS[name]
+
+
+def noise_refusal(name: str, noise: float) -> str:
+    """Return why a merge method is refused for a base model whose recipe has this `noise`, with the remedy; or ""."""
+    if not noise or get_method(name).tolerates_noise:
+        return ""
+    return f"the vectors' noise ruins the merge method {name}: use rescaled-mean, or a base model with --noise 0"
 
 
 def configure_method(name: str, parameters: Mapping[str, Any]) -> ConfiguredMethod:

@@ -258,6 +258,7 @@ class ReleaseInfo(Lineage):
     classes: list[str]  # in the order of the outputs
     input: dict[str, Any]  # the input specification; see `datavector.artifacts.base_model`
     opset: int
+    interim: NotRequired[bool]  # the update that built the model is still running; rewritten when it ends
     personalised: NotRequired[Personalisation]
     oddsFactors: NotRequired[dict[str, float]]  # by class, what a personalised graph multiplies its odds by
     multilabel: NotRequired[bool]

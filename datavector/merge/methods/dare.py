@@ -20,7 +20,9 @@ def get_vector_ids(vectors: VectorSet) -> tuple[str, ...]:
     return vectors.ids
 
 
-@method("dare", prepare=get_vector_ids, exposure="contains elements of individual hospitals' vectors")
+@method(
+    "dare", prepare=get_vector_ids, exposure="contains elements of individual hospitals' vectors", tolerates_noise=False
+)
 def dare(
     block: Block,
     vector_ids: tuple[str, ...],

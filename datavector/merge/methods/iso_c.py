@@ -15,7 +15,7 @@ from datavector.merge.vector_set import DoubleArray, WholeTensor
 MIN_RELATIVE_EIGENVALUE = 1e-12  # Eigenvalues below this fraction of the largest are rounding errors.
 
 
-@method("iso-c", whole=True, exposure=NO_EXPOSURE)
+@method("iso-c", whole=True, exposure=NO_EXPOSURE, tolerates_noise=False)
 def iso_c(tensor: WholeTensor, *, scale: Scale = 1.0) -> DoubleArray:
     total = tensor.sum()
     is_matrix = total.ndim >= 2 and min(total.shape[:2]) >= 2  # (outputs, inputs): a depthwise kernel has one input.

@@ -35,7 +35,12 @@ def trim_thresholds(vectors: VectorSet, *, density: Fraction = 0.2) -> Threshold
     return dict(zip(names, thread_map(tensor_thresholds, vectors.tensors), strict=True))
 
 
-@method("ties", prepare=trim_thresholds, exposure="contains elements of individual hospitals' vectors")
+@method(
+    "ties",
+    prepare=trim_thresholds,
+    exposure="contains elements of individual hospitals' vectors",
+    tolerates_noise=False,
+)
 def ties(block: Block, thresholds: Thresholds, *, scale: Scale = 1.0) -> DoubleArray:
     """Apply the paper's three steps. Buffers are reused: allocating them would cost more than the arithmetic."""
     # 1. Trim.
