@@ -44,12 +44,10 @@ from datavector.pki.certificate import (
     parse_certificate,
 )
 from datavector.wire.error_status import MAX_TRAILER_CHARS, error_trailers, status_code
-from datavector.wire.names import POLL, EvaluationReport
-from datavector.wire.v1.exchange_pb2 import UploadRequest
+from datavector.wire.names import POLL
 
 logger = logging.getLogger(__name__)
 
-RAW_REQUESTS = (UploadRequest, EvaluationReport)  # their handlers get the bytes: to save a copy, and to hash them
 DENY_CHECK_INTERVAL_SECONDS = 1.0
 RATE_WINDOW_SECONDS = 60
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from aggregator.control.planning.policy_state import PolicyState
-from aggregator.resources.version import ModelVersion, newest_ready, newest_served
+from aggregator.resources.version import newest_ready, newest_served
 from aggregator.store.files import Store
 from datavector.evaluation.contradictions import describe_contradiction
 from datavector.wire.v1.exchange_pb2 import Notice
@@ -17,22 +17,7 @@ def notices_for(hospital: str, state: PolicyState, store: Store) -> Iterator[Not
         if vector.spec.hospital == hospital:
             yield Notice(work=Notice.VECTOR, subject=vector.name, reason=vector.quarantine_reason)
     versions = state.admission.versions.values()
-    with_statistics = newest_ready(version for version in versions if version.spec.feature_statistics)
-    if with_statistics and (reason := _why_statistics_are_excluded(hospital, with_statistics, store)):
-        yield Notice(work=Notice.STATISTICS, subject=with_statistics.name, reason=reason)
     for name in sorted({version.name for version in (newest_ready(versions), newest_served(versions)) if version}):
         if state.base and (classes := store.contradictions(name).get(hospital)):
             reason = describe_contradiction(classes, state.base.classes.output_names)
             yield Notice(work=Notice.RESULTS, subject=name, reason=reason)
-
-
-def _why_statistics_are_excluded(hospital: str, version: ModelVersion, store: Store) -> str:
-    head = version.status.head
-    guests = (guest for guest in version.spec.guests if not guest.is_inherited)
-    senders = {sender.hospital for sender in (*version.spec.feature_statistics, *guests)}
-    if head is None or hospital not in senders or hospital in (*head.hospitals, *head.guests):
-        return ""
-    report = store.report(version.name) or {}
-    if "excluded" in report:
-        return str(report["excluded"].get(hospital, ""))
-    return "they contradict the reference set" if version.has_final_head else ""  # built before DataVector 0.19

@@ -18,7 +18,7 @@ import logging
 import shutil
 from base64 import b64decode, b64encode
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import groupby
@@ -32,7 +32,7 @@ from google.protobuf.message import Message
 from pydantic import BaseModel
 
 from aggregator.receiver.access_log import AccessLogEntry
-from aggregator.receiver.auth import RAW_REQUESTS, WRITTEN_AT_KEY, Call, CallGate, GatedHandler, Handler
+from aggregator.receiver.auth import WRITTEN_AT_KEY, Call, CallGate, GatedHandler, Handler
 from aggregator.settings import ReceiverSettings
 from aggregator.store.files import Store
 from datavector.errors import DataVectorError, DiskFull, OtherVersion, ProtocolError, ReleaseError, Replaced, TryAgain
@@ -68,12 +68,8 @@ QUERY_RETRY_SECONDS = 1.0
 QUERY_METHODS = ("Describe", POLL, "DescribeRelease")
 # A successful call of these methods is not executed again when later bundles repeat it.
 EXECUTE_ONCE_METHODS = ("Withdraw", "Upload", SUBMIT_EVALUATION)
-# Answered for a bundle without readable calls. A poll is answered twice, because the hospital
-# may be a regular participant or a guest (one that sends only differentially private statistics).
-DEFAULT_QUERIES: Mapping[str, Sequence[Message]] = {
-    "Describe": [DescribeRequest()],
-    POLL: [PollRequest(), PollRequest(guest=True)],
-}
+# Answered for a bundle without readable calls.
+DEFAULT_QUERIES: Mapping[str, Message] = {"Describe": DescribeRequest(), POLL: PollRequest()}
 LOST_KEY_REJECTION = Refusal(
     kind=TryAgain.__name__,
     message="the aggregator could not decrypt the last bundle, because it has lost the key",
@@ -388,7 +384,7 @@ class _ReplayContext:
         if message is None:
             return grpc.aio.EOF
         request_type = getattr(exchange_pb2, SERVICE.methods_by_name[self.method].input_type.name)
-        return message if request_type in RAW_REQUESTS else request_type.FromString(message)
+        return message if request_type is exchange_pb2.UploadRequest else request_type.FromString(message)
 
     async def write(self, message: Chunk) -> None:
         await asyncio.sleep(0)
@@ -403,6 +399,5 @@ class _ReplayContext:
 
 
 def _default_query_parts() -> Iterator[Part]:
-    for method, requests in DEFAULT_QUERIES.items():
-        for request in requests:
-            yield Part(method=method, call=request_digest(request), message=request.SerializeToString())
+    for method, request in DEFAULT_QUERIES.items():
+        yield Part(method=method, call=request_digest(request), message=request.SerializeToString())

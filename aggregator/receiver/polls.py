@@ -59,10 +59,6 @@ def status_after_withdrawal(status: AgentStatus) -> AgentStatus:
     return status.model_copy(update={"evaluation_refusal": Cause.WITHDRAWAL.value})
 
 
-def status_after_guest_poll(hospital: str, state: PolicyState) -> AgentStatus:
-    return state.agents.get(hospital, AgentStatus()).model_copy(update={"is_guest": True})
-
-
 def next_update(hospital: str, state: PolicyState, now: datetime) -> NextUpdate:
     """Say when a hospital's next first vector is wanted."""
     update = state.admission.update

@@ -20,7 +20,6 @@ from aggregator.resources.policy import MergePolicy
 from aggregator.resources.vector import DataVector
 from aggregator.resources.version import ModelVersion, Phase
 from aggregator.store.inbox import VIEW_FILE, Inbox, View, Withdrawal, effective_withdrawals
-from aggregator.store.private_statistics import DamagedQueryLog, GuestStore
 from datavector.artifacts.vector import vector_name
 from datavector.errors import UsageError
 from datavector.wire.v1.exchange_pb2 import SentVector, WithdrawRequest
@@ -41,7 +40,6 @@ class ResourceView(ResourceReader):
     def __init__(self, store: Path) -> None:
         self._view_path = store / VIEW_FILE
         self._inbox = Inbox(store)
-        self._guest_store = GuestStore(store)
         self._inbox_vectors: dict[str, DataVector] = {}
         for name in self._inbox.names():
             try:
@@ -112,7 +110,7 @@ class ResourceView(ResourceReader):
         return vector
 
     def withdraw(self, hospital: str, request: WithdrawRequest) -> tuple[list[str], list[str]]:
-        """Withdraw a hospital's vectors and guest statistics permanently. A preview changes nothing.
+        """Withdraw a hospital's vectors permanently. A preview changes nothing.
 
         Returns:
             The names of the withdrawn vectors, and the names of the versions that contain one.
@@ -131,7 +129,6 @@ class ResourceView(ResourceReader):
         if not request.preview:
             for withdrawal in withdrawals.values():
                 self._inbox.withdraw(withdrawal)
-            self._guest_store.erase(hospital, withdrawals)
             self._rebuild()
         revoked_versions = [
             version.name
@@ -154,31 +151,17 @@ class ResourceView(ResourceReader):
     def _withdrawals_for_recorded(self, hospital: str, now: datetime) -> dict[str, Withdrawal]:
         """Build a withdrawal, by digest, for everything that the aggregator has on record from a hospital.
 
-        That covers guest statistics and vectors, including vectors whose resources are deleted but which a version or
-        an earlier withdrawal still names.
+        That includes whatever has no resource, but is still named by a version or by an earlier withdrawal.
         """
-        withdrawals: dict[str, Withdrawal] = {}
-        try:
-            queries = self._guest_store.queries(hospital)
-        except DamagedQueryLog as error:  # must not block a withdrawal, which also lists what the guest has sent
-            logger.error("%s", error)
-            queries = ()
-        for query in queries:
-            withdrawal = _build_withdrawal(hospital, query.base_digest, query.sha256, now)
-            withdrawals[withdrawal.digest] = withdrawal
+        withdrawals = {
+            source.digest: _build_withdrawal(hospital, version.spec.base_model_ref, source.digest, now)
+            for version in self._versions
+            for source in version.sources
+            if source.hospital == hospital
+        }
         for digest, withdrawal in self._inbox.withdrawn().items():
             if withdrawal.hospital == hospital:
                 withdrawals[digest] = withdrawal
-        for version in self._versions:
-            for source in version.spec.inputs:
-                if source.hospital == hospital and source.digest not in withdrawals:
-                    withdrawals[source.digest] = Withdrawal(
-                        vector=source.data_vector,
-                        hospital=hospital,
-                        base_model_ref=version.spec.base_model_ref,
-                        digest=source.digest,
-                        withdrawn_at=now,
-                    )
         for_vectors = {
             vector.spec.artifact.digest: Withdrawal.from_vector(vector, now)
             for vector in self._vectors.values()
@@ -206,7 +189,7 @@ class ResourceView(ResourceReader):
                 withdrawals[digest] = on_record[digest]
             elif digest not in received_digests and unverified_count < MAX_UNVERIFIED_WITHDRAWALS:
                 unverified_count += 1
-                withdrawals[digest] = _build_withdrawal(hospital, sent.base_digest, sent.sha256, now, unverified=True)
+                withdrawals[digest] = _build_withdrawal(hospital, sent.base_digest, digest, now, unverified=True)
         return withdrawals
 
     def _refresh(self) -> None:
@@ -256,13 +239,13 @@ class ResourceView(ResourceReader):
 
 
 def _build_withdrawal(
-    hospital: str, base_digest: str, sha256: str, now: datetime, *, unverified: bool = False
+    hospital: str, base_digest: str, digest: str, now: datetime, *, unverified: bool = False
 ) -> Withdrawal:
     return Withdrawal(
-        vector=vector_name(hospital, base_digest, sha256),
+        vector=vector_name(hospital, base_digest, digest.removeprefix("sha256:")),
         hospital=hospital,
         base_model_ref=base_digest,
-        digest=f"sha256:{sha256}",
+        digest=digest,
         withdrawn_at=now,
         only_said=unverified,
     )

@@ -9,7 +9,6 @@ A reader's `call.hospital` is empty.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -19,17 +18,14 @@ from pathlib import Path
 
 import grpc
 from google.protobuf.descriptor import MethodDescriptor
-from google.protobuf.message import DecodeError
 
 from aggregator.control.planning.erasures import needed_vectors
 from aggregator.control.planning.policy_state import PolicyState
-from aggregator.control.planning.slot_table import last_generation
 from aggregator.control.planning.trainings import TrainingRequest
 from aggregator.control.status.policy_status import build_deny_list_condition
 from aggregator.receiver.access_log import LastSeen
-from aggregator.receiver.auth import RAW_REQUESTS, Call, CallGate, GatedHandler, Handler, read_only_error
+from aggregator.receiver.auth import Call, CallGate, GatedHandler, Handler, read_only_error
 from aggregator.receiver.evaluations import Evaluations
-from aggregator.receiver.guest_queries import GuestQueries
 from aggregator.receiver.metrics import Metrics
 from aggregator.receiver.notices import notices_for
 from aggregator.receiver.offline import BundleProcessor
@@ -37,7 +33,6 @@ from aggregator.receiver.polls import (
     answer_poll,
     next_update,
     status_after_evaluation,
-    status_after_guest_poll,
     status_after_withdrawal,
     version_to_offer,
 )
@@ -54,7 +49,7 @@ from aggregator.settings import Limits, ReceiverSettings
 from aggregator.store.files import Store, find_bases
 from aggregator.store.inbox import VIEW_FILE
 from aggregator.store.marks import read_marks
-from aggregator.store.restore_hold import RestoreHold, describe_hold, mark_hospitals, record_replay
+from aggregator.store.restore_hold import RestoreHold, describe_hold, mark_hospitals, predates_restore, record_replay
 from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.updates import AgentStatus, UpdateRecords
 from datavector.artifacts.base_model import DIGEST_PATTERN, DISTRIBUTED_FILES, BaseModelFolder
@@ -143,7 +138,6 @@ class Receiver:
         self._bases: dict[str, BaseModelFolder] = {}  # by digest
         self._uploads = Uploads(store, self.resources, self.metrics, wake, settings.limits)
         self._evaluations = Evaluations(store, self.resources, self.metrics, wake)
-        self._guest_queries = GuestQueries(store, self.resources, self.metrics, wake)
         self._retraining = RetrainingCoordinator()
         self._policy_states: dict[str, PolicyState] = {}
         self._reported_condition: ConditionChanges = {}  # `deny_list_condition` at the last call of `wake`
@@ -278,7 +272,6 @@ class Receiver:
                     waiting_for=policy.status.waiting_for,
                     ready_version=ready.name if ready else "",
                     last_sequence=last_sequence(self.resources.vectors(), call.hospital, base.digest) if base else 0,
-                    looks=self._guest_queries.past_queries(call.hospital),
                     next_update=next_update(call.hospital, state, utc_now()) if state else None,
                     last_vector=_describe_last_vector(call.hospital, state) if state else None,
                 )
@@ -334,8 +327,8 @@ class Receiver:
             case "base_digest":
                 files = _base_files(await self._require_base(request.base_digest))
             case "visit":  # the name of a version whose weights are fetched for evaluation or retraining
-                weights = self.store.weights(self._require_available(version_of(request.visit)).name)
-                files = {weights.name: weights}
+                name = self._require_available(version_of(request.visit)).name
+                files = {path.name: path for path in (self.store.weights(name), self.store.start_weights(name))}
             case "release":
                 files = self._release_files(request.release)
             case _:
@@ -390,8 +383,14 @@ class Receiver:
         vector = await self._check_announcement(header.vector, call.hospital)
         base = await self._require_base(vector.spec.base_model_ref)
         call.add_log_fields(vector=vector.name, digest=vector.spec.artifact.digest, base=base.digest)
-        mark = header.vector.erases_through
-        stored = await self._uploads.receive(vector, base.vector_layout, header.offset, call.read, mark=mark)
+        stored = await self._uploads.receive(
+            vector,
+            base.vector_layout,
+            header.offset,
+            call.read,
+            mark=header.vector.erases_through,
+            is_resent=predates_restore(self.store, header.vector.sent_before, call.written_at),
+        )
         return UploadReply(vector=stored.name)
 
     async def _check_announcement(self, info: VectorInfo, hospital: str) -> DataVector:
@@ -444,10 +443,9 @@ class Receiver:
         answered = {*request.base_digests, *(sent.base_digest for sent in request.sent)}
         vectors = (vector for vector in self.resources.vectors() if vector.spec.hospital == call.hospital)
         needed = {vector.spec.base_model_ref for vector in vectors if vector.has_consent}
-        for version in self.resources.all(ModelVersion):
-            if version.status.phase is Phase.READY and any(
-                guest.hospital == call.hospital for guest in version.spec.guests
-            ):
+        for version in self.resources.versions():
+            contributors = {source.hospital for source in version.sources}
+            if version.status.phase is Phase.READY and call.hospital in contributors:
                 needed.add(version.spec.base_model_ref)
         with suppress(OSError):  # the withdrawal is saved, and the next poll asks again
             record_replay(self.store, call.hospital, answered, needed, call.written_at)
@@ -479,7 +477,7 @@ class Receiver:
         hospital = call.hospital
         # `held` names the caller's releases, and `only_looks` means that it will not retrain. The command
         # `release fetch` always sets both, and its poll says nothing about the hospital's agent.
-        may_be_release_fetch = not request.guest and request.only_looks and bool(request.held)
+        may_be_release_fetch = request.only_looks and bool(request.held)
         is_agent = bool(hospital) and (request.repeats_withdrawals or not may_be_release_fetch)
 
         reply = PollResponse(
@@ -520,22 +518,13 @@ class Receiver:
         state = await self._policy_state(policy_name)
         if state:
             reply.notices.extend(notices_for(hospital, state, self.store))
-        # For an offline bundle without readable calls, the aggregator itself makes up a regular poll and a guest's poll
-        # (`offline.DEFAULT_QUERIES`). Those polls do not show whether the hospital is a guest.
-        is_made_up = call.written_at == 0
-        if request.guest:
-            if state and not is_made_up:
-                self._save_agent(policy_name, hospital, status_after_guest_poll(hospital, state))
-            await self._offer_dp_query(reply, hospital, newest_ready(self._policy_versions(policy_name)), state)
-        elif state:
             reply.alone = hospital in state.policy.status.alone  # its vector waits for a cohort
             reply.next_update.CopyFrom(next_update(hospital, state, utc_now()))
             if request.HasField("limits"):
                 self._evaluations.note_settings(hospital, request.limits.digest)
             if is_agent and hospital not in self.resources.departed_hospitals():  # those only stand by
                 answer = answer_poll(hospital, request, state, self._retraining, utc_now())
-                status = answer.status if is_made_up else answer.status.model_copy(update={"is_guest": False})
-                self._save_agent(policy_name, hospital, status)
+                self._save_agent(policy_name, hospital, answer.status)
                 if answer.training:
                     await self._offer_training(reply, hospital, answer.training, state)
             await self._offer_evaluation(reply, hospital, state, request.corrected)
@@ -553,43 +542,17 @@ class Receiver:
         version = version_to_offer(state, lambda version: evaluations.is_due(hospital, version, corrected))
         if version is None or not await self._offer_weights(reply, version):
             return
-        reply.provisional = not version.has_final_head
         reply.untrained.extend((self.store.report(version.name) or {}).get("untrained", ()))
-        # In the protocol, `familiar` is the out-of-distribution detector, and `directions` the matrix that projects
-        # features before statistics are computed.
         detector, block = self.store.load_ood_detector(version.name)
         if block:
             reply.block_detector.detector = detector
             reply.block_detector.block = block
         else:
             reply.familiar = detector
-        projection = (
-            evaluations.requested_projection(hospital, version) if version is state.version_to_evaluate else None
-        )
-        if projection is not None:
-            reply.directions = projection.astype("<f4").tobytes()
-
-    async def _offer_dp_query(
-        self, reply: PollResponse, hospital: str, version: ModelVersion | None, state: PolicyState | None
-    ) -> None:
-        """Add to `reply` a DP query on the version, if one is due for this guest."""
-        if version is None:
-            return
-        policy = self.resources.by_name(MergePolicy).get(version.spec.policy_ref)
-        if policy is None:  # no further version would use the statistics
-            return
-        final_generation = last_generation(policy, await self._require_base(version.spec.base_model_ref))
-        is_founding = state is not None and state.training_plan.is_founding(utc_now())
-        if is_founding and version.spec.generation < final_generation:  # however old it is, retraining will replace it
-            return
-        if self._guest_queries.is_query_due(hospital, version, final_generation) and await self._offer_weights(
-            reply, version
-        ):
-            self._guest_queries.add_query_parameters(version, reply)
 
     async def _offer_weights(self, reply: PollResponse, version: ModelVersion) -> bool:
         """Add a version and its weights file to `reply`. Return False if there is none to give out."""
-        weights = await self._describe_weights(version)
+        weights = await self._describe_weights(version, self.store.weights(version.name))
         if weights is None:
             return False
         reply.version = version.name
@@ -597,15 +560,14 @@ class Receiver:
         reply.weights.CopyFrom(weights)
         return True
 
-    async def _describe_weights(self, version: ModelVersion) -> FileInfo | None:
-        """Describe a version's weights file. Return None if it has none, or is withheld after a restore.
+    async def _describe_weights(self, version: ModelVersion, path: Path) -> FileInfo | None:
+        """Describe one of a version's weights files. Return None if it is missing, or withheld after a restore.
 
         Raises:
             TryAgain: The version was retired since the caller chose it. Another poll gets its successor.
         """
         if RestoreHold.read(self.store).awaited(version):
             return None
-        path = self.store.weights(version.name)
         with suppress(FileNotFoundError):
             return (await _describe_files({path.name: path}))[0]
         current = self.resources.by_name(ModelVersion).get(version.name)
@@ -634,8 +596,8 @@ class Receiver:
     ) -> None:
         """Add to `reply` a request to retrain from a merged model (`network`) or from the base model (`anew`)."""
         message = to_message(request, hospital, state)
-        if request.start_version:
-            weights = await self._describe_weights(request.start_version)
+        if start_version := request.start_version:
+            weights = await self._describe_weights(start_version, self.store.start_weights(start_version.name))
             if weights is None:
                 return
             message.weights.CopyFrom(weights)
@@ -643,18 +605,10 @@ class Receiver:
         logger.debug("asking %s to train generation %d from %s", hospital, request.generation, start)
         (reply.network if request.start_version else reply.anew).CopyFrom(message)
 
-    async def _submit_evaluation(self, content: bytes, call: Call) -> EvaluationReceipt:
-        try:
-            report = EvaluationReport.FromString(content)
-        except DecodeError as error:
-            raise ProtocolError("the report cannot be parsed", remedy="use DataVector's agent") from error
+    async def _submit_evaluation(self, report: EvaluationReport, call: Call) -> EvaluationReceipt:
         version = self._require_ready(report.version)
         base = await self._require_base(version.spec.base_model_ref)
-        if report.HasField("guest"):  # another protobuf library may serialise the same report differently
-            sha256 = hashlib.sha256(content).hexdigest()
-            receipt = self._guest_queries.complete(call.hospital, version, base, report, sha256)
-        else:
-            receipt = self._evaluations.complete(call.hospital, version, base, report)
+        receipt = self._evaluations.complete(call.hospital, version, base, report)
         policy_name = version.spec.policy_ref
         status = UpdateRecords(self.store, policy_name).agents().get(call.hospital)
         if status and version is newest_ready(self._policy_versions(policy_name)):
@@ -704,7 +658,7 @@ def _rpc_method_handler(method: MethodDescriptor, handler: GatedHandler) -> grpc
     reply_type = getattr(exchange_pb2, method.output_type.name)
     rpc_handler: grpc.RpcMethodHandler = build(
         handler,
-        request_deserializer=None if request_type in RAW_REQUESTS else request_type.FromString,
+        request_deserializer=None if request_type is exchange_pb2.UploadRequest else request_type.FromString,
         response_serializer=reply_type.SerializeToString,
     )
     return rpc_handler

@@ -172,7 +172,14 @@ class Uploads:
         return BeginUploadReply(offset=offset)
 
     async def receive(
-        self, vector: DataVector, layout: Layout, offset: int, read: ReadMessage, *, mark: int = 0
+        self,
+        vector: DataVector,
+        layout: Layout,
+        offset: int,
+        read: ReadMessage,
+        *,
+        mark: int = 0,
+        is_resent: bool = False,
     ) -> DataVector:
         """Receive a vector's chunks from `offset` up to the final record, and commit the vector.
 
@@ -181,6 +188,7 @@ class Uploads:
 
         Args:
             mark: The vector's erasure mark, or 0. It is recorded first, so that no plan lacks it.
+            is_resent: The vector may have arrived before a restore. That is recorded first too.
         """
         if stored := await self._find_stored(vector):
             self._metrics.uploads.labels("repeated").inc()
@@ -191,6 +199,8 @@ class Uploads:
             self._write_pending_record(vector)
             if mark:
                 save_mark(self._store, vector, mark, self._resources.by_name(DataVector))
+            if is_resent:
+                self._store.presume_merged(folder.name)
             async with abortable() as abort_handle:
                 stream = UploadStream(vector, abort_handle)
                 self._streams[vector.blob_key] = stream

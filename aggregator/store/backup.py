@@ -23,7 +23,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from fnmatch import fnmatchcase
 from importlib import metadata
 from pathlib import Path
@@ -43,6 +43,7 @@ from aggregator.store.backup_layout import (
     DamagedManifest,
     FileEntry,
     format_backup_time,
+    is_obsolete,
     is_under,
     list_backups,
     list_blob_sizes,
@@ -69,6 +70,7 @@ from aggregator.store.result_withdrawals import ResultWithdrawals
 from aggregator.store.verifying_reader import VerifyingReader
 from datavector.errors import ArtifactError, ConfigError, NotFound, StoreMissing, TryAgain, UsageError
 from datavector.status.last_contacts import mark_denied
+from datavector.utils.clock import utc_now
 from datavector.utils.console import format_count, format_list, print_line, progress
 from datavector.utils.fs import atomic_write, is_empty_folder, locked, sha256_file, write_json
 
@@ -158,7 +160,7 @@ class BackupRepository:
         return manifest
 
     def _save_locked(self, root: Path, keep: timedelta, verify: bool) -> BackupManifest:
-        now = datetime.now(UTC)
+        now = utc_now()
         previous = self._read_previous(root, now)
         self._recover_withdrawals(root, previous)
 
@@ -315,7 +317,7 @@ class BackupRepository:
     # --- Pruning
 
     def _prune(self, root: Path, keep: timedelta, now: datetime) -> bool:
-        """Remove expired backups and withdrawn data, then add the store's withdrawals to every backup.
+        """Remove expired backups and withdrawn or obsolete data, then add the store's withdrawals to every backup.
 
         All removals come before any write, so this works on a full target.
 
@@ -441,7 +443,11 @@ class BackupRepository:
         if not replace_unused:
             _require_empty(root)
         chosen, newest = self._select_backups(at)
-        files = {path: entry for path, entry in chosen.files.items() if not is_under(path, NO_ROLLBACK_PATHS)}
+        files = {
+            path: entry
+            for path, entry in chosen.files.items()
+            if not (is_under(path, NO_ROLLBACK_PATHS) or is_obsolete(path))
+        }
         files |= {path: entry for path, entry in newest.files.items() if is_under(path, NO_ROLLBACK_PATHS)}
         # Nothing is written before a backup is found: an aggregator rejects a new folder with unknown files.
         root.mkdir(parents=True, exist_ok=True)
@@ -579,7 +585,7 @@ def _without_withdrawn(
     files = {
         path: entry
         for path, entry in manifest.files.items()
-        if not (withdrawn.covers_path(path) or results.covers(path, entry.mtime_ns))
+        if not (withdrawn.covers_path(path) or results.covers(path, entry.mtime_ns) or is_obsolete(path))
     }
     return replace(manifest, files=files)
 
@@ -588,7 +594,7 @@ def _consented_paths(root: Path) -> list[str]:
     """Return the files to back up: no withdrawn data that the store has yet to erase, and no output of running Jobs."""
     # A Job writes its report last, so the walk finds all files of a version whose report was there before.
     finished = {report.parent.name for report in root.glob("versions/*/report.json")}
-    paths = list(walk_store(root))
+    paths = [path for path in walk_store(root) if not is_obsolete(path)]
     lineage = _read_store_lineage(root)
     finished |= {version.name for version in lineage.versions if version.phase == Phase.READY}
     withdrawn = _withdrawn_data(root, lineage)

@@ -17,11 +17,19 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import NamedTuple
 
 from aggregator.store.backup_target import BackupTarget
-from aggregator.store.files import RECOVERED_MARKER, RESTORED_MARKER, RESTORING_MARKER, STORE_MARKER, UNCONFIRMED_FOLDER
+from aggregator.store.files import (
+    OBSOLETE_FOLDERS,
+    RECOVERED_MARKER,
+    RESTORED_MARKER,
+    RESTORING_MARKER,
+    STORE_MARKER,
+    UNCONFIRMED_FOLDER,
+)
 from datavector.errors import TryAgain, UsageError
 from datavector.utils.fs import reject_newer_format
 
@@ -33,8 +41,8 @@ BACKUP_LOCK_FILE = "copying"
 REGISTRY_FILE = "registry.sqlite"
 
 # These always come from the newest backup, so that restoring an older one does not roll them back: withdrawals of
-# consent, the history of releases, the log of differentially private queries ("looks"), and the deny list.
-NO_ROLLBACK_PATHS = ("withdrawn", "released", "looks", "denials", "denied")
+# consent, the history of merges, and the deny list.
+NO_ROLLBACK_PATHS = ("withdrawn", "released", "denials", "denied")
 TRANSIENT_PATHS = (
     "uploads", "orphans", "lock", "reserve", "lost+found", BACKUP_LOCK_FILE, BACKUP_STATE_FILE, RECOVERED_MARKER,
     RESTORED_MARKER, RESTORING_MARKER, UNCONFIRMED_FOLDER,
@@ -151,3 +159,8 @@ def _raise_unless_erased(error: OSError) -> None:
 def is_under(path: str, top_level_names: tuple[str, ...]) -> bool:
     """Return True if the first component of a relative path is one of these names."""
     return path.partition("/")[0] in top_level_names
+
+
+def is_obsolete(path: str) -> bool:
+    """Return True if a relative path is in one of the OBSOLETE_FOLDERS, which no backup may keep or restore."""
+    return any(fnmatchcase(path, f"{pattern}/*") for pattern in OBSOLETE_FOLDERS)

@@ -24,9 +24,10 @@ from aggregator.resources.vector import DataVector
 from aggregator.resources.version import TERMINAL_PHASES, ModelVersion, Phase
 from aggregator.store.backup_layout import REGISTRY_FILE
 from aggregator.store.disk_reserve import release_reserve_if_full
-from aggregator.store.files import Store
+from aggregator.store.files import OBSOLETE_FOLDERS, Store
 from aggregator.store.inbox import VIEW_FILE, Inbox, View, Withdrawal
 from datavector.errors import TryAgain, UsageError
+from datavector.utils.fs import fsync
 
 logger = logging.getLogger(__name__)
 
@@ -81,10 +82,18 @@ def migrate(store: Store) -> None:
     _migrate_registry(store.root / REGISTRY_FILE)
     _migrate_view(store.root)
     _migrate_queued_vectors(store.root)
-    with suppress(FileNotFoundError):  # the first release stored statistics for each vector, which nothing reads
-        shutil.rmtree(store.root / "statistics")
+    _erase_statistics(store.root)
     store.mark_migrated()
     logger.info("%s is migrated to the current format; an older DataVector now refuses it", store.root)
+
+
+def _erase_statistics(root: Path) -> None:
+    """Erase feature statistics and guests' sums. Versions still list their senders, so withdrawals revoke those."""
+    for folder in [path for pattern in OBSOLETE_FOLDERS for path in root.glob(pattern)]:
+        shutil.rmtree(folder)
+        fsync(folder.parent)
+    for marker in root.glob("released/*.screening"):
+        marker.unlink()
 
 
 def _migrate_registry(path: Path) -> None:

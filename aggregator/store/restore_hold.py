@@ -9,6 +9,11 @@ A backup lacks later withdrawals, so the receiver asks each agent to repeat all 
 marks. A hospital may run one agent for each base model, so its mark goes once all have answered. The administrator
 releases a hospital that cannot answer by removing its mark.
 
+The backup also lacks later merges, so no vector that was sent before the restore counts as new in a cohort.
+
+    released/<hex>.held       an empty file for each such vector; never deleted
+    released/restored         an empty file whose mtime is the last restore
+
 Tests: tests/aggregator/embedded/test_restore.py.
 """
 
@@ -21,7 +26,9 @@ from dataclasses import dataclass, field
 
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import RESTORED_MARKER, UNCONFIRMED_FOLDER, Store
-from datavector.utils.fs import fsync
+from datavector.utils.fs import atomic_write, fsync
+
+LAST_RESTORE_FILE = f"released/{RESTORED_MARKER}"
 
 
 @dataclass(frozen=True)
@@ -62,9 +69,13 @@ def describe_hold(hospitals: Set[str]) -> str:
 
 
 def mark_hospitals(store: Store) -> None:
-    """Replace the file `restored`, if there is one, by a mark for each hospital."""
+    """Replace the file `restored`, if there is one, by a mark for each hospital and each vector."""
     if not (store.root / RESTORED_MARKER).exists():
         return
+    with atomic_write(store.root / LAST_RESTORE_FILE, mode=0o600):
+        pass
+    for _, sha256 in store.blobs():
+        store.presume_merged(sha256)
     folder = store.root / UNCONFIRMED_FOLDER
     folder.mkdir(0o700, exist_ok=True)
     for hospital in store.hospitals():
@@ -73,12 +84,26 @@ def mark_hospitals(store: Store) -> None:
     (store.root / RESTORED_MARKER).unlink()
 
 
+def predates_restore(store: Store, sent_before: bool, written_at: int | None) -> bool:
+    """Whether a vector that the store lacks may have arrived once before a restore.
+
+    Args:
+        sent_before: What its announcement says.
+        written_at: The Unix time of its offline bundle, which may be delivered twice, or None for a live call.
+    """
+    try:
+        restored_at = (store.root / LAST_RESTORE_FILE).stat().st_mtime
+    except FileNotFoundError:
+        return False
+    return sent_before or (written_at is not None and written_at <= restored_at)
+
+
 def record_replay(store: Store, hospital: str, answered: Set[str], needed: Set[str], written_at: int | None) -> None:
     """Record that one of a hospital's agents has repeated all its withdrawals.
 
     Args:
         answered: The base models for which that agent has uploaded, by digest.
-        needed: Those for which the hospital has a vector with consent, or is a guest of a model.
+        needed: Those for which the hospital has a vector with consent, or has contributed to a Ready version.
         written_at: The Unix time of a call in an offline bundle, or None for a live call. A call from before the
             restore counts for nothing, since a withdrawal may have followed it.
     """
