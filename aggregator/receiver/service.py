@@ -542,6 +542,7 @@ class Receiver:
         version = version_to_offer(state, lambda version: evaluations.is_due(hospital, version, corrected))
         if version is None or not await self._offer_weights(reply, version):
             return
+        reply.generation = version.spec.generation
         reply.untrained.extend((self.store.report(version.name) or {}).get("untrained", ()))
         detector, block = self.store.load_ood_detector(version.name)
         if block:

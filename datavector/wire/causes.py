@@ -15,6 +15,8 @@ class Cause(StrEnum):
     OTHER_BASE = "another base model"
     INVALID_REQUEST = "an invalid request"
     IMAGES = "its images"
+    TOO_FEW = "too few images"
+    NOT_REJOINED = "it has yet to rejoin"
     DISK = "a full or failing disk"
     GPU = "a busy GPU"
     AGGREGATOR = "the aggregator's answer"

@@ -261,21 +261,23 @@ class BeginVisitRequest(_message.Message):
     def __init__(self, policy: _Optional[str] = ..., held: _Optional[_Iterable[str]] = ..., guest: bool = ..., only_looks: bool = ..., repeats_withdrawals: bool = ..., limits: _Optional[_Union[AgentLimits, _Mapping]] = ..., images_read_for: _Optional[int] = ..., corrected: _Optional[_Iterable[str]] = ..., serves: _Optional[str] = ...) -> None: ...
 
 class AgentLimits(_message.Message):
-    __slots__ = ("retraining_refusal", "max_generation", "evaluation_refusal", "digest", "failure")
+    __slots__ = ("retraining_refusal", "max_generation", "evaluation_refusal", "digest", "failure", "training_refusal")
     RETRAINING_REFUSAL_FIELD_NUMBER: _ClassVar[int]
     MAX_GENERATION_FIELD_NUMBER: _ClassVar[int]
     EVALUATION_REFUSAL_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
+    TRAINING_REFUSAL_FIELD_NUMBER: _ClassVar[int]
     retraining_refusal: str
     max_generation: int
     evaluation_refusal: str
     digest: str
     failure: str
-    def __init__(self, retraining_refusal: _Optional[str] = ..., max_generation: _Optional[int] = ..., evaluation_refusal: _Optional[str] = ..., digest: _Optional[str] = ..., failure: _Optional[str] = ...) -> None: ...
+    training_refusal: str
+    def __init__(self, retraining_refusal: _Optional[str] = ..., max_generation: _Optional[int] = ..., evaluation_refusal: _Optional[str] = ..., digest: _Optional[str] = ..., failure: _Optional[str] = ..., training_refusal: _Optional[str] = ...) -> None: ...
 
 class BeginVisitReply(_message.Message):
-    __slots__ = ("version", "base_digest", "weights", "poll_seconds", "directions", "revoked", "network", "withdrawn", "anew", "frame", "familiar", "alone", "block_detector", "next_update", "notices", "evaluated", "provisional", "untrained", "needed", "awaits_withdrawals")
+    __slots__ = ("version", "base_digest", "weights", "poll_seconds", "directions", "revoked", "network", "withdrawn", "anew", "frame", "familiar", "alone", "block_detector", "next_update", "notices", "evaluated", "provisional", "untrained", "needed", "awaits_withdrawals", "generation")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     WEIGHTS_FIELD_NUMBER: _ClassVar[int]
@@ -296,6 +298,7 @@ class BeginVisitReply(_message.Message):
     UNTRAINED_FIELD_NUMBER: _ClassVar[int]
     NEEDED_FIELD_NUMBER: _ClassVar[int]
     AWAITS_WITHDRAWALS_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
     version: str
     base_digest: str
     weights: FileInfo
@@ -316,7 +319,8 @@ class BeginVisitReply(_message.Message):
     untrained: _containers.RepeatedScalarFieldContainer[str]
     needed: Needed
     awaits_withdrawals: bool
-    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., directions: _Optional[bytes] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., familiar: _Optional[bytes] = ..., alone: bool = ..., block_detector: _Optional[_Union[BlockDetector, _Mapping]] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., evaluated: _Optional[_Iterable[str]] = ..., provisional: bool = ..., untrained: _Optional[_Iterable[str]] = ..., needed: _Optional[_Union[Needed, _Mapping]] = ..., awaits_withdrawals: bool = ...) -> None: ...
+    generation: int
+    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., directions: _Optional[bytes] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., familiar: _Optional[bytes] = ..., alone: bool = ..., block_detector: _Optional[_Union[BlockDetector, _Mapping]] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., evaluated: _Optional[_Iterable[str]] = ..., provisional: bool = ..., untrained: _Optional[_Iterable[str]] = ..., needed: _Optional[_Union[Needed, _Mapping]] = ..., awaits_withdrawals: bool = ..., generation: _Optional[int] = ...) -> None: ...
 
 class Needed(_message.Message):
     __slots__ = ("vectors",)
@@ -514,11 +518,9 @@ class DescribeReleaseRequest(_message.Message):
     def __init__(self, policy: _Optional[str] = ..., newest: bool = ..., allow_none: bool = ...) -> None: ...
 
 class DescribeReleaseReply(_message.Message):
-    __slots__ = ("version", "files", "interim")
+    __slots__ = ("version", "files")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     FILES_FIELD_NUMBER: _ClassVar[int]
-    INTERIM_FIELD_NUMBER: _ClassVar[int]
     version: str
     files: _containers.RepeatedCompositeFieldContainer[FileInfo]
-    interim: bool
-    def __init__(self, version: _Optional[str] = ..., files: _Optional[_Iterable[_Union[FileInfo, _Mapping]]] = ..., interim: bool = ...) -> None: ...
+    def __init__(self, version: _Optional[str] = ..., files: _Optional[_Iterable[_Union[FileInfo, _Mapping]]] = ...) -> None: ...
