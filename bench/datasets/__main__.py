@@ -17,12 +17,12 @@ from bench.common.cli import create_parser
 from bench.datasets.brain import BRAIN
 from bench.datasets.builder import build
 from bench.datasets.chest import CHEST
-from bench.datasets.knee import KNEE, KNEE_16
+from bench.datasets.knee import KNEE, KNEE_16, KNEE_SIZES
 from bench.datasets.repository import GITHUB
-from bench.datasets.skin import SKIN, SKIN_224
+from bench.datasets.skin import SKIN, SKIN_224, SKIN_SMALL
 from datavector.errors import DataVectorError
 
-DATASETS = {dataset.name: dataset for dataset in (BRAIN, KNEE, KNEE_16, SKIN, SKIN_224, CHEST)}
+DATASETS = {dataset.name: dataset for dataset in (BRAIN, KNEE, KNEE_16, KNEE_SIZES, SKIN, SKIN_224, SKIN_SMALL, CHEST)}
 
 
 def main(argv: Sequence[str] | None = None) -> int:

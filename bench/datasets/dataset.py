@@ -21,6 +21,10 @@ class Sample:
     original: RepositoryFile
     row: Mapping[str, str]
 
+    def at(self, hospital: str) -> Sample:
+        """Return the same image at another hospital."""
+        return Sample(self.original, {**self.row, "hospital": hospital})
+
 
 Manifests = Mapping[str, Sequence[Sample]]
 """Samples by the name of their manifest. MANIFEST has all images of the set."""

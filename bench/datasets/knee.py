@@ -19,6 +19,7 @@ HOSPITAL_WEIGHTS = {  # by a patient's worse grade; one draw from Dirichlet(0.5)
     "kl3": (91, 85, 14, 18),
     "kl4": (19, 5, 17, 28),
 }
+PATIENTS_BY_SIZE = {"large": 379, "medium": 127, "small": 61}  # with the default splits, about 600, 200 and 100 train
 CREDITS = """\
 Knee X-rays in five Kellgren-Lawrence grades of osteoarthritis, kl0 to kl4.
 
@@ -66,8 +67,17 @@ def select_for_sixteen(repository: Repository) -> Manifests:
     hospitals = {image.row["patient"]: image.row["hospital"] for image in images if image.row["hospital"]}
     quarters = stratified_split(hospitals, dict.fromkeys("1234", 1), "sixteen hospitals")
     names = {patient: f"{hospital}-{quarters[patient]}" for patient, hospital in hospitals.items()}
-    rows = [{**image.row, "hospital": names.get(image.row["patient"], "")} for image in images]
-    return {MANIFEST: [Sample(image.original, row) for image, row in zip(images, rows, strict=True)]}
+    return {MANIFEST: [image.at(names.get(image.row["patient"], "")) for image in images]}
+
+
+def select_by_size(repository: Repository) -> Manifests:
+    """Select the same test and reference images, and deal random training patients to hospitals of three sizes."""
+    images = select(repository)[MANIFEST]
+    patients = shuffled({image.row["patient"] for image in images if image.row["hospital"]}, "sizes")
+    seats = [hospital for hospital, size in PATIENTS_BY_SIZE.items() for _ in range(size)]
+    hospitals = dict(zip(patients, seats, strict=False))
+    images = [image for image in images if not image.row["hospital"] or image.row["patient"] in hospitals]
+    return {MANIFEST: [image.at(hospitals.get(image.row["patient"], "")) for image in images]}
 
 
 def _grade(file: RepositoryFile) -> str:
@@ -87,4 +97,10 @@ KNEE_16 = replace(
     name="knee-16",
     select=select_for_sixteen,
     credits=f"{CREDITS}- **In this set,** each hospital is split into four, and there is no `cases.csv`.\n",
+)
+KNEE_SIZES = replace(
+    KNEE,
+    name="knee-sizes",
+    select=select_by_size,
+    credits=f"{CREDITS}- **In this set,** three hospitals have random patients, and there is no `cases.csv`.\n",
 )

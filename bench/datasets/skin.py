@@ -9,13 +9,14 @@ from dataclasses import replace
 
 from bench.datasets.dataset import MANIFEST, Dataset, Manifests, Sample
 from bench.datasets.repository import Repository, Source
-from bench.datasets.splits import shuffled, stratified_split
+from bench.datasets.splits import random_split, shuffled, stratified_split
 
 METADATA = "flamby/datasets/fed_isic2019/HAM10000_metadata"
 FOLDS = "flamby/datasets/fed_isic2019/dataset_creation_scripts/train_test_split"
 SPLIT_PERCENT = {"train": 80, "test": 20}
 REFERENCE_CLINIC = "rosendahl"
 REFERENCE_SHARE = 0.2  # of that clinic's training images
+SMALL_CLINIC_LESIONS = 500  # at most, before a clinic is split into four
 CREDITS = """\
 Dermoscopic images from four clinics in seven classes: akiec (actinic keratosis), bcc (basal cell carcinoma), bkl
 (benign keratosis), df (dermatofibroma), mel (melanoma), nv (naevus) and vasc (vascular lesion).
@@ -59,6 +60,20 @@ def select(images: Repository, flamby: Repository) -> Manifests:
     return {MANIFEST: samples}
 
 
+def select_small(images: Repository, flamby: Repository) -> Manifests:
+    """Split a sample of each clinic's training lesions into four clinics. The first of them gets all test lesions."""
+    samples = select(images, flamby)[MANIFEST]
+    training = {sample.row["patient"]: sample for sample in samples if sample.row["split"] == "train"}
+    clinics = {lesion: sample.row["hospital"] for lesion, sample in training.items()}
+    selected = [sample for sample in samples if sample.row["split"] == "val"]
+    selected += [sample.at(f"{sample.row['hospital']}-1") for sample in samples if sample.row["split"] == "test"]
+    for clinic in set(clinics.values()):
+        lesions = shuffled((lesion for lesion in clinics if clinics[lesion] == clinic), "small")
+        quarters = random_split(lesions[:SMALL_CLINIC_LESIONS], dict.fromkeys("1234", 1), "small clinics")
+        selected += [training[lesion].at(f"{clinic}-{quarter}") for lesion, quarter in quarters.items()]
+    return {MANIFEST: selected}
+
+
 def _reference_set(labels: Mapping[str, str]) -> Iterator[str]:
     """Draw REFERENCE_SHARE of the lesions of each class, rounded up so that no class is missing."""
     for label in set(labels.values()):
@@ -82,3 +97,9 @@ SKIN = Dataset(
     credits=CREDITS,
 )
 SKIN_224 = replace(SKIN, name="skin-sites-224", longest_side=224)  # the same images and splits, at the source's size
+SKIN_SMALL = replace(
+    SKIN,
+    name="skin-small",
+    select=select_small,
+    credits=f"{CREDITS}- **In this set,** a sample of each clinic is split into four small clinics.\n",
+)
