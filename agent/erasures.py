@@ -10,10 +10,9 @@ from __future__ import annotations
 
 import json
 import logging
-import time
 from collections.abc import Set
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 
 from agent.identity import SentVector, find_unlisted, has_results_of_former_name, record_withdrawn
 from agent.releases.personalised_folder import PersonalisedFolder
@@ -23,6 +22,7 @@ from agent.state_folder import StateFolder
 from agent.transport.erasure_request import ErasureRequest, open_erasures, read_erasures, unconfirmed_erasures
 from agent.transport.withdrawal_replay import DAY
 from datavector.errors import ArtifactError, DiskFull, InternalError, Refused, TryAgain, Unreachable
+from datavector.utils.clock import utc_now
 from datavector.utils.fs import write_json
 from datavector.wire.v1.exchange_pb2 import WithdrawReply
 
@@ -39,7 +39,7 @@ LOSS = "clients may be without a model until its replacement is built"
 
 def expect_next_run(state: StateFolder) -> timedelta:
     """Record a run with --once, and return by when the next is expected: the longest recent gap, plus a day."""
-    now = time.time()
+    now = utc_now().timestamp()
     try:
         runs = [float(run) for run in json.loads(state.runs.read_bytes())]
     except (OSError, ValueError, TypeError):
@@ -58,7 +58,7 @@ def withdraw_due_erasures(agent: Agent, needed: Set[SentVector] | None = None) -
     """
     ledger = agent.state.ledger
     for request in open_erasures(ledger):
-        time_left = request.deadline - datetime.now(UTC)
+        time_left = request.deadline - utc_now()
         if needed is not None and needed.isdisjoint(request.vectors):
             seconds = min(HANDOVER_SECONDS, max(time_left.total_seconds(), 0))
             logger.info("%s: withdrawing its uploads in %.0f s, as no model that is in use has them", request, seconds)
@@ -84,7 +84,7 @@ def withdraw_due_erasures(agent: Agent, needed: Set[SentVector] | None = None) -
 def _erase_overdue_models(state: StateFolder) -> None:
     """Stop serving a personalised model whose refit has missed the deadline. `patient erase` deletes `last_fit`."""
     for request in () if state.last_fit.exists() else read_erasures(state.ledger):
-        if datetime.now(UTC) > max(request.deadline, datetime.fromisoformat(request.requested) + MIN_REFIT_PERIOD):
+        if utc_now() > max(request.deadline, datetime.fromisoformat(request.requested) + MIN_REFIT_PERIOD):
             PersonalisedFolder(state.personalised).erase_models(request.models, f"the deadline of {request} has come")
 
 

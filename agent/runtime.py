@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import cached_property, partial
 from types import FrameType
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf.json_format import Parse, ParseError
 
@@ -30,6 +31,9 @@ from datavector.errors import TryAgain, UsageError
 from datavector.utils.fs import locked, remove_temporary_files
 from datavector.wire.names import PollRequest
 from datavector.wire.v1.exchange_pb2 import PolicyInfo
+
+if TYPE_CHECKING:
+    from datavector.training.train import TrainResult
 
 logger = logging.getLogger(__name__)
 
@@ -80,6 +84,12 @@ class Agent:
     @cached_property
     def state(self) -> StateFolder:
         return StateFolder(self.settings.state)
+
+    def train(self, *arguments: Any, **options: Any) -> TrainResult:
+        """Call `datavector.training.train.train`. A simulation overrides this, to let the training's time pass."""
+        from datavector.training.train import train
+
+        return train(*arguments, **options)
 
 
 def require_connection(settings: AgentSettings, consequence: str) -> None:

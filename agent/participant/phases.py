@@ -76,7 +76,7 @@ class StandingBy:
     """The hospital has withdrawn from the federation, so the agent only polls, and neither trains nor evaluates.
 
     Attributes:
-        until: the `time.monotonic()` value at which the agent checks again whether it may take part.
+        until: the `monotonic()` value at which the agent checks again whether it may take part.
         decisions: the hospital's withdrawals and rejoins before this phase began. If the hospital makes another, the
             agent checks without waiting for `until`.
     """

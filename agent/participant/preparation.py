@@ -19,7 +19,7 @@ from agent.consent.mounts import warn_of_network_mount
 from agent.consent.roster_state import TrainingBegun
 from agent.data.patient_record import record_lost_uploads
 from agent.data.training_history import has_ever_delivered, has_foreign_vector
-from agent.runtime import Agent, connect, last_policy
+from agent.runtime import Agent, last_policy
 from agent.settings import AgentSettings
 from agent.training import preflight
 from agent.training.finetune import TrainingInputs, load_images
@@ -178,8 +178,8 @@ def find_current_policy(agent: Agent) -> tuple[PolicyInfo, str]:
     if settings.privacy.as_guest or is_restored:
         return preflight.check_aggregator(settings, agent.client)
     try:
-        with connect(settings, patience_seconds=0) as single_try_client:
-            return preflight.check_aggregator(settings, single_try_client)
+        with agent.client.single_attempts():
+            return preflight.check_aggregator(settings, agent.client)
     except (TryAgain, Unreachable) as error:
         cached = last_policy(settings)
         if cached is not None:

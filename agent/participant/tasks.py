@@ -10,7 +10,6 @@ tests/agent/histories/test_agent_histories.py.
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -54,6 +53,7 @@ from agent.transport.privacy_budget import PrivacyBudget
 from agent.transport.withdrawal_replay import DAY, HOUR
 from datavector.data import describe_training_minimum
 from datavector.errors import UnreadableData
+from datavector.utils.clock import monotonic
 from datavector.wire.causes import Cause
 from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import AgentLimits, PolicyInfo, VectorInfo
@@ -83,7 +83,7 @@ class Participant:
     def __post_init__(self) -> None:
         settings = self.agent.settings
         self.trains = settings.training.enabled and not settings.privacy.as_guest
-        self._base_checked_at = time.monotonic()
+        self._base_checked_at = monotonic()
         self._erasure_count = 0
 
     def tasks(self, poll: PollReply | None) -> Iterator[Task]:
@@ -100,7 +100,7 @@ class Participant:
         elif self.agent.settings.data:
             yield Task(Activity.MOUNT_CHECK, partial(require_current_mounts, self.agent.settings.data))
         # Check hourly whether the aggregator has switched to another base model. Skip this if the poll got no reply.
-        is_base_check_due = time.monotonic() > self._base_checked_at + HOUR
+        is_base_check_due = monotonic() > self._base_checked_at + HOUR
         if poll and isinstance(self.phase, Prepared) and is_base_check_due:
             yield Task(Activity.BASE_CHECK, partial(self._check_base, self.phase.inputs.policy))
         # Look for new images only after a successful poll, because its reply says whether the aggregator wants new
@@ -168,7 +168,7 @@ class Participant:
         After a day, the agent checks whether it may resume. It checks sooner if a rejoin or another
         withdrawal appears in its log of what it has sent (`state.ledger`).
         """
-        self.phase = StandingBy(time.monotonic() + DAY, self.agent.state.ledger.decisions())
+        self.phase = StandingBy(monotonic() + DAY, self.agent.state.ledger.decisions())
         self.agent.withdrawal_replay.schedule_now()  # the aggregator may not have received the withdrawal
 
     # --- Polls
@@ -222,7 +222,7 @@ class Participant:
         """Process a poll reply. Raise AlreadyWithdrawn if the hospital has withdrawn but is not yet standing by."""
         phase = self.phase
         ledger = self.agent.state.ledger
-        if isinstance(phase, StandingBy) and (ledger.decisions() != phase.decisions or time.monotonic() > phase.until):
+        if isinstance(phase, StandingBy) and (ledger.decisions() != phase.decisions or monotonic() > phase.until):
             self.start_over()
         if isinstance(phase, Prepared):
             ledger.require_consent(phase.inputs.base.digest)
@@ -257,7 +257,7 @@ class Participant:
         self._erasure_count = self._count_erasures()
         find_policy = partial(find_current_policy, self.agent)
         inputs = prepare(self.agent, find_policy, partial(adopt_images, scans=self.scans), preflight.log_check)
-        self._base_checked_at = time.monotonic()
+        self._base_checked_at = monotonic()
         self.phase = TrainingDue(inputs)
 
     def _permit_or_skip_training(self, phase: TrainingDue) -> Permit | None:
@@ -310,7 +310,7 @@ class Participant:
         if settings.privacy.as_guest:
             PrivacyBudget(settings.privacy.dp_max_auroc, settings.privacy.dp_max_queries).record(agent.state.ledger)
         watches = settings.require_data().watch
-        watch = ImageWatch(watches, inputs.policy.next_update, time.monotonic(), inputs.has_waiting_images)
+        watch = ImageWatch(watches, inputs.policy.next_update, monotonic(), inputs.has_waiting_images)
         self.phase = Participating(inputs, vector, watch)
 
     # --- Helpers, and the remaining tasks
@@ -332,21 +332,21 @@ class Participant:
         Do nothing if the policy was deleted, or has no base model now.
         """
         policies = {current.name: current.base_digest for current in self.agent.client.describe().policies}
-        self._base_checked_at = time.monotonic()
+        self._base_checked_at = monotonic()
         if policies.get(policy.name, "") not in ("", policy.base_digest):
             logger.info("policy %s has another base model now", policy.name)
             self.start_over()
 
     def _is_scan_due(self, watch: ImageWatch) -> bool:
         may_train_now = self.trains and is_within_hours(self.agent.settings.training.hours)
-        return self.scans and may_train_now and watch.is_due(time.monotonic())
+        return self.scans and may_train_now and watch.is_due(monotonic())
 
     def _scan(self, phase: Participating) -> None:
         """Look for new or changed images. If they justify training a new vector, go back to the preflight checks.
 
         If too many images cannot be decoded, raise DataError instead, and keep the images used so far.
         """
-        phase.watch.record_scan(time.monotonic())
+        phase.watch.record_scan(monotonic())
         phase.watch.is_scan_unfinished = True
         review = self._guard(phase).check()
         if calls_for_new_vector(review, phase.watch.update):

@@ -9,7 +9,7 @@ import secrets
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 
 from agent.data.patient_record import Gap, PatientRecord
 from agent.erasures import begin_withdrawal, confirm
@@ -25,6 +25,7 @@ from agent.uploads import list_uploads
 from agent.withdrawal import WITHDRAW_RETRY_SECONDS
 from datavector.artifacts.vector import vector_name
 from datavector.errors import DataError, DataVectorError, NotReady, Refused, UsageError
+from datavector.utils.clock import utc_now
 from datavector.utils.console import format_count, print_line
 from datavector.wire.poll_reply import PollReply
 
@@ -67,7 +68,7 @@ def erase_patients(settings: AgentSettings, order: Order, is_confirmed: Callable
         subject = f"patient {number} of {len(answers)}" if len(answers) > 1 else "this patient"
         _require_excluded(lookup, answer, subject, order.options)
     # 2. Find the unfinished requests for them, and make a new one unless those cover everything.
-    deadline = (datetime.now(UTC) + order.within).replace(microsecond=0)
+    deadline = (utc_now() + order.within).replace(microsecond=0)
     digests = {digest for patient in order.patients for digest in lookup.digests(patient)}
     requests = [request for request in unconfirmed_erasures(state.ledger) if not digests.isdisjoint(request.patients)]
     new_request = ErasureRequest(name=secrets.token_hex(4), deadline=deadline, patients=sorted(digests))

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
 
 from agent.state_folder import StateFolder
 from agent.transport.erasure_request import ErasureRequest, open_erasures
 from agent.uploads import is_listed_by
 from agent.withdrawal import own_model_files
+from datavector.utils.clock import utc_now
 
 if TYPE_CHECKING:
     from agent.patient.answer import Finding
@@ -82,7 +83,7 @@ class ErasureRecord:
             "the personalised model is not replaced or deleted": is_refit_due or any(fit.is_stored for fit in fits),
         }
         missing = [text for text, is_true in conditions.items() if is_true]
-        ended = datetime.fromisoformat(request.confirmed) if request.confirmed else datetime.now(UTC)
+        ended = datetime.fromisoformat(request.confirmed) if request.confirmed else utc_now()
         return cls(
             name=request.name,
             is_complete=not missing,

@@ -159,8 +159,6 @@ def train_and_subtract(
     Returns:
         The training images, and the SHA-256 of the vector.
     """
-    from datavector.training.train import train
-
     settings = agent.settings.training
     base = inputs.base
     metrics = agent.metrics
@@ -202,7 +200,7 @@ def train_and_subtract(
     # 2. Fine-tune.
     logger.debug("fine-tuning in %s with seed %d", files.training, seed)
     with progress("training") as on_step:
-        result = train(
+        result = agent.train(
             base,
             labelled_images,
             validation_images,

@@ -19,7 +19,7 @@ class ImageWatch:
         is_enabled: the setting `data.watch`. Even if it is off, the agent scans while `has_waiting_images` is set, or
             if the aggregator keeps a minimum interval between cycles (`update.is_paced`).
         update: the latest cycle's number, and whether the aggregator accepts new images now.
-        read_at: the `time.monotonic()` value when the images were last read.
+        read_at: the `monotonic()` value when the images were last read.
         has_waiting_images: whether the agent found new images at `read_at`, but had to leave them for a later training.
         is_scan_unfinished: whether the last scan failed, and so must be repeated.
     """

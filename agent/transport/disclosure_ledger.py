@@ -18,13 +18,13 @@ import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, fields, replace
-from datetime import UTC, datetime
+from datetime import datetime
 from enum import StrEnum
 from pathlib import Path
 from typing import Any, Final, Literal
 
 from datavector.errors import AlreadyWithdrawn, UnreadableData
-from datavector.utils.clock import is_within_last_day
+from datavector.utils.clock import is_within_last_day, utc_now
 from datavector.utils.fs import fsync, translate_disk_full
 
 EntryState = Literal["sending", "written", "sent", "unconfirmed", "decided"]
@@ -423,4 +423,4 @@ def _write_all(descriptor: int, data: bytes) -> None:
 
 def timestamp() -> str:
     """Return the time as `Entry.time` has it."""
-    return datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return utc_now().isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Set
 
 from agent.transport.client import Client
 from datavector.errors import Refused
+from datavector.utils.clock import monotonic
 from datavector.wire.v1.exchange_pb2 import WithdrawReply
 
 logger = logging.getLogger(__name__)
@@ -23,7 +23,7 @@ class WithdrawalReplay:
     If the aggregator rejects the replay, the next attempt is an hour later.
 
     Args:
-        due: time (`time.monotonic`) of the first replay.
+        due: time (`monotonic`) of the first replay.
 
     Attributes:
         is_requested: a restored aggregator has asked for the replay, which is then sent even if it lists nothing.
@@ -38,15 +38,15 @@ class WithdrawalReplay:
 
     def replay_if_due(self, client: Client) -> WithdrawReply | None:
         """Replay the withdrawals if that is due. Return the aggregator's reply, if a call was made."""
-        if time.monotonic() < self._due:
+        if monotonic() < self._due:
             return None
-        self._due = time.monotonic() + MINUTE
+        self._due = monotonic() + MINUTE
         try:
             reply = client.replay_withdrawals(even_if_empty=self.is_requested)
         except Refused:
-            self._due = time.monotonic() + HOUR
+            self._due = monotonic() + HOUR
             raise
-        self._due = time.monotonic() + DAY
+        self._due = monotonic() + DAY
         return reply
 
     def schedule_now(self) -> None:
@@ -68,8 +68,8 @@ class WithdrawalReplay:
         if not (is_missing or is_requested):
             self._backoff_until = 0.0
             self._backoff_seconds = MINUTE
-        elif time.monotonic() >= self._backoff_until:
+        elif monotonic() >= self._backoff_until:
             logger.debug("the aggregator lacks a withdrawal; scheduling a replay")
-            self._backoff_until = time.monotonic() + self._backoff_seconds
+            self._backoff_until = monotonic() + self._backoff_seconds
             self._backoff_seconds = min(2 * self._backoff_seconds, HOUR)
             self.schedule_now()
