@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 import stat
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -24,7 +23,6 @@ from datavector.evaluation.patient_counts import (
     evaluate_logits,
     evaluate_subgroups,
 )
-from datavector.head.ridge import FeatureStatistics, compute_feature_statistics
 from datavector.utils.fs import write_json
 from tests.files.damage import damages
 from tests.peers.serving import make_base
@@ -134,8 +132,6 @@ def test_base_file_returns_only_artifact_files(store, small_base):
 def test_unsafe_name_in_store_path_raises_not_found(store, method, name):
     with pytest.raises(NotFound):
         getattr(store, method)(name)
-    with pytest.raises(NotFound):
-        store.feature_statistics(name)
     for hospital, digest in ((name, "0" * 64), ("north", name)):
         with pytest.raises(NotFound):
             store.blob(hospital, digest)
@@ -159,35 +155,7 @@ def test_store_paths_stay_inside_root_for_any_name(name):
         assert path.is_relative_to(root)
 
 
-# --- Feature statistics and evaluation results
-
-
-def sample_statistics() -> FeatureStatistics:
-    return compute_feature_statistics(np.random.default_rng(0).normal(size=(9, 3)), np.arange(9) % 2, 2)
-
-
-def test_feature_statistics_round_trip_exactly_and_have_distinct_digests(store):
-    saved = sample_statistics()
-    store.save_feature_statistics("b0dy", "st.mary", saved)
-    loaded = store.load_feature_statistics("b0dy", "st.mary")
-    assert all(np.array_equal(value, getattr(loaded, name)) for name, value in vars(saved).items())
-    store.save_feature_statistics("b0dy", "north", replace(saved, second=2 * saved.second))
-    assert set(store.feature_statistics("b0dy")) == {"st.mary", "north"}
-    assert len({upload.digest for upload in store.feature_statistics("b0dy").values()}) == 2
-
-
-def test_projection_is_kept_until_backbone_statistics_are_erased(store):
-    assert store.load_projection("b0dy") is None
-    store.save_projection("b0dy", projection := np.eye(2, 5, dtype=np.float32))
-    store.save_feature_statistics("b0dy", "north", sample_statistics())
-    store.save_feature_statistics("0ther", "north", sample_statistics())
-    assert np.array_equal(store.load_projection("b0dy"), projection)
-    store.erase_feature_statistics("b0dy")
-    assert (store.load_projection("b0dy"), store.feature_statistics("b0dy"), store.backbones_with_statistics()) == (
-        None,
-        {},
-        {"0ther"},
-    )
+# --- Evaluation results
 
 
 def test_evaluation_round_trips_by_hospital(store):
@@ -223,24 +191,16 @@ def test_evaluation_file_of_older_version_is_loaded(store):
     assert loaded.patient_ids == "unknown"
 
 
-def test_corrupt_evaluation_and_statistics_files_are_treated_as_missing(store):
+def test_corrupt_evaluation_and_report_files_are_treated_as_missing(store):
     store.save_evaluation(
         "brain-1", "north", PatientEvaluation(EvaluationResults(np.eye(2, dtype=np.int64), np.zeros((2, 3))))
     )
-    store.save_feature_statistics("b0dy", "north", sample_statistics())
-    store.save_projection("b0dy", np.eye(2, 5, dtype=np.float32))
     store.write_report("brain-1", {"outliers": {}})
-    for file in [path for path in store.root.rglob("*") if path.suffix in (".json", ".npy")]:
+    for file in list(store.root.rglob("*.json")):
         for damage in damages(file):
             assert store.report("brain-1") in (None, {"outliers": {}}), damage
             if store.load_evaluations("brain-1") == {}:
                 assert store.evaluators("brain-1") == frozenset(), damage
-            if file.parent.name == "b0dy" and file.suffix == ".json":
-                with pytest.raises(FileNotFoundError, match="they will be requested again"):
-                    store.load_feature_statistics("b0dy", "north")
-                assert store.feature_statistics("b0dy") == {}, damage
-            if file.suffix == ".npy" and "half zeros" not in damage:
-                assert store.load_projection("b0dy") is None, damage
 
 
 # --- Reports, erasure
@@ -284,8 +244,8 @@ def test_interrupted_erase_hides_release_and_can_be_resumed(store, monkeypatch):
 def test_folders_with_hospital_data_are_accessible_to_owner_only(store):
     modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in store.root.iterdir()}
     assert {name for name, mode in modes.items() if mode & 0o077 == 0} == {
-        "uploads", "inbox", "withdrawn", "blobs", "visits", "versions", "looks", "released", "seen", "denials",
-        "overview", "post", "updates", "agents", "marks",
+        "uploads", "inbox", "withdrawn", "blobs", "versions", "released", "seen", "denials", "overview", "post",
+        "updates", "agents", "marks",
     }  # fmt: skip
 
 

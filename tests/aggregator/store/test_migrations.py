@@ -8,6 +8,7 @@ import sqlite3
 import subprocess
 import sys
 from contextlib import closing
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -15,14 +16,18 @@ import pytest
 
 from aggregator.control.reconciler import Reconciler
 from aggregator.embedded.main import open_registry
+from aggregator.receiver.resource_view import ResourceView
 from aggregator.resources.vector import DataVector
-from aggregator.store.backup import restore
+from aggregator.resources.version import Phase
+from aggregator.store.backup import BackupRepository, restore
+from aggregator.store.backup_layout import parse_backup_time
 from aggregator.store.files import STORE_MARKER, Store
 from aggregator.store.inbox import Inbox, View
 from aggregator.store.marks import read_marks
 from aggregator.store.migrations import migrate
 from datavector.errors import UsageError
 from datavector.utils.fs import remove_temporary_files, sha256_file, write_json
+from datavector.wire.v1.exchange_pb2 import WithdrawRequest
 from tests.aggregator.samples import vector
 from tests.peers.serving import ROOT, InProcessJobRunner
 from tests.released.recording import unpack
@@ -30,7 +35,7 @@ from tests.released.recording import unpack
 FIRST_RELEASE = "609bb02"
 QUEUED = vector("centre")
 QUEUED_WITHDRAWAL = vector("guest", withdrawn=True)
-KEPT_FOLDERS = ("bases", "blobs", "marks", "released", "releases", "updates", "versions", "visits", "withdrawn")
+KEPT_FOLDERS = ("bases", "blobs", "marks", "released", "releases", "updates", "versions", "withdrawn")
 
 
 def recorded_store(name: str, folder: Path) -> Path:
@@ -56,10 +61,17 @@ def recorded_store(name: str, folder: Path) -> Path:
     return root
 
 
+def statistics_files(root: Path) -> set[Path]:
+    """Return the files with feature statistics, guests' sums and their queries."""
+    paths = (path for path in root.rglob("*") if path.is_file())
+    return {path for path in paths if {"statistics", "visits", "looks"} & set(path.relative_to(root).parts)}
+
+
 def kept_files(root: Path) -> dict[Path, tuple[str, int]]:
     """Return each file's digest, and its time, by which withdrawn evaluation results are recognised."""
     paths = (path for name in KEPT_FOLDERS for path in (root / name).rglob("*") if path.is_file())
-    return {path.relative_to(root): (sha256_file(path), path.stat().st_mtime_ns) for path in paths}
+    kept = set(paths) - statistics_files(root) - set(root.glob("released/*.screening"))
+    return {path.relative_to(root): (sha256_file(path), path.stat().st_mtime_ns) for path in kept}
 
 
 def stored_names(root: Path) -> list[tuple[str, str]]:
@@ -85,6 +97,7 @@ def test_migration_loses_nothing_when_killed_at_any_write(name: str, tmp_path: P
     original = recorded_store(name, tmp_path)
     files = kept_files(original)
     names = stored_names(original)
+    assert statistics_files(original)
     command = [sys.executable, "-m", "tests.aggregator.store.killing", original, tmp_path / "copies"]
     subprocess.run(command, cwd=ROOT, check=True)
     *killed, finished = sorted((tmp_path / "copies").iterdir(), key=lambda root: int(root.name))
@@ -105,7 +118,38 @@ def test_migration_loses_nothing_when_killed_at_any_write(name: str, tmp_path: P
         migrate(store)
         assert (contents(root), stored_names(root)) == (expected, names), root.name
         assert kept_files(root).items() >= files.items(), root.name
-        assert not (root / "statistics").exists(), "no withdrawal reaches them any more"
+        assert not statistics_files(root), "no withdrawal reaches them any more"
+
+
+@pytest.mark.parametrize("name", ["0f5697a-guest", "7a039ed", "7a039ed-erasures"])
+def test_old_backups_lose_their_statistics_and_still_restore(name: str, tmp_path: Path):
+    unpack(name, tmp_path)
+    backups = BackupRepository(str(tmp_path / "backup"))
+    old = backups.read(backups.names()[-1])
+    statistics = {entry.sha256 for path, entry in old.files.items() if path.startswith("visits/")}
+    assert statistics
+    root = tmp_path / "restored"
+    backups.restore(root)
+    assert not statistics_files(root)
+    migrate(Store(root))
+
+    backups.save(root, keep=timedelta(days=36_500))
+    assert not statistics & {path.name for path in (tmp_path / "backup/files").iterdir()}
+    restored, lost = backups.restore(tmp_path / "again", at=parse_backup_time(old.name))
+    assert (restored.name, lost) == (old.name, [])
+    assert Store(tmp_path / "again").releases() == Store(root).releases() != set()
+
+
+def test_withdrawal_of_a_former_guest_revokes_the_versions_that_were_fitted_on_its_sums(tmp_path: Path):
+    unpack("7a039ed-erasures", tmp_path)
+    store = Store(tmp_path / "site/store")
+    migrate(store)
+    resources = ResourceView(store.root)
+    before = {version.name: version.status.phase for version in resources.versions()}
+    _, revoked = resources.withdraw("guest", WithdrawRequest())
+    changed = {version.name: version.status.phase for version in resources.versions()}.items() - before.items()
+    assert "trial-b1bbc593be" in revoked
+    assert changed == {(name, Phase.REVOKED) for name in revoked}
 
 
 def test_restored_backup_is_not_reconciled_until_it_is_migrated(tmp_path: Path):

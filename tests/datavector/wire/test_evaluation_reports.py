@@ -1,4 +1,4 @@
-"""Evaluation results and feature statistics on the wire: round trips and validation."""
+"""Evaluation results on the wire: round trips and validation."""
 
 import numpy as np
 import pytest
@@ -14,12 +14,9 @@ from datavector.evaluation.patient_counts import (
     evaluate_logits,
     evaluate_subgroups,
 )
-from datavector.head.ridge import compute_feature_statistics
 from datavector.labels import Classes
 from datavector.wire.evaluation_reports import (
-    from_statistics_message,
     parse_evaluation,
-    to_statistics_message,
     write_evaluation,
 )
 from datavector.wire.names import EvaluationReport
@@ -41,17 +38,6 @@ def to_report(evaluation):
     report = EvaluationReport()
     write_evaluation(report, evaluation)
     return report
-
-
-def random_statistics(dimensions=5, seed=0):
-    """Return feature statistics of three classes with 4, 0 and 8 images."""
-    rng = np.random.default_rng(seed)
-    return compute_feature_statistics(
-        rng.normal(3, 10.0 ** rng.integers(-6, 6), (12, dimensions)), [0] * 4 + [2] * 8, NUM_CLASSES
-    )
-
-
-ANNOUNCED_COUNTS = (4, 0, 9)
 
 
 @settings(deadline=None)
@@ -161,37 +147,3 @@ def test_evaluation_without_patients_is_rejected():
     empty = EvaluationResults(np.zeros((NUM_CLASSES, NUM_CLASSES), np.int64), np.zeros((10, 3)))
     with pytest.raises(ProtocolError):
         parse_evaluation(to_report(PatientEvaluation(empty)), CLASSES)
-
-
-@settings(deadline=None)
-@given(st.integers(1, 32), st.integers(0, 2**32 - 1))
-def test_feature_statistics_round_trip_through_protobuf(dimensions, seed):
-    sent = random_statistics(dimensions, seed)
-    received = from_statistics_message(to_statistics_message(sent), dimensions, ANNOUNCED_COUNTS)
-    np.testing.assert_array_equal(received.counts, sent.counts)
-    np.testing.assert_array_equal(received.sums, sent.sums)
-    np.testing.assert_allclose(received.second, sent.second, rtol=1e-12)
-
-
-@pytest.mark.parametrize(
-    ("corrupt", "expected_message"),
-    [
-        (lambda message: message.counts.append(1), "other classes or projection dimensions"),
-        (lambda message: message.sums.append(1), "other classes or projection dimensions"),
-        (lambda message: message.second.pop(), "other classes or projection dimensions"),
-        (lambda message: message.counts.__setitem__(0, 5), "more images than were announced with its vector"),
-        (lambda message: message.counts.__setitem__(1, 1), "more images than were announced with its vector"),
-        (lambda message: message.sums.__setitem__(0, float("nan")), "not finite"),
-        (lambda message: message.second.__setitem__(0, float("inf")), "not finite"),
-        (lambda message: message.sums.__setitem__(0, -1e31), "implausibly large"),
-        (lambda message: message.sums.__setitem__(5, 1.0), "cannot come from"),  # a class without images
-        (lambda message: message.counts.__setitem__(0, 0), "cannot come from"),
-        (lambda message: message.second.__setitem__(1, message.second[1] + 99), "cannot come from"),  # not symmetric
-        (lambda message: message.second.__setitem__(0, 0.0), "cannot come from"),  # implies a negative variance
-    ],
-)
-def test_invalid_feature_statistics_are_rejected(corrupt, expected_message):
-    message = to_statistics_message(random_statistics(seed=3))
-    corrupt(message)
-    with pytest.raises(ProtocolError, match=f"the feature statistics of this hospital .*{expected_message}"):
-        from_statistics_message(message, 5, ANNOUNCED_COUNTS)
