@@ -1,5 +1,8 @@
 """The formats of `base.json`, and the adapter that completes the older ones in memory: a file's digest is its identity.
 
+A base model of an older format is *retired*. Its releases are served and evaluated, but nothing is trained or merged
+for it, and `datavector base upgrade` creates its successor.
+
 `datavector.artifacts.base_model` calls this when it reads the file, and otherwise knows only the newest.
 """
 
@@ -8,23 +11,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from datavector.artifacts.training_recipe import Mode
-
 BASE_FORMAT = "datavector-base/11"  # has every field
 FIRST_READER = "0.23.0"  # the version of DataVector that older ones ask for
 FIRST_FORMAT = "datavector-base/1"
 READABLE_FORMATS = (FIRST_FORMAT, *(f"datavector-base/{number}" for number in range(3, 11)), BASE_FORMAT)
-FULL_FINE_TUNING_FORMATS = ("datavector-base/7", "datavector-base/8")  # they do not name their mode yet
 
 # What the older formats mean by a key that they omit.
-IMPLIED_KEYS: Mapping[str, Any] = {
-    "origin": {},
-    "trained": (),
-    "recipe": {},
-    "several": False,
-    "pictures": 1,
-    "fast_bfloat16": False,
-}
+IMPLIED_KEYS: Mapping[str, Any] = {"origin": {}, "recipe": {}, "several": False, "pictures": 1, "measured_noise": 0.0}
+# The fields of an older recipe that still matter: for the status, and for a hospital's test split.
+IMPLIED_RECIPE: Mapping[str, Any] = {"method": "scaled-sum", "trains_on_validation": False}
 
 
 def upgrade_description(description: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -34,15 +29,9 @@ def upgrade_description(description: Mapping[str, Any]) -> Mapping[str, Any]:
     upgraded = {**IMPLIED_KEYS, **description}
     if description["format"] == FIRST_FORMAT:
         upgraded |= {"input": upgrade_legacy_input(description["input"]), "taught": {}}
-    upgraded["recipe"] = {"mode": _implied_mode(upgraded), **upgraded["recipe"]}
+    upgraded["trained"] = description.get("trained") or [name for name, _ in description["tensors"]]
+    upgraded["recipe"] = {name: upgraded["recipe"].get(name, implied) for name, implied in IMPLIED_RECIPE.items()}
     return upgraded
-
-
-def _implied_mode(description: Mapping[str, Any]) -> Mode:
-    """Return the training mode of a format that does not store it."""
-    if description["format"] in FULL_FINE_TUNING_FORMATS:
-        return Mode.FULL_RANK_HEAD if description["recipe"].get("head_scale") else Mode.TUNED_HEAD
-    return Mode.LAST_BLOCKS if description["trained"] else Mode.CNN
 
 
 def upgrade_legacy_input(content: Mapping[str, Any]) -> dict[str, Any]:

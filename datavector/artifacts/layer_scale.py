@@ -1,8 +1,8 @@
 """LayerScale (arXiv 2103.17239): a learned per-channel factor on both residual branches of a transformer block.
 
 Folding the factors into the preceding linear layers makes them free at inference. But Adam's step size does not scale
-with the weights, so folded blocks would learn up to eight times too fast or too slowly. Base models that train all
-blocks therefore keep the factors as frozen tensors, and only their ONNX graph has them folded.
+with the weights, so folded blocks would learn up to eight times too fast or too slowly. Base models therefore keep
+the factors as frozen tensors, and only a release has them folded. So do some retired base models.
 """
 
 from __future__ import annotations

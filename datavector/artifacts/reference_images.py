@@ -1,7 +1,7 @@
 """The reference set: the aggregator's labelled images, stored in `reference.npz` and never sent to hospitals.
 
-Its training split warm-starts the base model, and the first head of each merged model is fitted on it. Its held-out
-split evaluates a merged model before any hospital receives that model.
+Its training split fits the shared head, and adapts it for each release. Its held-out split evaluates a merged model
+before any hospital receives that model.
 """
 
 from __future__ import annotations
@@ -35,28 +35,35 @@ class ReferenceImages:
         labels: class indices, shape (samples,); for multi-label data one column per finding.
         held_out: shape (samples,); True for samples that were used neither for training nor for model selection.
         sizes: number of images in each case, shape (samples,); empty if each image has its own label.
+        patients: a number for each sample's patient, shape (samples,). By default, all differ.
     """
 
     images: NDArray[np.uint8]
     labels: NDArray[np.int64]
     held_out: NDArray[np.bool_]
     sizes: NDArray[np.int64] = field(default_factory=lambda: np.empty(0, dtype=np.int64))
+    patients: NDArray[np.int64] = field(default_factory=lambda: np.empty(0, dtype=np.int64))
+
+    def __post_init__(self) -> None:
+        if not len(self.patients):
+            object.__setattr__(self, "patients", np.arange(len(self.labels)))
 
     def subset(self, indices: NDArray[np.int64]) -> ReferenceImages:
         """Return the samples with these indices, which must be in ascending order."""
-        if not len(self.sizes):
-            return ReferenceImages(self.images[indices], self.labels[indices], self.held_out[indices])
-        case_of_image = np.repeat(np.arange(len(self.sizes)), self.sizes)
-        images = self.images[np.isin(case_of_image, indices)]
-        return ReferenceImages(images, self.labels[indices], self.held_out[indices], self.sizes[indices])
+        images, sizes = self.images, self.sizes
+        if len(sizes):
+            case_of_image = np.repeat(np.arange(len(sizes)), sizes)
+            images, sizes = images[np.isin(case_of_image, indices)], sizes[indices]
+        else:
+            images = images[indices]
+        return ReferenceImages(images, self.labels[indices], self.held_out[indices], sizes, self.patients[indices])
 
 
 def save_reference(path: Path, reference: ReferenceImages) -> None:
     """Write the reference set into the base model's folder `path`, subsampled if it is too large."""
     subsample = reference.subset(_subsample_indices(reference))
-    arrays = {name: values for name, values in vars(subsample).items() if name != "sizes" or len(values)}
     with atomic_write(path / REFERENCE_FILE, mode=0o600) as file:
-        np.savez(file, **arrays)
+        np.savez(file, **vars(subsample))
 
 
 def _subsample_indices(reference: ReferenceImages) -> NDArray[np.int64]:

@@ -97,17 +97,13 @@ class Layout:
 class TensorFile:
     """An open safetensors file, read one tensor or slice at a time.
 
-    Args:
-        overrides: tensors to return instead of the stored ones, by name.
-
     Raises:
         WrongLayout: the file's size or header does not match the layout.
     """
 
-    def __init__(self, path: Path, layout: Layout, *, overrides: Mapping[str, FloatArray] | None = None) -> None:
+    def __init__(self, path: Path, layout: Layout) -> None:
         self.path = path
         self.layout = layout
-        self._overrides = overrides or {}
         self._descriptor = os.open(path, os.O_RDONLY)
         try:
             self._check_layout()
@@ -137,9 +133,6 @@ class TensorFile:
 
     def read_slice(self, values: FloatArray, tensor: str, start: int) -> None:
         """Fill the contiguous array `values` with the flattened tensor's elements from index `start` on."""
-        if tensor in self._overrides:
-            values.reshape(-1)[:] = self._overrides[tensor].reshape(-1)[start : start + values.size]
-            return
         offset = self.layout.offsets[tensor] + start * FLOAT.itemsize
         if not read_at(self._descriptor, values.reshape(-1).data.cast("B"), offset):
             raise WrongLayout(f"{self.path} is truncated", remedy="it changed while it was being read: create it again")

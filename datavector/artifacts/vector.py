@@ -1,16 +1,16 @@
-"""A hospital's data vector: its fine-tuned weights minus the start weights (arXiv 2408.13038, section 3).
+"""A hospital's data vector: its fine-tuned weights minus the start weights (arXiv 2408.13038, section 3), plus noise.
 
-A vector is a safetensors file with the deltas of all trainable tensors, including BatchNorm statistics. The base model
-determines the header byte for byte, so the receiver parses nothing: it checks the length, the header, the digest, and
-that all values are finite.
+A vector is a safetensors file with the deltas of all trainable tensors. The base model determines the header byte
+for byte, so the receiver parses nothing: it checks the length, the header, the digest, and that all values are finite.
 
-`agent.training.finetune` calls `write_vector` after a training, and `_weight_deltas` subtracts. Next,
+`agent.training.finetune` calls `write_vector` after a training; `vector_noise` explains the noise. Next,
 `agent.transport.upload` sends the file, which the receiver checks with `VectorScanner`.
 """
 
 from __future__ import annotations
 
 import hashlib
+import hmac
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -18,39 +18,41 @@ import numpy as np
 
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, Layout, TensorFile, write_tensors
+from datavector.artifacts.vector_noise import add_noise, noise_scales
 from datavector.errors import ArtifactError, WrongLayout
 from datavector.utils.fs import sha256_file
 
 MAX_ABS_VALUE = 1e12  # far above any real weight delta, and small enough for sums to stay finite
 
 
-def write_vector(path: Path, base: BaseModelFolder, tuned: Mapping[str, FloatArray]) -> str:
+def write_vector(path: Path, base: BaseModelFolder, tuned: Mapping[str, FloatArray], secret: bytes) -> str:
     """Write the data vector of fine-tuned weights to a file that only its owner may read.
 
     Args:
         tuned: the fine-tuned tensors by name, float32, in the base model's shapes.
+        secret: the hospital's. Whoever knows it can test guesses about the weights without noise.
 
     Returns:
         SHA-256 of the file, 64 hexadecimal digits.
     """
-    if not _is_written(path, base, tuned):  # an agent comes here at every start
-        write_tensors(path, base.vector_layout, _weight_deltas(base, tuned), mode=0o600)
+    if not _is_written(path, base, _noisy_deltas(base, tuned, secret)):  # an agent comes here at every start
+        write_tensors(path, base.vector_layout, _noisy_deltas(base, tuned, secret), mode=0o600)
     return sha256_file(path)
 
 
-def _is_written(path: Path, base: BaseModelFolder, tuned: Mapping[str, FloatArray]) -> bool:
+def _is_written(path: Path, base: BaseModelFolder, deltas: Iterator[FloatArray]) -> bool:
     try:
         if path.stat().st_mode & 0o077:  # others may read it, as after a volume's fsGroup was applied
             return False
         with open_vector(path, base) as file:
-            pairs = zip(file.layout.tensors, _weight_deltas(base, tuned), strict=True)
+            pairs = zip(file.layout.tensors, deltas, strict=True)
             return all(file.read(spec.name).tobytes() == delta.tobytes() for spec, delta in pairs)
     except (OSError, WrongLayout):
         return False
 
 
 def vector_sha256(base: BaseModelFolder, tuned: Mapping[str, FloatArray]) -> str:
-    """Return what `write_vector` would, without writing a file."""
+    """TEMPORARY."""
     digest = hashlib.sha256(base.vector_layout.header)
     for delta in _weight_deltas(base, tuned):
         digest.update(delta.tobytes())
@@ -134,6 +136,17 @@ class VectorScanner:
                 f"{self.offset}",
                 remedy="if training diverged, lower learning_rate, and train again",
             )
+
+
+def _noisy_deltas(base: BaseModelFolder, tuned: Mapping[str, FloatArray], secret: bytes) -> Iterator[FloatArray]:
+    """Yield the vector's tensors, with noise that depends on the secret, the base model and every trained weight."""
+    digest = hashlib.sha256(base.vector_layout.header)
+    for delta in _weight_deltas(base, tuned):
+        digest.update(delta.tobytes())
+    key = hmac.digest(secret, digest.digest(), "sha256")
+    scales = noise_scales(base)
+    for name, delta in zip(base.vector_layout.by_name, _weight_deltas(base, tuned), strict=True):
+        yield add_noise(delta, name, scales[name], key) if name in scales else delta
 
 
 def _weight_deltas(base: BaseModelFolder, tuned: Mapping[str, FloatArray]) -> Iterator[FloatArray]:

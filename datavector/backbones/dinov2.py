@@ -1,14 +1,14 @@
 """DINOv2 (arXiv 2304.07193): vision transformers pretrained by self-supervision on 142 million images.
 
-The network is torchvision's VisionTransformer, with LayerScale either kept in `ScaledBlock`s or folded into the
-preceding layers. The head takes the concatenation of the class token and the mean of the patch tokens.
+The network is torchvision's VisionTransformer, with LayerScale in `ScaledBlock`s. The head takes the concatenation of
+the class token and the mean of the patch tokens.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 import torch
@@ -16,8 +16,6 @@ from torch import nn
 from torch.nn import functional
 from torchvision.models import VisionTransformer
 from torchvision.models.vision_transformer import EncoderBlock
-
-from datavector.artifacts.layer_scale import scaled_layers
 
 PATCH_PIXELS = 14
 CPU_INPUT_PIXELS = 126  # a third of the work
@@ -74,7 +72,6 @@ class ScaledBlock(nn.Module):
         self.mlp = block.mlp
         self.scale_1 = nn.Parameter(torch.ones(width))
         self.scale_2 = nn.Parameter(torch.ones(width))
-        self.bfloat16_attention = False
 
     def forward(self, tokens: torch.Tensor) -> torch.Tensor:
         """Map tokens of shape (images, tokens, width) to the same shape."""
@@ -92,7 +89,7 @@ class ScaledBlock(nn.Module):
         """Scaled dot-product attention. CPUs avoid torch's fused kernel in bfloat16, whose backward pass is slow."""
         if query.device.type != "cpu" or query.dtype is torch.float32:
             return functional.scaled_dot_product_attention(query, key, value)
-        if self.bfloat16_attention and query.dtype is torch.bfloat16:
+        if query.dtype is torch.bfloat16:
             scores = (query / math.sqrt(query.shape[-1])) @ key.transpose(-2, -1)
             return scores.softmax(dim=-1) @ value
         with torch.autocast("cpu", enabled=False):
@@ -103,47 +100,30 @@ class Dinov2(VisionTransformer):  # type: ignore[misc]  # torchvision has no typ
     """A classifier that maps normalised images to logits.
 
     Args:
-        layer_scale: keep LayerScale as separate parameters, instead of expecting it folded into the weights.
+        layer_scale: False for a retired base model that has LayerScale folded into its weights.
 
     Attributes:
-        frozen_blocks: number of leading blocks that `embed` runs, so that their output can be cached.
         patch_dropout: fraction of the patches that are dropped in training mode.
     """
 
-    def __init__(self, config: Dinov2Config, num_classes: int, size: int, *, layer_scale: bool = False) -> None:
+    def __init__(self, config: Dinov2Config, num_classes: int, size: int, *, layer_scale: bool = True) -> None:
         super().__init__(
             size, PATCH_PIXELS, config.blocks, config.heads, config.width, 4 * config.width, num_classes=num_classes
         )
         self.heads.head = nn.Linear(2 * config.width, num_classes)
-        self.frozen_blocks = 0
         self.patch_dropout = 0.0
         if layer_scale:
             for index, block in enumerate(self.encoder.layers):
                 self.encoder.layers[index] = ScaledBlock(block, config.width)
 
-    def allow_bfloat16_attention(self) -> None:
-        """Let a CPU under bfloat16 autocast compute attention in that type too, as two matrix products."""
-        for block in self.encoder.layers:
-            block.bfloat16_attention = True
-
-    def embed(self, images: torch.Tensor) -> torch.Tensor:
-        """Return the frozen blocks' output for normalised images, shape (images, tokens, width)."""
+    def forward(self, images: torch.Tensor) -> torch.Tensor:
         patches = self._process_input(images)
         batch_size = patches.shape[0]  # `len` would make it static, and force the ONNX exporter to trace again
         tokens: torch.Tensor = torch.cat([self.class_token.expand(batch_size, -1, -1), patches], dim=1)
         tokens = tokens + self.encoder.pos_embedding
         if self.training and self.patch_dropout:
             tokens = drop_patches(tokens, self.patch_dropout)
-        for block in self.encoder.layers[: self.frozen_blocks]:
-            tokens = block(tokens)
-        return tokens
-
-    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-        """Return the logits for normalised images, or for the cached output of `embed`."""
-        tokens = self.embed(inputs) if inputs.dim() == 4 else inputs
-        for block in self.encoder.layers[self.frozen_blocks :]:
-            tokens = block(tokens)
-        tokens = self.encoder.ln(tokens)
+        tokens = self.encoder.ln(self.encoder.layers(tokens))
         logits: torch.Tensor = self.heads(torch.cat([tokens[:, 0], tokens[:, 1:].mean(dim=1)], dim=1))
         return logits
 
@@ -158,8 +138,8 @@ def drop_patches(tokens: torch.Tensor, drop_fraction: float) -> torch.Tensor:
     return torch.cat([tokens[:, :1], tokens.gather(1, token_indices.expand(-1, -1, width))], dim=1)
 
 
-def full_fine_tuning_modules(config: Dinov2Config) -> tuple[str, ...]:
-    """Return the modules that full fine-tuning trains: all except the embeddings and LayerScale."""
+def trainable_modules(config: Dinov2Config) -> tuple[str, ...]:
+    """Return the modules that are trained: all except the embeddings and LayerScale."""
     layers = (f"{BLOCK_NAME.format(index)}.{layer}" for index in range(config.blocks) for layer in BLOCK_LAYERS)
     return (*layers, FINAL_NORM, HEAD)
 
@@ -170,18 +150,6 @@ def count_blocks_above(config: Dinov2Config, tensor: str) -> int:
     return config.blocks - 1 - int(match[1]) if match else 0
 
 
-def last_block_modules(config: Dinov2Config, count: int) -> tuple[str, ...]:
-    """Return the names of the last `count` blocks and of the layers after them."""
-    return (*(BLOCK_NAME.format(index) for index in range(config.blocks - count, config.blocks)), FINAL_NORM, HEAD)
-
-
-def count_frozen_blocks(config: Dinov2Config, trainable_modules: Sequence[str]) -> int:
-    """Count the blocks before the first one that is in `trainable_modules`."""
-    return next(
-        (index for index in range(config.blocks) if BLOCK_NAME.format(index) in trainable_modules), config.blocks
-    )
-
-
 def rename_published(name: str) -> str:
     """Translate a published tensor name to torchvision's. Unknown names stay unchanged."""
     for pattern, replacement in PUBLISHED_RENAMES:
@@ -189,26 +157,18 @@ def rename_published(name: str) -> str:
     return name
 
 
-def convert_published(
-    state: Mapping[str, torch.Tensor], size: int, *, layer_scale: bool = False
-) -> dict[str, torch.Tensor]:
-    """Fuse query, key and value, optionally fold LayerScale, and interpolate the position embeddings.
+def convert_published(state: Mapping[str, torch.Tensor], size: int) -> dict[str, torch.Tensor]:
+    """Fuse query, key and value, and interpolate the position embeddings.
 
     Args:
         state: published weights, with names translated by `rename_published`.
         size: side of the network's input, in pixels.
-        layer_scale: keep LayerScale as separate tensors, instead of folding it into the preceding layers.
     """
     tensors = {name: tensor for name, tensor in state.items() if not UNUSED_TENSORS.search(name)}
     for block in [name.removesuffix(".scale_1") for name in tensors if name.endswith(".scale_1")]:
         for kind in ("weight", "bias"):
             parts = [tensors.pop(f"{block}.{part}.{kind}", None) for part in ("qkv", "query", "key", "value")]
             tensors[f"{block}.self_attention.in_proj_{kind}"] = torch.cat([part for part in parts if part is not None])
-    if not layer_scale:
-        for scale, layer in scaled_layers(tensors).items():
-            factors = tensors.pop(scale)
-            tensors[f"{layer}.weight"] = tensors[f"{layer}.weight"] * factors[:, None]
-            tensors[f"{layer}.bias"] = tensors[f"{layer}.bias"] * factors
     if "encoder.pos_embedding" in tensors:
         tensors["encoder.pos_embedding"] = _interpolate_positions(
             tensors["encoder.pos_embedding"], size // PATCH_PIXELS

@@ -32,7 +32,7 @@ DEFAULT = "dinov2_small"  # the default architecture
 IMAGENET_MEAN = (0.485, 0.456, 0.406)
 IMAGENET_STD = (0.229, 0.224, 0.225)
 UNSUPPORTED_ARCHITECTURES = ("googlenet", "inception_v3")  # their auxiliary heads make training return tuples
-BATCHNORM_MOMENTUM = 0.1  # with EfficientNet's default of 0.01, statistics hardly change in a few hundred steps
+NUM_LAYER_GROUPS = 12  # of a network that names no blocks
 
 
 def list_architectures() -> list[str]:
@@ -52,7 +52,7 @@ def build_model(base: BaseModelFolder) -> nn.Module:
     """
     network = _build_builtin(base) if base.timm is None else _build_timm(base, base.timm)
     for name, parameter in network.named_parameters():
-        parameter.requires_grad_(base.is_trainable(name))
+        parameter.requires_grad_(base.is_trainable(name) and name not in base.fixed_tensors)
     return network.eval()
 
 
@@ -85,11 +85,7 @@ def _build_builtin(base: BaseModelFolder) -> nn.Module:
             remedy="use the version of DataVector that created it",
         ) from error
     if isinstance(network, Dinov2):
-        if base.caches_activations:
-            network.frozen_blocks = dinov2.count_frozen_blocks(DINOV2_CONFIGS[base.architecture], base.trained)
         network.patch_dropout = base.recipe.patch_dropout
-        if base.fast_bfloat16:
-            network.allow_bfloat16_attention()
     return network
 
 
@@ -110,19 +106,24 @@ def layer_depths(network: nn.Module, architecture: str) -> dict[str, int]:
     """Count the blocks between each parameter and the head, for layer-wise learning rate decay. Omitted ones have 0."""
     if isinstance(network, TimmClassifier):
         return network.count_groups_above()
-    config = DINOV2_CONFIGS.get(architecture)
-    if config is None:
-        return {}
-    return {name: dinov2.count_blocks_above(config, name) for name, _ in network.named_parameters()}
+    names = [name for name, _ in network.named_parameters()]
+    if architecture in DINOV2_CONFIGS:
+        return {name: dinov2.count_blocks_above(DINOV2_CONFIGS[architecture], name) for name in names}
+    return {name: NUM_LAYER_GROUPS * index // len(names) for index, name in enumerate(reversed(names))}
+
+
+def set_training_mode(network: nn.Module) -> None:
+    """Switch dropout on, but keep BatchNorm's statistics frozen.
+
+    Hospitals then train one and the same function whatever their class mix, and their vectors can be added up.
+    """
+    network.train()
+    for layer in batchnorm_modules(network):
+        layer.eval()
 
 
 def preprocess(images: torch.Tensor, input_: Input) -> torch.Tensor:
-    """Convert uint8 images, shape (N, 3, size, size), to the network's float32 input: scale to [0, 1] and normalise.
-
-    Cached activations of frozen blocks, recognised by being float16, are only converted to float32.
-    """
-    if images.dtype == torch.float16:
-        return images.float()
+    """Convert images from 0 to 255, shape (N, 3, size, size), to the network's normalised float32 input."""
     scaled = images.float() / 255
     # Normalise with Python scalars: copying mean and std to a GPU as tensors would force a synchronisation.
     channels = zip(scaled.unbind(dim=1), input_.mean, input_.std, strict=True)
@@ -167,13 +168,8 @@ def load_weights(network: nn.Module, base: BaseModelFolder, path: Path) -> None:
             state[spec.name].copy_(torch.from_numpy(file.read(spec.name)))
 
 
-def batchnorm_modules(network: nn.Module) -> dict[str, _BatchNorm]:
-    """Return the BatchNorm layers that track running statistics, by name."""
-    return {
-        name: module
-        for name, module in network.named_modules()
-        if isinstance(module, _BatchNorm) and module.track_running_stats
-    }
+def batchnorm_modules(network: nn.Module) -> list[_BatchNorm]:
+    return [module for module in network.modules() if isinstance(module, _BatchNorm)]
 
 
 def require_supported(architecture: str) -> None:
@@ -187,7 +183,7 @@ def require_supported(architecture: str) -> None:
 
 
 def instantiate(
-    architecture: str, num_classes: int, size: int, seed: int = 0, *, layer_scale: bool = False
+    architecture: str, num_classes: int, size: int, seed: int = 0, *, layer_scale: bool = True
 ) -> nn.Module:
     """Create a network whose random weights depend only on `seed`, leaving torch's global RNG state unchanged."""
     network: nn.Module
@@ -199,8 +195,6 @@ def instantiate(
             network = _instantiate_lite0(num_classes, size)
         else:
             network = _instantiate_torchvision(architecture, num_classes, size)
-    for layer in batchnorm_modules(network).values():
-        layer.momentum = BATCHNORM_MOMENTUM
     return network
 
 

@@ -13,11 +13,10 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import ModuleType
-from typing import Any, Self
+from typing import Any
 
 import torch
 from torch import nn
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from datavector.artifacts.timm_spec import TIMM_PREFIX, ModelArguments, TimmSpec
@@ -33,9 +32,6 @@ PROBE_TOLERANCE = 1e-3  # of the relative L2 error; float32 rounding causes abou
 
 class TimmClassifier(nn.Module):
     """A timm model without its classifier, followed by a linear head. It maps normalised images to logits.
-
-    BatchNorm layers always use their pretrained statistics, also in training mode. Hospitals then train one and the
-    same function whatever their class mix, and their vectors can be added to a merged model.
 
     Args:
         backbone: a timm model with `num_classes=0`.
@@ -70,21 +66,6 @@ class TimmClassifier(nn.Module):
     def forward(self, images: torch.Tensor) -> torch.Tensor:
         logits: torch.Tensor = self.head(self.features(images))
         return logits
-
-    def train(self, mode: bool = True) -> Self:
-        super().train(mode)
-        for layer in self.batchnorm_layers():
-            layer.eval()
-        return self
-
-    def batchnorm_layers(self) -> list[_BatchNorm]:
-        return [module for module in self.modules() if isinstance(module, _BatchNorm)]
-
-    @property
-    def is_batchnorm_cnn(self) -> bool:
-        """True if the backbone has BatchNorm and no attention, as ResNet and EfficientNet do."""
-        has_attention = any("Attention" in type(module).__name__ for module in self.modules())
-        return bool(self.batchnorm_layers()) and not has_attention
 
     def set_patch_dropout(self, fraction: float) -> None:
         """Drop this fraction of the patches in training mode. Only a plain vision transformer does so."""

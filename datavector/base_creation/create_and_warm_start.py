@@ -1,17 +1,11 @@
-"""`datavector base create`: create a base model from a pretrained network.
-
-If the aggregator has a reference set, the model gets a *warm start* on it: by default a fitted head, and for some
-recipes or with `--epochs` a fine-tuning.
-"""
+"""`datavector base create`: a base model from a pretrained network and a reference set, with its ONNX graph."""
 
 from __future__ import annotations
 
-import shutil
 from dataclasses import replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Unpack
-
-import torch
 
 from datavector.artifacts.base_formats import FIRST_FORMAT, READABLE_FORMATS
 from datavector.artifacts.base_model import BASE_DESCRIPTION_FILE, BaseModelFolder
@@ -20,9 +14,8 @@ from datavector.base_creation.create_base import NetworkOptions, create_base
 from datavector.base_creation.trace_base_model import OPSET, write_graph
 from datavector.base_creation.warm_start import (
     read_labelled_images,
-    read_labelled_split,
+    read_reference_set,
     warm_start_base,
-    warm_start_settings,
     with_consent_option,
 )
 from datavector.data import ManifestOptions, is_no_finding_label
@@ -30,8 +23,8 @@ from datavector.data.index.class_list import read_classes
 from datavector.errors import UsageError
 from datavector.labels import LABEL_SEPARATOR, Classes, multilabel_classes
 from datavector.training.device import choose_device
-from datavector.training.settings import DeviceName, Precision, TrainSettings
-from datavector.utils.console import format_count, print_line, progress
+from datavector.training.settings import DeviceName
+from datavector.utils.console import print_line, progress
 
 
 def create_and_warm_start(
@@ -41,41 +34,41 @@ def create_and_warm_start(
     images: Path | None = None,
     manifest_options: ManifestOptions = ManifestOptions(),  # noqa: B008  it is immutable
     seed: int = 0,
-    epochs: int | None = None,
     opset: int = OPSET,
     device: DeviceName = "auto",
-    precision: Precision = "auto",
     **network_options: Unpack[NetworkOptions],
 ) -> BaseModelFolder:
-    """Create a base model and its ONNX graph in the folder `output`. Repeating an interrupted call resumes it.
+    """Create a base model and its ONNX graph in the folder `output`.
 
     Args:
         classes: text file with one class per line. Default: the sorted labels of the images.
         images: folder or manifest of labelled images. They become the reference set, which stays at the aggregator.
         manifest_options: how to interpret the images' labels, including whether they are multi-label or case-level.
-        seed: seed of the new head and of training.
-        epochs: epochs of training on the images. Default: 16; but if hospitals will fine-tune all blocks, only the head
-            is fitted here.
+        seed: seed of the head's random rows, and of random weights.
         opset: ONNX operator set of the graph.
-        device, precision: the settings `training.device` and `training.precision`, for the work on the images.
-        network_options: architecture, pretrained weights and preprocessing; see `create_base`.
+        device: runs the network on the images.
+        network_options: architecture, pretrained weights, preprocessing and recipe; see `create_base`.
     """
     output = output.resolve()
     _require_overwritable(output)
     chosen_device = choose_device(device)
-    # Keep the folder names "teaching" (training) and "untaught" (before training), so that runs begun by older
-    # DataVector releases can be resumed.
-    work_folder = output.with_name(f".{output.name}.teaching")
     manifest_options = replace(manifest_options, classes=_resolve_classes(classes, images, manifest_options))
     if images is None:
         base = create_base(output, classes=manifest_options.classes, seed=seed, **network_options)
     else:
-        initial = create_base(work_folder / "untaught", classes=manifest_options.classes, seed=seed, **network_options)
-        settings = warm_start_settings(initial, epochs, seed, device, precision)
-        base = _train_on_reference_set(initial, images, manifest_options, output, work_folder, settings, chosen_device)
+        with work_folder(output) as folder:
+            initial = create_base(Path(folder), classes=manifest_options.classes, seed=seed, **network_options)
+            with progress("decoding images") as on_progress:
+                reference = read_reference_set(images, manifest_options, initial.input, progress=on_progress)
+            base = warm_start_base(initial, reference, output, device=chosen_device)
     write_graph(base, build_model(base), opset=opset)
-    shutil.rmtree(work_folder, ignore_errors=True)
     return base
+
+
+def work_folder(output: Path) -> TemporaryDirectory[str]:
+    """Create a temporary folder on the disk of `output`, since the system's may be too small for a network."""
+    output.parent.mkdir(parents=True, exist_ok=True)
+    return TemporaryDirectory(prefix=f".{output.name}.", dir=output.parent)
 
 
 def _require_overwritable(output: Path) -> None:
@@ -89,35 +82,6 @@ def _require_overwritable(output: Path) -> None:
     text = description.read_text(encoding="utf-8", errors="replace")
     if not any(f'"{name}"' in text for name in READABLE_FORMATS if name != FIRST_FORMAT):
         raise UsageError(f"{output} holds an older base model, or a damaged one", remedy="give another folder")
-
-
-def _train_on_reference_set(
-    initial: BaseModelFolder,
-    images: Path,
-    options: ManifestOptions,
-    output: Path,
-    work_folder: Path,
-    settings: TrainSettings | None,
-    device: torch.device,
-) -> BaseModelFolder:
-    with progress("decoding images") as on_progress:
-        split = read_labelled_split(images, options, initial.input, progress=on_progress)
-    training_samples = format_count(len(split.train_set), initial.classes.unit)
-    print_line(f"training the base model on {training_samples}; {len(split.held_out)} are held out")
-
-    with progress("training") as on_progress:
-        base = warm_start_base(
-            initial,
-            split,
-            output,
-            settings=settings,
-            folder=work_folder / "training",
-            device=device,
-            on_step=on_progress,
-        )
-    metrics = base.reference_summary["held_out"]
-    print_line(f"held-out accuracy {metrics['accuracy']:.1%} (balanced accuracy {metrics['balanced_accuracy']:.1%})")
-    return base
 
 
 def _resolve_classes(file: Path | None, images: Path | None, options: ManifestOptions) -> Classes:

@@ -1,16 +1,11 @@
-"""Create a base model from a pretrained network and a new head.
-
-The head is the layer whose shape depends on the number of classes. It is initialised randomly, from a seed that the
-base model records.
-"""
+"""Create a base model from a pretrained network: with a random head, its recipe, and its measured noise."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Unpack
+from typing import Unpack, cast
 
 import torch
 from torch import nn
@@ -22,10 +17,11 @@ from datavector.artifacts.base_model import (
     Input,
     InputOptions,
     Origin,
+    find_head,
     save_base,
 )
-from datavector.artifacts.timm_spec import TIMM_HEAD, ModelArguments, TimmSpec, is_timm
-from datavector.artifacts.training_recipe import MIN_STEPS_LIMIT, Recipe, builtin_recipe, timm_recipe
+from datavector.artifacts.timm_spec import ModelArguments, TimmSpec, is_timm
+from datavector.artifacts.training_recipe import DEFAULT_RECIPE, Recipe, RecipeOptions, default_recipe
 from datavector.backbones import dinov2
 from datavector.backbones.dinov2 import DINOV2_CONFIGS
 from datavector.backbones.efficientnet_lite import EFFICIENTNET_LITE0
@@ -33,15 +29,18 @@ from datavector.backbones.factory import (
     DEFAULT,
     IMAGENET_MEAN,
     IMAGENET_STD,
+    batchnorm_modules,
     export_tensors,
     instantiate,
     require_supported,
 )
-from datavector.backbones.timm_network import is_plain_vit
+from datavector.backbones.timm_network import TimmClassifier, is_plain_vit
 from datavector.base_creation.load_pretrained import load_pretrained
+from datavector.base_creation.noise_level import calibrate_batchnorm, measure_noise_level
 from datavector.base_creation.pretrained import find_weights
 from datavector.base_creation.timm_pretrained import describe_head, load_timm
 from datavector.errors import UsageError
+from datavector.head.shared import random_head
 from datavector.labels import Classes
 from datavector.utils.console import print_line
 
@@ -50,16 +49,18 @@ MIN_INPUT_PIXELS = 32
 MAX_INPUT_PIXELS = 1024
 
 
-class NetworkOptions(InputOptions, total=False):
-    """The keyword arguments of `create_base` that select the network and its preprocessing."""
+class BaseOptions(InputOptions, RecipeOptions):
+    """The user's choices of preprocessing and recipe."""
+
+
+class NetworkOptions(BaseOptions, total=False):
+    """The keyword arguments of `create_base` that select the network, its preprocessing and its recipe."""
 
     architecture: str
     weights: Path | str | None
     licence: str
     name: str | None
     size: int | None
-    blocks: int | None
-    min_steps: int | None
     model_args: ModelArguments | None
 
 
@@ -72,57 +73,110 @@ def create_base(
     licence: str = "",
     name: str | None = None,
     size: int | None = None,
-    blocks: int | None = None,
-    min_steps: int | None = None,
     model_args: ModelArguments | None = None,
     seed: int = 0,
-    **input_options: Unpack[InputOptions],
+    measured_noise: float | None = None,
+    **options: Unpack[BaseOptions],
 ) -> BaseModelFolder:
-    """Create a base model with a new head in the folder `path`.
+    """Create a base model with a random head in the folder `path`.
 
     Args:
         architecture: one of `factory.list_architectures()`, or timm/NAME with an optional pretrained tag.
         classes: the label of each output, in order.
         weights: a checkpoint file or folder, a Hugging Face repository as owner/name@revision, or "random". Default:
-            the published weights of DINOv2, timm's models and EfficientNet-Lite0, and random ones for torchvision's.
+            the published weights of DINOv2, timm's models and EfficientNet-Lite0.
         licence: licence of the weights. Default: the one in their model card.
         name: the name by which merge policies refer to the base model. Default: the architecture.
         size: side of the input images, in pixels. Default: 224 for DINOv2, 128 for EfficientNet-Lite0, and otherwise
             the size at which the weights were pretrained.
-        blocks: train only this many of DINOv2's last blocks, without augmentation, which agents before 0.15.0 support.
-            Default: full fine-tuning, as for all other architectures.
-        min_steps: the optimiser steps that a small hospital reaches by repeating its images. Default: the recipe's.
         model_args: keyword arguments of a timm model that the weights' `config.json` lacks.
         seed: seed of the new head, and of random weights.
-        input_options: pixel type, intensity window, resize mode and allowed flips; see `Input`.
+        measured_noise: the noise that the network bears. Default: it is measured, by up to 288 forward passes.
+        options: see `Input` and `RecipeOptions`.
     """
     if not is_timm(architecture):
         require_supported(architecture)
     if size is not None:
         _require_valid_size(architecture, size)
-    if blocks is not None and architecture not in DINOV2_CONFIGS:
-        raise UsageError(f"{architecture} is always fully fine-tuned", remedy="omit --trainable-blocks")
     if model_args and not is_timm(architecture):
         raise UsageError(f"{architecture} is not a timm architecture", remedy="omit --model-arg")
-    if min_steps is not None:
-        _require_valid_min_steps(architecture, blocks, min_steps)
+    DEFAULT_RECIPE.with_options(options)  # rejects invalid values before a download
 
+    input_options = cast(
+        InputOptions, {key: value for key, value in options.items() if key in InputOptions.__annotations__}
+    )
     request = _Request(architecture, Classes(classes), weights, licence, size, seed, input_options)
-    prepared = _prepare_timm(request, model_args or {}) if is_timm(architecture) else _prepare_builtin(request, blocks)
+    backbone = _prepare_timm(request, model_args or {}) if is_timm(architecture) else _prepare_builtin(request)
+    return save_backbone(
+        path, backbone, request.classes, options, name=name or architecture, seed=seed, measured_noise=measured_noise
+    )
+
+
+@dataclass(frozen=True)
+class Backbone:
+    """A network with pretrained weights and any head, and what its base model records about it."""
+
+    architecture: str
+    network: nn.Module
+    input: Input
+    origin: Origin
+    pretrained_sha256: str
+    timm: TimmSpec | None = None
+
+
+def save_backbone(
+    path: Path,
+    backbone: Backbone,
+    classes: Classes,
+    options: RecipeOptions,
+    *,
+    name: str,
+    seed: int,
+    measured_noise: float | None = None,
+) -> BaseModelFolder:
+    """Give a network a random head and a recipe, and write it as a base model. The arguments are `create_base`'s."""
+    network = backbone.network
+    tensors = export_tensors(network)
+    head = find_head({key: tensor.shape for key, tensor in tensors.items()}, len(classes))
+    if head is None:
+        raise UsageError(
+            f"{backbone.architecture} has no linear head, which hospitals could share",
+            remedy="create a base model with another --architecture",
+        )
+    num_features = tensors[f"{head}.weight"].shape[1]
+    tensors[f"{head}.weight"], tensors[f"{head}.bias"] = random_head(classes, num_features, seed).to_network()
+    if backbone.architecture in DINOV2_CONFIGS:
+        trained = dinov2.trainable_modules(DINOV2_CONFIGS[backbone.architecture])
+    else:
+        trained = tuple(key for key, _ in network.named_parameters())
+    if measured_noise is None:
+        measured_noise = measure_noise_level(network, trained, head, backbone.input)
     return save_base(
         path,
-        name=name or architecture,
-        architecture=architecture,
+        name=name,
+        architecture=backbone.architecture,
         classes=classes,
-        input=prepared.input,
+        input=backbone.input,
         head_seed=seed,
-        pretrained=prepared.pretrained_sha256,
-        origin=prepared.origin,
-        trained=prepared.trainable,
-        recipe=prepared.recipe if min_steps is None else replace(prepared.recipe, min_steps=min_steps),
-        timm=prepared.timm,
-        fast_bfloat16=architecture in DINOV2_CONFIGS and prepared.recipe.rules.is_full_fine_tuning,
-        tensors=export_tensors(prepared.network),
+        pretrained=backbone.pretrained_sha256,
+        origin=backbone.origin,
+        trained=trained,
+        recipe=replace(_choose_recipe(backbone), noise=measured_noise).with_options(options),
+        timm=backbone.timm,
+        measured_noise=measured_noise,
+        tensors=tensors,
+    )
+
+
+def _choose_recipe(backbone: Backbone) -> Recipe:
+    network = backbone.network
+    is_dinov2 = backbone.architecture in DINOV2_CONFIGS
+    return default_recipe(
+        is_dinov2=is_dinov2,
+        has_attention=any("Attention" in type(module).__name__ for module in network.modules()),
+        has_batchnorm=bool(batchnorm_modules(network)),
+        drops_patches=is_dinov2 or (isinstance(network, TimmClassifier) and is_plain_vit(network.backbone)),
+        any_orientation=backbone.input.mirror == "both",
     )
 
 
@@ -139,24 +193,10 @@ class _Request:
     input_options: InputOptions
 
 
-@dataclass(frozen=True)
-class _PreparedNetwork:
-    """A network with pretrained weights and a new head, and what its base model records about it."""
-
-    network: nn.Module
-    input: Input
-    origin: Origin
-    pretrained_sha256: str
-    trainable: tuple[str, ...]
-    recipe: Recipe
-    timm: TimmSpec | None = None
-
-
-def _prepare_timm(request: _Request, model_args: ModelArguments) -> _PreparedNetwork:
-    classes = request.classes
+def _prepare_timm(request: _Request, model_args: ModelArguments) -> Backbone:
     pretrained = load_timm(
         request.architecture,
-        len(classes),
+        len(request.classes),
         source=request.weights,
         licence=request.licence,
         size=request.size,
@@ -165,56 +205,27 @@ def _prepare_timm(request: _Request, model_args: ModelArguments) -> _PreparedNet
     )
     network = pretrained.network
     input_ = replace(pretrained.input, **request.input_options)
-    recipe = timm_recipe(
-        is_batchnorm_cnn=network.is_batchnorm_cnn,
-        is_plain_vit=is_plain_vit(network.backbone),
-        any_orientation=input_.mirror == "both",
-    )
-    _initialise_head(network, frozenset({f"{TIMM_HEAD}.weight", f"{TIMM_HEAD}.bias"}), request.seed)
     print_line(f"head: {describe_head(network)}")
-    trainable = tuple(name for name, parameter in network.named_parameters() if parameter.requires_grad)
-    origin = pretrained.weights.origin
-    return _PreparedNetwork(network, input_, origin, pretrained.sha256, trainable, recipe, pretrained.spec)
+    return Backbone(
+        request.architecture, network, input_, pretrained.weights.origin, pretrained.sha256, pretrained.spec
+    )
 
 
-def _prepare_builtin(request: _Request, blocks: int | None) -> _PreparedNetwork:
+def _prepare_builtin(request: _Request) -> Backbone:
     architecture = request.architecture
     input_ = replace(_default_input(architecture, request.size), **request.input_options)
-    trainable_modules = _trainable_modules(architecture, blocks)
-    recipe = builtin_recipe(
-        request.classes,
-        is_dinov2=architecture in DINOV2_CONFIGS,
-        trains_last_blocks=blocks is not None,
-        any_orientation=input_.mirror == "both",
-    )
-    network = instantiate(
-        architecture, len(request.classes), input_.size, request.seed, layer_scale=recipe.rules.is_full_fine_tuning
-    )
-    head_tensors = _find_head_tensors(architecture, input_.size)
+    network = instantiate(architecture, len(request.classes), input_.size, request.seed)
     pretrained = find_weights(architecture, request.weights, request.licence)
     pretrained_sha256 = ""
-    if pretrained.file is not None:
+    if pretrained.file is None:
+        calibrate_batchnorm(network, input_)
+    else:
         checkpoint = pretrained.open_checkpoint()
-        load_pretrained(network, checkpoint, architecture, head_tensors)
+        load_pretrained(network, checkpoint, architecture, _find_head_tensors(architecture, input_.size))
         pretrained_sha256 = checkpoint.sha256()
     if pretrained.mean and pretrained.std:
         input_ = replace(input_, mean=pretrained.mean, std=pretrained.std)
-    _initialise_head(network, head_tensors, request.seed)
-    return _PreparedNetwork(network, input_, pretrained.origin, pretrained_sha256, trainable_modules, recipe)
-
-
-def _trainable_modules(architecture: str, blocks: int | None) -> tuple[str, ...]:
-    """Return the trainable modules of a new base model; empty for all."""
-    config = DINOV2_CONFIGS.get(architecture)
-    if config is None:
-        return ()
-    if blocks is None:
-        return dinov2.full_fine_tuning_modules(config)
-    if not 1 <= blocks <= config.blocks:
-        raise UsageError(
-            f"cannot train {blocks} blocks of {architecture}", remedy=f"give a number from 1 to {config.blocks}"
-        )
-    return dinov2.last_block_modules(config, blocks)
+    return Backbone(architecture, network, input_, pretrained.origin, pretrained_sha256)
 
 
 def _default_input(architecture: str, size: int | None) -> Input:
@@ -241,15 +252,6 @@ def _require_valid_size(architecture: str, size: int) -> None:
         )
 
 
-def _require_valid_min_steps(architecture: str, blocks: int | None, min_steps: int) -> None:
-    if blocks is not None or not (is_timm(architecture) or architecture in DINOV2_CONFIGS):
-        raise UsageError(
-            "only timm's models and a fully fine-tuned DINOv2 have a minimum of steps", remedy="omit --min-steps"
-        )
-    if not 0 <= min_steps <= MIN_STEPS_LIMIT:
-        raise UsageError(f"--min-steps is {min_steps}", remedy=f"give a number from 0 to {MIN_STEPS_LIMIT:,}")
-
-
 def _find_head_tensors(architecture: str, size: int) -> frozenset[str]:
     """Return the names of the tensors whose shape depends on the number of classes."""
     with_two_classes = _tensor_shapes(architecture, 2, size)
@@ -262,17 +264,3 @@ def _tensor_shapes(architecture: str, num_classes: int, size: int) -> dict[str, 
     with torch.device(device):
         state = instantiate(architecture, num_classes, size).state_dict()
     return {name: tensor.shape for name, tensor in state.items()}
-
-
-def _initialise_head(network: nn.Module, head_tensors: frozenset[str], seed: int) -> None:
-    """Draw the head's weights uniformly from ±1 / sqrt(fan_in), and set its biases to 0."""
-    generator = torch.Generator().manual_seed(seed)
-    state = network.state_dict()
-    with torch.no_grad():
-        for name in sorted(head_tensors):
-            tensor = state[name]
-            if tensor.dim() == 1:
-                tensor.zero_()
-                continue
-            bound = 1 / math.sqrt(math.prod(tensor.shape[1:]))
-            tensor.copy_((2 * torch.rand(tensor.shape, generator=generator) - 1) * bound)

@@ -11,7 +11,6 @@ from torch import nn
 from torchvision.models import VisionTransformer
 from torchvision.models.vision_transformer import interpolate_embeddings
 
-from datavector.artifacts.layer_scale import scaled_layers
 from datavector.artifacts.timm_spec import is_timm
 from datavector.backbones import dinov2
 from datavector.backbones.timm_network import is_plain_vit
@@ -137,12 +136,11 @@ def _rename_torchvision(child_names: list[str], name: str) -> str:
 
 
 def _adapt_to_network(weights: StateDict, network: nn.Module, architecture: str) -> StateDict:
-    """Interpolate position embeddings to the network's input size, and convert attention and LayerScale."""
+    """Interpolate position embeddings to the network's input size, and convert attention."""
     if is_timm(architecture):
         return timm_weights.convert_to_backbone(weights, network)
     if isinstance(network, dinov2.Dinov2):
-        has_layer_scale = bool(scaled_layers(network.state_dict()))
-        return dinov2.convert_published(weights, network.image_size, layer_scale=has_layer_scale)
+        return dinov2.convert_published(weights, network.image_size)
     if isinstance(network, VisionTransformer) and "encoder.pos_embedding" in weights:
         return dict(interpolate_embeddings(network.image_size, network.patch_size, weights))
     return weights

@@ -19,10 +19,10 @@ from datavector.backbones.timm_network import (
     compute_probe_features,
     create_classifier,
     import_timm,
-    probe_images,
     require_known,
 )
 from datavector.base_creation.load_pretrained import load_pretrained
+from datavector.base_creation.noise_level import calibrate_batchnorm
 from datavector.base_creation.pretrained import (
     PREPROCESSOR_FILE,
     PretrainedWeights,
@@ -33,8 +33,6 @@ from datavector.base_creation.timm_config import IGNORED_ARGUMENTS, ModelConfig,
 from datavector.checkpoints.locate import STANDARD_FILES
 from datavector.errors import BaseModelError, UsageError
 from datavector.utils.console import print_line
-
-CALIBRATION_IMAGES = 8
 
 
 @dataclass(frozen=True)
@@ -91,7 +89,7 @@ def load_timm(
     input_ = Input(size, weights.mean or tuple(defaults.mean), weights.std or tuple(defaults.std))
     sha256 = ""
     if weights.file is None:
-        _calibrate_batchnorm(network)
+        calibrate_batchnorm(network, input_)
     else:
         weights.download()
         sha256 = _load_backbone(network, weights, architecture)
@@ -201,16 +199,3 @@ def _require_whole_patches(network: TimmClassifier, architecture: str) -> None:
             f"cannot use an input of {network.size} pixels for {architecture}",
             remedy=f"give a multiple of its patch size, {patch_size}",
         )
-
-
-@torch.no_grad()
-def _calibrate_batchnorm(network: TimmClassifier) -> None:
-    """Set the BatchNorm statistics of random weights from synthetic images. With the defaults, features vanish."""
-    layers = network.batchnorm_layers()
-    if not layers:
-        return
-    for layer in layers:
-        layer.momentum = 1.0
-        layer.train()
-    network.features(probe_images(CALIBRATION_IMAGES, network.size))
-    network.eval()

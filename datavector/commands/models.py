@@ -6,7 +6,7 @@ Tests: tests/datavector/base_creation/test_task_option.py, tests/datavector/merg
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -15,7 +15,6 @@ from datavector.commands.groups import (
     BlankOption,
     DeviceOption,
     ImagesPerCaseOption,
-    MinStepsOption,
     ModelArgOption,
     OutputOption,
     PercentilesOption,
@@ -27,9 +26,21 @@ from datavector.commands.groups import (
     parse_assignments,
     parse_model_args,
 )
+from datavector.commands.recipe_options import (
+    AugmentOption,
+    EpochsOption,
+    LearningRateOption,
+    MinStepsOption,
+    NoiseOption,
+    recipe_options,
+)
 from datavector.commands.table_options import EncodingOption, IgnoreColumnOption, IgnoreSheetOption, table_options
 from datavector.errors import UsageError
 from datavector.utils.choices import STORED_FLIPS, STORED_PIXEL_TYPES, FlipChoice, PixelTypeChoice, ResizeChoice
+from datavector.utils.console import format_count
+
+if TYPE_CHECKING:
+    from datavector.artifacts.base_model import BaseModelFolder
 
 
 @base_app.command("create")
@@ -44,7 +55,7 @@ def base_create(
     ] = "dinov2_small",
     images: Annotated[
         Path | None,
-        typer.Option(help="Labelled images to warm-start the model (the reference set): a folder or a manifest."),
+        typer.Option(help="Labelled images to fit the head on (the reference set): a folder or a manifest."),
     ] = None,
     classes: Annotated[
         Path | None, typer.Option(help="Text file with one class per line. Default: the classes of --images.")
@@ -53,8 +64,8 @@ def base_create(
         str | None,
         typer.Option(
             help="Pretrained weights: a safetensors or PyTorch checkpoint (FILE#KEY selects a state dict in it), a "
-            "save_pretrained folder, or a repository on huggingface.co as owner/name@revision. Default: the "
-            "architecture's published weights; random weights for torchvision's."
+            "save_pretrained folder, a repository on huggingface.co as owner/name@revision, or random. Default: the "
+            "architecture's published weights; torchvision's have no default."
         ),
     ] = None,
     model_arg: ModelArgOption = None,
@@ -77,19 +88,14 @@ def base_create(
     flip: Annotated[
         FlipChoice,
         typer.Option(
-            help="Flips that preserve the labels, for augmentation. With both, DINOv2 and timm models are also "
-            "trained on images rotated by any angle."
+            help="Flips that preserve the labels, for augmentation. With both, images are also rotated by any angle."
         ),
     ] = "none",
-    trainable_blocks: Annotated[
-        int | None,
-        typer.Option(
-            min=1,
-            help="Train only this many of DINOv2's last blocks, without augmentation: faster, but less accurate. "
-            "Default: full fine-tuning.",
-        ),
-    ] = None,
+    epochs: EpochsOption = None,
+    learning_rate: LearningRateOption = None,
     min_steps: MinStepsOption = None,
+    augment: AugmentOption = "",
+    noise: NoiseOption = None,
     task: TaskOption = "multiclass",
     images_per_case: ImagesPerCaseOption = 1,
     uncertain: UncertainOption = "",
@@ -109,32 +115,16 @@ def base_create(
             "answer excludes the patient.",
         ),
     ] = None,
-    seed: Annotated[int, typer.Option(help="Seed of the new head and of training.")] = 0,
-    epochs: Annotated[
-        int | None,
-        typer.Option(
-            min=1,
-            help="Epochs on --images. By default, a fully fine-tuned DINOv2 or a single-label timm model only gets a "
-            "fitted head, and other models train for 16.",
-        ),
-    ] = None,
+    seed: Annotated[int, typer.Option(min=0, help="Seed of the head's random rows, and of random weights.")] = 0,
     opset: Annotated[int, typer.Option(min=18, max=21, help="ONNX operator set of the releases.")] = 20,
     device: DeviceOption = None,
-    precision: Annotated[
-        Literal["auto", "float32", "bfloat16", "float16"],
-        typer.Option(help="Floating-point type of training on --images, as the setting training.precision."),
-    ] = "auto",
 ) -> None:
     """Create the base model that the aggregator distributes to every hospital."""
-    from datavector.artifacts.base_model import BASE_GRAPH_FILE
-    from datavector.artifacts.local_layers import describe_head_disclosure
     from datavector.base_creation.create_and_warm_start import create_and_warm_start
     from datavector.data import ManifestOptions
     from datavector.labels import Classes
-    from datavector.release.missing_decisions import forecast_missing_decisions
 
-    if (output / BASE_GRAPH_FILE).is_file():
-        raise UsageError(f"{output} holds a base model already", remedy="give another folder, or remove this one")
+    _require_no_base_model(output)
     base = create_and_warm_start(
         output,
         architecture=architecture,
@@ -144,8 +134,6 @@ def base_create(
         licence=licence,
         name=name,
         size=size,
-        blocks=trainable_blocks,
-        min_steps=min_steps,
         model_args=parse_model_args(model_arg),
         manifest_options=ManifestOptions(
             classes=Classes(is_multilabel=task == "multilabel", max_images=images_per_case),
@@ -156,16 +144,30 @@ def base_create(
             **table_options(encoding, ignore_column, ignore_sheet),
         ),
         seed=seed,
-        epochs=epochs,
         opset=opset,
         device=device or "auto",
-        precision=precision,
         values=STORED_PIXEL_TYPES[pixel_type],
         window=window,
         percentiles=percentiles,
         fit=resize_mode,
         mirror=STORED_FLIPS[flip],
+        **recipe_options(epochs, learning_rate, min_steps, augment, noise),
     )
+    _print_summary(output, base)
+
+
+def _require_no_base_model(output: Path) -> None:
+    from datavector.artifacts.base_model import BASE_GRAPH_FILE
+
+    if (output / BASE_GRAPH_FILE).is_file():
+        raise UsageError(f"{output} holds a base model already", remedy="give another folder, or remove this one")
+
+
+def _print_summary(output: Path, base: BaseModelFolder) -> None:
+    """Describe a new base model. The last line is its digest."""
+    from datavector.artifacts.vector_noise import default_min_noise
+    from datavector.release.missing_decisions import forecast_missing_decisions
+
     if warning := forecast_missing_decisions(base, "--images"):
         typer.echo(f"warning: {warning}", err=True)
     model_mib = base.layout.size / 2**20
@@ -181,7 +183,16 @@ def base_create(
         typer.echo(f"pretrained weights: {base.origin}")
     if base.origin.licence_warning:
         typer.echo(f"warning: {base.origin.licence_warning}", err=True)
-    typer.echo(describe_head_disclosure(base), err=True)
+    recipe = base.recipe
+    min_steps = f", at least {recipe.min_steps} steps" if recipe.min_steps else ""
+    typer.echo(f"training: {format_count(recipe.epochs, 'epoch')}{min_steps}, learning rate {recipe.learning_rate:g}")
+    typer.echo(f"noise on vectors: {100 * recipe.noise:g}%; the network bears {100 * base.measured_noise:g}%")
+    if recipe.noise < (minimum := default_min_noise(base)):
+        typer.echo(
+            f"warning: agents will decline to train with less noise than {100 * minimum:g}%; give --noise {minimum:g}, "
+            f"or ask every hospital to set privacy.min_noise = {recipe.noise:g}",
+            err=True,
+        )
     typer.echo(base.digest)
 
 

@@ -61,9 +61,7 @@ def augment_batch(images: torch.Tensor, params: torch.Tensor, mirror: MirrorMode
         row_y = torch.where(flip_y.unsqueeze(1) < 0, -row_y, row_y)
 
     grid = functional.affine_grid(torch.stack([row_x, row_y], dim=1), list(images.shape), align_corners=False)
-    mode = "bilinear" if ranges.smooth else "nearest"
-    padding_mode = "reflection" if ranges.smooth else "zeros"
-    warped = functional.grid_sample(images.float(), grid, mode=mode, padding_mode=padding_mode, align_corners=False)
+    warped = functional.grid_sample(images.float(), grid, padding_mode="reflection", align_corners=False)
 
     brightness_factor = (1 + ranges.light * brightness).view(-1, 1, 1, 1)
     contrast_factor = (1 + ranges.light * contrast).view(-1, 1, 1, 1)

@@ -18,7 +18,7 @@ from datavector.utils.console import format_duration
 logger = logging.getLogger(__name__)
 
 LONG_SECONDS = 3600
-CACHED_COST_FACTOR = 0.2  # if the frozen blocks' output is cached
+CACHED_COST_FACTOR = 0.2  # TEMPORARY
 SLOWEST_FLOPS = 5e9  # work that is short even at this speed needs no measurement
 EFFICIENCY = 0.6  # of a network, against one large matrix product
 
@@ -26,8 +26,7 @@ EFFICIENCY = 0.6  # of a network, against one large matrix product
 def training_cost(base: BaseModelFolder, schedule: BatchSchedule, images: int) -> float:
     """Return the cost of a training. A backward pass costs two forward passes."""
     passes = schedule.total_steps / schedule.steps_per_pass
-    factor = CACHED_COST_FACTOR if base.caches_activations else 1 - base.recipe.patch_dropout
-    return images * (1 + 3 * factor * passes)
+    return images * (1 + 3 * (1 - base.recipe.patch_dropout) * passes)
 
 
 def warn_if_slow(work: str, cost: float, base: BaseModelFolder, device: torch.device, precision: Precision) -> None:

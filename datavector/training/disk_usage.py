@@ -13,13 +13,13 @@ FLOAT16_BYTES = 2
 # Peak disk usage in copies of the trainable weights: the best epoch's weights, plus two checkpoints while one replaces
 # the other. A checkpoint holds the weights and AdamW's two moments.
 PEAK_TRAINABLE_COPIES = 1 + 2 * 3
-RETRAINING_COPIES = 3  # The first training's weights and vector stay, and the merged model is downloaded.
+RETRAINING_COPIES = 4  # The first training's weights, own model and vector stay, and the merged model is downloaded.
 
 
 def estimate_state_bytes(
     model_bytes: int, num_images: int = 0, image_size: int = 0, *, trainable_bytes: int | None = None
 ) -> int:
-    """Estimate the size of an agent's state folder in bytes, excluding the activation cache.
+    """Estimate the size of an agent's state folder in bytes.
 
     Args:
         model_bytes: Size of the base model's weights.
@@ -33,13 +33,10 @@ def estimate_state_bytes(
     return model_bytes + PEAK_TRAINABLE_COPIES * trainable_bytes + image_bytes
 
 
-def activation_cache_bytes(base: BaseModelFolder, num_images: int) -> int:
-    """Return the size of the activation cache in bytes, or 0 if `base` uses none. It is deleted after training."""
-    if not base.caches_activations:
-        return 0
-    return FLOAT16_BYTES * num_images * base.layout.by_name["encoder.pos_embedding"].elements
+def activation_cache_bytes(_base: BaseModelFolder, _num_images: int) -> int:
+    return 0  # TEMPORARY
 
 
 def retraining_bytes(base: BaseModelFolder) -> int:
-    """Return the space that retraining from a merged model needs beyond the first training, or 0 if there is none."""
-    return RETRAINING_COPIES * base.trainable_layout.size if base.trained else 0
+    """Return the space that retraining from a merged model needs beyond the first training."""
+    return RETRAINING_COPIES * base.trainable_layout.size

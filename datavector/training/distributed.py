@@ -113,7 +113,6 @@ def _shared_data_file(run: TrainingRun) -> Iterator[Path]:
         "case_sizes": tuple(run.case_sizes),
         "val_case_sizes": tuple(run.val_case_sizes),
         "min_steps": run.min_steps,
-        "initial_head": dict(run.initial_head),
     }
     with translate_disk_full(run.folder), ExitStack() as cleanup:
         run.folder.mkdir(parents=True, exist_ok=True)

@@ -1,9 +1,10 @@
-"""Head initialization by linear probing: a ridge classifier on frozen features, fitted before full fine-tuning.
+"""Heads that are fitted on a hospital's own images, as ridge classifiers. Such a head reveals who was a patient.
 
-Starting from a head that already fits keeps the first gradients from distorting the pretrained features (LP-FT, arXiv
-2202.10054). The head is scaled down, so that the loss is not near zero on images that it already classifies correctly.
+`fit_own_head` completes a hospital's own model, which stays at home. `with_fitted_head` starts the models that
+simulations compare with the merged one. They have no shared head, and do best if a head is first fitted on the frozen
+features, and then trained (LP-FT, arXiv 2202.10054).
 
-Tests: tests/datavector/training/test_low_rank_head.py, tests/datavector/training/test_full_fine_tuning.py.
+Tests: tests/datavector/training/test_head_init.py.
 """
 
 from __future__ import annotations
@@ -11,30 +12,36 @@ from __future__ import annotations
 import threading
 from dataclasses import dataclass, replace
 from itertools import compress
+from pathlib import Path
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import nn
 
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
-from datavector.artifacts.safetensors_io import FloatArray
-from datavector.artifacts.training_recipe import INITIAL_HEAD_DIMENSIONS
+from datavector.artifacts.safetensors_io import FloatArray, write_tensors
+from datavector.artifacts.training_recipe import TRAINED_HEAD_RATE_FACTOR
+from datavector.backbones.factory import build_model
+from datavector.data import DecodedImages
 from datavector.errors import Interrupted
 from datavector.head.case_pooling import CaseSizes
+from datavector.head.linear import RIDGE_PENALTY as RIDGE_PENALTY  # TEMPORARY
 from datavector.head.linear import LinearHead
-from datavector.labels import Labels, count_labels, has_competing_classes, known_labels
+from datavector.labels import Labels, count_labels, has_competing_classes, known_labels, mask_rare_classes
+from datavector.training.device import choose_device
 from datavector.training.inference import inference_batch_size, run_inference
+from datavector.training.precision import feature_dtype
+from datavector.training.settings import TrainSettings
 from datavector.training.trainer import RESUME_REMEDY
-from datavector.utils.console import ProgressCallback
 
-RIDGE_PENALTY = 1.0  # In units of the mean feature variance.
 MAX_SAMPLES_PER_CLASS = 256  # More would cost a large hospital time, and hardly change the head.
+INITIAL_HEAD_SCALE = 0.25  # An unscaled head is overconfident, and fine-tuning from it degrades the features.
+solve_initial_head = None  # TEMPORARY
 
 
 @dataclass(frozen=True, eq=False)
 class Probe:
-    """The part of a hospital's training set on which its initial head is fitted.
+    """The part of a training set on which a head is fitted.
 
     Attributes:
         image_indices: Ascending indices into the training images.
@@ -57,72 +64,54 @@ class Probe:
         return cls(image_indices, labels[is_drawn], tuple(compress(case_sizes, is_drawn)))
 
 
-def embed_probe(
-    model: nn.Module,
+def fit_own_head(
     base: BaseModelFolder,
-    images: torch.Tensor,
-    probe: Probe,
-    device: torch.device,
+    weights: Path,
+    images: DecodedImages,
+    settings: TrainSettings,
     *,
-    dtype: torch.dtype,
-    on_step: ProgressCallback = lambda _done, _total: None,
-    stop: threading.Event,
-) -> FloatArray:
-    """Return the features of the probe's part of a hospital's images.
+    stop: threading.Event | None = None,
+) -> dict[str, FloatArray]:
+    """Fit a head on the features of `weights`, and return its tensors by name.
 
-    Args:
-        images: uint8 `(num_images, 3, size, size)`.
-        dtype: Type of the forward passes.
-        on_step: Called with the completed and the total number of batches.
+    It is shrunk towards the head in `weights`, which also supplies the rows of the classes that the images lack.
     """
-    indices = probe.image_indices
-    batch_size = inference_batch_size(device)
-    batches = [indices[start : start + batch_size] for start in range(0, len(indices), batch_size)]
-    features = [torch.empty((0, base.features))]
-    for step, batch in enumerate(batches, start=1):
-        if stop.is_set():
+    with base.open_weights(weights) as file:
+        prior = LinearHead.read(file, base)
+    probe = Probe.draw(_trained_labels(base, images), images.case_sizes)
+    if not len(probe.labels):
+        return prior.tensors(base)
+
+    model = build_model(base.starting_from(weights))
+    device = choose_device(settings.device)
+    dtype = feature_dtype(device, base, settings.precision)
+    features = []
+    for batch in torch.split(torch.from_numpy(probe.image_indices), inference_batch_size(device)):
+        if stop and stop.is_set():
             raise Interrupted("training stopped while fitting the head", remedy=RESUME_REMEDY)
-        features.append(run_inference(model, base, images[batch], device=device, dtype=dtype).features)
-        on_step(step, len(batches))
-    return torch.cat(features).numpy()
+        features.append(run_inference(model, base, images.images[batch], device=device, dtype=dtype).features)
+    return prior.fit(torch.cat(features).numpy(), probe.labels, probe.case_sizes).tensors(base)
 
 
-def solve_initial_head(base: BaseModelFolder, features: FloatArray, probe: Probe) -> dict[str, FloatArray]:
-    """Solve the ridge classifier, shrunk towards the shared head, and scale it by the recipe's `head_scale`.
-
-    The shared head is that of the model that training starts from. It also supplies the rows of the classes that the
-    hospital lacks. The rows of a finding that the hospital does not label stay unscaled, or they would fade with every
-    generation.
-
-    Args:
-        features: Output of that model's backbone for the probe's images, `(num_images, num_features)`.
-    """
-    with base.open_weights(base.start or base.path / BASE_WEIGHTS_FILE) as file:
-        shared_head = LinearHead.read(file, base)
-    is_head_random = base.start is None and not base.reference_summary
-    prior = LinearHead.zeros(base) if is_head_random else shared_head
-    if base.recipe.rules.has_low_rank_head:
-        head = _fit_on_principal_components(prior, features, probe)
-    else:
-        head = prior.fit(features, probe.labels, probe.case_sizes, penalty=RIDGE_PENALTY)
-    weight, bias = head.to_network()
-    is_fitted = has_competing_classes(count_labels(probe.labels, len(base.classes)), base.classes.softmax_size)
-    scales = np.where(is_fitted, np.float32(base.recipe.head_scale), np.float32(1))
-    return dict(zip(base.head_tensors, (scales[:, None] * weight, scales * bias), strict=True))
+def with_trained_head(base: BaseModelFolder) -> BaseModelFolder:
+    """Return a copy of `base` whose head is trained, even if hospitals leave it fixed."""
+    return replace(base, recipe=replace(base.recipe, head_rate_factor=TRAINED_HEAD_RATE_FACTOR))
 
 
-def _fit_on_principal_components(prior: LinearHead, features: FloatArray, probe: Probe) -> LinearHead:
-    """Fit the ridge classifier in the features' leading principal components.
+def with_fitted_head(
+    base: BaseModelFolder, images: DecodedImages, settings: TrainSettings, path: Path
+) -> BaseModelFolder:
+    """Write start weights whose head is fitted on `images` to `path`, and return a base model that trains them all."""
+    head = fit_own_head(base, base.start or base.path / BASE_WEIGHTS_FILE, images, settings)
+    counts = count_labels(_trained_labels(base, images), len(base.classes))
+    is_fitted = has_competing_classes(counts, base.classes.softmax_size)
+    scaled = {name: (np.where(is_fitted, INITIAL_HEAD_SCALE, 1) * rows.T).T for name, rows in head.items()}
+    layout = base.trainable_layout
+    with base.open_start_weights() as start:
+        tensors = (scaled[name] if name in scaled else start.read(name) for name in layout.by_name)
+        write_tensors(path, layout, tensors, mode=0o600)
+    return with_trained_head(base).starting_from(path)
 
-    The vector's late blocks give the initial head back. In the many directions of little variance, it would fit single
-    images, and so name them to an attacker who has a pool of candidates.
-    """
-    if not len(features):
-        return prior
-    mean = features.mean(axis=0)
-    centred = features - mean
-    components = np.linalg.svd(centred, full_matrices=False)[2][:INITIAL_HEAD_DIMENSIONS]
-    penalty = RIDGE_PENALTY * len(components) / len(mean)  # its unit is the mean variance of a dimension
-    prior = replace(prior, bias=prior.bias + prior.weight @ mean).project(components.T)
-    head = prior.fit(centred @ components.T, probe.labels, probe.case_sizes, penalty=penalty).project(components)
-    return replace(head, bias=head.bias - head.weight @ mean)
+
+def _trained_labels(base: BaseModelFolder, images: DecodedImages) -> Labels:
+    return mask_rare_classes(images.labels.numpy(), len(base.classes))

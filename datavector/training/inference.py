@@ -1,19 +1,17 @@
-"""Forward passes without gradients: batched inference, and recomputation of BatchNorm statistics."""
+"""Batched inference."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import TypeVar
 
-import numpy as np
 import torch
 from torch import nn
 
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.backbones.factory import batchnorm_modules, build_model, preprocess
+from datavector.backbones.factory import build_model, preprocess
 from datavector.errors import GpuBusy
 from datavector.evaluation.classification import Confusion, confusion_matrix
 from datavector.evaluation.patient_counts import evaluate_logits
@@ -22,8 +20,6 @@ from datavector.release.graph.ood import LAYER_AFTER_BLOCK
 from datavector.training.determinism import deterministic_kernels
 from datavector.training.device import CPU, move_model, translate_device_errors
 from datavector.training.precision import autocast
-
-MAX_BATCHNORM_BATCH_SIZE = 64
 
 Output = TypeVar("Output")
 
@@ -92,7 +88,7 @@ def run_inference(
     """Run a model on images. The model is left on `device` and in eval mode.
 
     Args:
-        images: uint8 `(num_images, 3, size, size)`, or the cached activations of the frozen blocks.
+        images: uint8 `(num_images, 3, size, size)`.
         case_sizes: Number of images in each case. Empty if every image has its own label.
         dtype: Type of the matrix products. Figures for a signed report need float32, in which releases are served.
         batch_size: Images per forward pass; 0 selects the device's default. Affects the outputs only by rounding.
@@ -148,29 +144,3 @@ def build_on_device(base: BaseModelFolder, device: torch.device) -> nn.Module:
         shape = (inference_batch_size(device), 3, base.input.size, base.input.size)
         run_inference(model, base, torch.zeros(shape, dtype=torch.uint8), device=device)
     return model
-
-
-def recompute_batchnorm_statistics(
-    model: nn.Module, base: BaseModelFolder, images: torch.Tensor, *, device: torch.device = CPU
-) -> None:
-    """Replace the BatchNorm running averages from training with statistics over all images.
-
-    The model is left on `device` and in eval mode.
-
-    Args:
-        images: uint8 `(num_images, 3, size, size)`.
-    """
-    model = model.to(device).eval()  # Only BatchNorm layers enter training mode: dropout would distort their input.
-    layers = batchnorm_modules(model).values()
-    if not base.batchnorm_layers:  # There are none, or their statistics are frozen.
-        return
-    for layer in layers:
-        layer.reset_running_stats()
-        layer.momentum = None  # Selects a cumulative average over all batches.
-        layer.train()
-    order = torch.from_numpy(np.random.default_rng(0).permutation(len(images)))
-    num_batches = max(1, math.ceil(len(images) / MAX_BATCHNORM_BATCH_SIZE))
-    with deterministic_kernels(model, device), torch.no_grad():
-        for indices in torch.tensor_split(order, num_batches):
-            model(preprocess(images[indices].to(device), base.input))
-    model.eval()

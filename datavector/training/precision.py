@@ -18,8 +18,8 @@ DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch
 def training_dtype(device: torch.device, base: BaseModelFolder, precision: Precision = "auto") -> torch.dtype:
     """Return the type in which the device trains `base`: that of the setting `training.precision`, or else its fastest.
 
-    A CPU with bfloat16 instructions uses them only for full fine-tuning of DINOv2, so that other base models keep their
-    vectors. Apple's GPUs gain little from half precision.
+    A CPU with bfloat16 instructions uses them only for DINOv2, the one network with which that is measured.
+    Apple's GPUs gain little from half precision.
     """
     if precision == "float16" and device.type == "mps":  # Its fused AdamW would apply overflowed gradients.
         raise UsageError("Apple's GPUs cannot train in float16", remedy="set training.precision to auto or bfloat16")
@@ -27,19 +27,18 @@ def training_dtype(device: torch.device, base: BaseModelFolder, precision: Preci
         return DTYPES[precision]
     if device.type == "cuda":  # GPUs before Ampere only emulate bfloat16, which is slow.
         return torch.bfloat16 if torch.cuda.is_bf16_supported(including_emulation=False) else torch.float16
-    is_full_dinov2 = base.architecture in DINOV2_CONFIGS and base.recipe.rules.is_full_fine_tuning
-    if device.type == "cpu" and is_full_dinov2 and torch.cpu.get_capabilities().get("avx512_bf16"):
+    if device.type == "cpu" and base.architecture in DINOV2_CONFIGS and torch.cpu.get_capabilities().get("avx512_bf16"):
         return torch.bfloat16
     return torch.float32
 
 
 def feature_dtype(device: torch.device, base: BaseModelFolder, precision: Precision) -> torch.dtype:
-    """Return the type of the forward passes for head initialisation, feature statistics and simulations.
+    """Return the type of the forward passes for a hospital's own head, and in simulations.
 
     Only a CPU needs bfloat16 for them, which is three times as fast there. On a GPU they take seconds in float32.
     """
     is_bfloat16_cpu = device.type == "cpu" and training_dtype(device, base, precision) is torch.bfloat16
-    return torch.bfloat16 if is_bfloat16_cpu and base.fast_bfloat16 else torch.float32
+    return torch.bfloat16 if is_bfloat16_cpu else torch.float32
 
 
 def autocast(device: torch.device, dtype: torch.dtype) -> torch.autocast:

@@ -56,13 +56,11 @@ class TrainSettings(Section):
         "the batch.",
     )
 
-    def with_case_batch_size(self, recipe: Recipe, case_sizes: CaseSizes) -> TrainSettings:
+    def with_case_batch_size(self, case_sizes: CaseSizes) -> TrainSettings:
         """Return a copy whose `batch_size` counts cases instead of images, if there are cases."""
         if not case_sizes:
             return self
-        slots = MAX_CASE_SLOTS
-        if recipe.rules.batches_by_case_size:
-            slots = min(slots, round(sum(case_sizes) / len(case_sizes)))
+        slots = min(MAX_CASE_SLOTS, round(sum(case_sizes) / len(case_sizes)))
         return self.model_copy(update={"batch_size": max(2, self.batch_size // slots)})
 
     def with_recipe_defaults(self, recipe: Recipe) -> TrainSettings:

@@ -1,8 +1,8 @@
 """Fine-tune a base model: `train(base, train_set, val_set, TrainSettings(), folder).weights` is the resulting file.
 
-Hospitals call this on their own images, from `agent.training.finetune`. `base create` calls it to warm-start a new base
-model on the task. `train` prepares the run and completes its result; the epochs are in `trainer.fit`. Next, a hospital
-subtracts the start weights: see `datavector.artifacts.vector`.
+Hospitals call this on their own images, from `agent.training.finetune`. `train` prepares the run and records its
+result; the epochs are in `trainer.fit`. Next, a hospital subtracts the start weights: see
+`datavector.artifacts.vector`.
 """
 
 from __future__ import annotations
@@ -11,13 +11,12 @@ import json
 import logging
 import threading
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
-from torch import nn
 
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
@@ -26,15 +25,12 @@ from datavector.data import DecodedImages
 from datavector.errors import DataError, WrongLayout
 from datavector.evaluation.classification import Confusion
 from datavector.head.case_pooling import CaseSizes
-from datavector.head.linear import LinearHead
 from datavector.labels import MIN_TRAINING_IMAGES, known_labels, mask_rare_classes
-from datavector.training.activation_cache import count_batches, with_cached_activations
 from datavector.training.cpu_time import training_cost, warn_if_slow
 from datavector.training.device import choose_device, count_processes, release_gpu_memory, translate_device_errors
-from datavector.training.disk_usage import ACTIVATION_CACHE_FILE, RESULT_FILE, TUNED_WEIGHTS_FILE
+from datavector.training.disk_usage import RESULT_FILE, TUNED_WEIGHTS_FILE
 from datavector.training.distributed import fit_distributed
-from datavector.training.head_init import RIDGE_PENALTY, Probe, embed_probe, solve_initial_head
-from datavector.training.inference import recompute_batchnorm_statistics, run_inference
+from datavector.training.inference import run_inference
 from datavector.training.lr_schedule import BatchSchedule
 from datavector.training.precision import feature_dtype, training_dtype
 from datavector.training.settings import TrainSettings
@@ -46,7 +42,6 @@ from datavector.training.trainer import (
     TrainingRun,
     TrainingState,
     fit,
-    write_weights,
 )
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import link_or_copy, sha256_file, write_json
@@ -59,11 +54,12 @@ class TrainResult:
     """Result of a finished run.
 
     Attributes:
-        weights: safetensors file of the trainable tensors, with BatchNorm statistics over all training images.
+        weights: safetensors file of the trainable tensors.
         epoch: 1-based epoch whose weights were kept.
         num_samples: Number of samples (images, or cases) with at least one label that was used for training.
         validation: Confusion matrix of these weights on the validation set; all zeros without one.
         history: One report per epoch.
+        epochs, steps, learning_rate: The run's length and peak learning rate, whether from the settings or the recipe.
     """
 
     weights: Path
@@ -71,6 +67,9 @@ class TrainResult:
     num_samples: int
     validation: Confusion
     history: tuple[EpochReport, ...]
+    epochs: int
+    steps: int
+    learning_rate: float
 
     def tensors(self, base: BaseModelFolder) -> dict[str, FloatArray]:
         """Load the fine-tuned tensors by name."""
@@ -91,7 +90,6 @@ def train(
     folder: Path,
     *,
     min_class_size: int = MIN_TRAINING_IMAGES,
-    fit_head: bool = True,
     overwrite: bool = True,
     on_start: Callable[[BatchSchedule], None] = lambda _schedule: None,
     on_epoch: Callable[[EpochReport], None] = lambda _: None,
@@ -104,7 +102,6 @@ def train(
         val_set: Selects the epoch to keep; see `is_significantly_worse`. Without it, the last epoch is kept.
         folder: Directory for checkpoints and the fine-tuned weights.
         min_class_size: The labels of classes with fewer training samples are ignored.
-        fit_head: False keeps the head of the start weights, even if the recipe begins by fitting one.
         overwrite: False raises OtherResult if `folder` holds the result of other images or settings.
         on_start: Called before the first step, unless the folder has the finished training.
         on_epoch: Called after each epoch, and after its checkpoint if it has one.
@@ -112,8 +109,7 @@ def train(
         stop: When set, training stops before the next step.
 
     Raises:
-        Interrupted: `stop` was set. The same call resumes at the same step, or from the last checkpoint if the
-            trained head was being refitted.
+        Interrupted: `stop` was set. The same call resumes at the same step.
         GpuBusy: The same call resumes from the last checkpoint.
     """
     if len(train_set) < 2:
@@ -143,7 +139,6 @@ def train(
         "the whole training", training_cost(base, run.schedule, len(run.images)), base, device, settings.precision
     )
     stop = stop or threading.Event()
-    run, on_step = _precompute(run, fingerprint, device, on_step, stop, fit_head=fit_head)
     # Checkpoints are specific to the hardware: with float16, they include the state of the gradient scaler.
     # All CPUs share one key, so that a Pod can resume on another kind of CPU.
     key_dtype = torch.float32 if device.type == "cpu" else training_dtype(device, base, settings.precision)
@@ -153,7 +148,7 @@ def train(
         state = fit_distributed(run, checkpoint_key, on_epoch=on_epoch, on_step=on_step, stop=stop)
     else:
         state = fit(run, checkpoint_key, DistributedContext(device), on_epoch=on_epoch, on_step=on_step, stop=stop)
-    return _finalize(run, fingerprint, state, device, stop)
+    return _finalize(run, fingerprint, state, device)
 
 
 def _resolve_settings(
@@ -169,64 +164,17 @@ def _resolve_settings(
             base.recipe.max_learning_rate,
             base.recipe.learning_rate,
         )
-    settings = settings.with_recipe_defaults(base.recipe).with_case_batch_size(base.recipe, case_sizes)
+    settings = settings.with_recipe_defaults(base.recipe).with_case_batch_size(case_sizes)
     return settings.model_copy(update={"processes": world_size})
 
 
-def _precompute(
-    run: TrainingRun,
-    fingerprint: str,
-    device: torch.device,
-    on_step: ProgressCallback,
-    stop: threading.Event,
-    *,
-    fit_head: bool,
-) -> tuple[TrainingRun, ProgressCallback]:
-    """Cache the activations of the frozen blocks, or fit the initial head, if the base model calls for either.
-
-    Returns:
-        The updated run, and a progress callback for the optimizer steps that counts this work as already done.
-    """
-    num_batches = 0
-    num_train_steps = run.schedule.total_steps
-
-    def on_batch(done: int, _total: int) -> None:
-        on_step(done, num_batches + num_train_steps)
-
-    def on_train_step(done: int, total: int) -> None:
-        on_step(num_batches + done, num_batches + total)
-
-    if run.base.caches_activations and run.images.dtype == torch.uint8:
-        num_batches = count_batches(len(run.images) + len(run.val_images), device)
-        run = with_cached_activations(run, fingerprint, device, on_step=on_batch, stop=stop)
-    elif fit_head and run.base.recipe.rules.has_ridge_head:
-        probe = Probe.draw(run.labels.numpy(), run.case_sizes)
-        num_batches = count_batches(len(probe.image_indices), device)
-        dtype = feature_dtype(device, run.base, run.settings.precision)
-        model = build_model(run.base)
-        # If these batches were reported, the jump to the checkpoint's step would count as speed in the time left.
-        report = (lambda _done, _total: None) if (run.folder / CHECKPOINT_FILE).exists() else on_batch
-        features = embed_probe(model, run.base, run.images, probe, device, dtype=dtype, on_step=report, stop=stop)
-        run = replace(run, initial_head=_to_torch(solve_initial_head(run.base, features, probe)))
-    return run, on_train_step
-
-
-def _finalize(
-    run: TrainingRun, fingerprint: str, state: TrainingState, device: torch.device, stop: threading.Event
-) -> TrainResult:
-    """Complete the model of the best epoch, write the result, and delete the checkpoint and cache."""
+def _finalize(run: TrainingRun, fingerprint: str, state: TrainingState, device: torch.device) -> TrainResult:
+    """Validate the model of the best epoch, write the result, and delete the checkpoint."""
     weights_path = run.folder / TUNED_WEIGHTS_FILE
     model = build_model(run.base).to(device)
     load_weights(model, run.base, run.folder / BEST_WEIGHTS_FILE)
-    recompute_batchnorm_statistics(model, run.base, run.images, device=device)
-    refits_head = run.base.recipe.rules.has_low_rank_head and run.base.has_local_layers and run.base.start is None
-    if refits_head:
-        _refit_own_head(model, run, device, stop)
     (run.folder / RESULT_FILE).unlink(missing_ok=True)  # An earlier run's result must never describe the new weights.
-    if run.base.batchnorm_layers or refits_head:
-        write_weights(weights_path, run.base, model)
-    else:
-        link_or_copy(run.folder / BEST_WEIGHTS_FILE, weights_path)
+    link_or_copy(run.folder / BEST_WEIGHTS_FILE, weights_path)
 
     dtype = feature_dtype(device, run.base, run.settings.precision)
     outputs = run_inference(model, run.base, run.val_images, case_sizes=run.val_case_sizes, device=device, dtype=dtype)
@@ -240,30 +188,9 @@ def _finalize(
         "weights_sha256": sha256_file(weights_path),
     }
     write_json(run.folder / RESULT_FILE, record)
-    for path in (
-        run.folder / CHECKPOINT_FILE,
-        run.folder / BEST_WEIGHTS_FILE,
-        *run.folder.glob(ACTIVATION_CACHE_FILE.format("*")),
-    ):
-        path.unlink(missing_ok=True)
-    return _parse_result(weights_path, record)
-
-
-def _refit_own_head(model: nn.Module, run: TrainingRun, device: torch.device, stop: threading.Event) -> None:
-    """Refit the trained head in all dimensions. It stays at the hospital, and no longer shapes the vector.
-
-    Releases are compared with this model. It can still be weaker than one that started from a head in all dimensions.
-    """
-    probe = Probe.draw(run.labels.numpy(), run.case_sizes)
-    dtype = feature_dtype(device, run.base, run.settings.precision)
-    features = embed_probe(model, run.base, run.images, probe, device, dtype=dtype, stop=stop)
-    with run.base.open_weights(run.folder / BEST_WEIGHTS_FILE) as file:
-        head = LinearHead.read(file, run.base).fit(features, probe.labels, probe.case_sizes, penalty=RIDGE_PENALTY)
-    model.load_state_dict(_to_torch(head.tensors(run.base)), strict=False)
-
-
-def _to_torch(tensors: Mapping[str, FloatArray]) -> dict[str, torch.Tensor]:
-    return {name: torch.from_numpy(tensor) for name, tensor in tensors.items()}
+    for name in (CHECKPOINT_FILE, BEST_WEIGHTS_FILE):
+        (run.folder / name).unlink(missing_ok=True)
+    return _parse_result(run, record)
 
 
 def _load_result(run: TrainingRun, fingerprint: str, *, overwrite: bool) -> TrainResult | None:
@@ -276,9 +203,9 @@ def _load_result(run: TrainingRun, fingerprint: str, *, overwrite: bool) -> Trai
                 raise OtherResult
             return None
         run.base.open_weights(weights_path).close()
-        if record.get("weights_sha256") not in (None, sha256_file(weights_path)):  # Older results have no checksum.
+        if record["weights_sha256"] != sha256_file(weights_path):
             raise WrongLayout(f"{weights_path} does not match its checksum", remedy="train again")
-        return _parse_result(weights_path, record)
+        return _parse_result(run, record)
     except FileNotFoundError:
         return None
     except (ValueError, KeyError, WrongLayout) as error:
@@ -286,11 +213,14 @@ def _load_result(run: TrainingRun, fingerprint: str, *, overwrite: bool) -> Trai
         return None
 
 
-def _parse_result(weights_path: Path, record: Mapping[str, Any]) -> TrainResult:
+def _parse_result(run: TrainingRun, record: Mapping[str, Any]) -> TrainResult:
     return TrainResult(
-        weights=weights_path,
+        weights=run.folder / TUNED_WEIGHTS_FILE,
         epoch=record["epoch"],
         num_samples=record["images"],
         validation=np.array(record["validation"], dtype=np.int64),
         history=tuple(EpochReport(**report) for report in record["history"]),
+        epochs=run.settings.epochs,
+        steps=run.schedule.total_steps,
+        learning_rate=run.settings.learning_rate,
     )

@@ -5,7 +5,7 @@ that is interrupted at any step and resumed therefore produces bit-identical wei
 
 A sample is one image or one case. The images of a case are stored consecutively.
 
-`train` calls `fit`, directly or in each process of `distributed`, and then completes the best epoch's weights.
+`train` calls `fit`, directly or in each process of `distributed`, and then records the result.
 
 Tests: tests/datavector/training/test_train.py, tests/datavector/training/test_full_fine_tuning.py.
 """
@@ -17,7 +17,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property, partial
 from itertools import accumulate
@@ -33,7 +33,7 @@ from torch.utils.checkpoint import checkpoint as recompute_in_backward
 
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import write_tensors
-from datavector.backbones.factory import build_model, export_tensors, log_mean_exp_pool, preprocess
+from datavector.backbones.factory import build_model, export_tensors, log_mean_exp_pool, preprocess, set_training_mode
 from datavector.errors import ArtifactError, DataVectorError, Interrupted
 from datavector.evaluation.classification import Confusion, accuracy, balanced_accuracy
 from datavector.head.case_pooling import CaseSizes
@@ -61,7 +61,7 @@ LARGE_CHECKPOINT_INTERVAL_SECONDS = 60.0
 
 # Approximate number of images per forward pass when a batch of cases is split for gradient accumulation.
 MICRO_BATCH_IMAGES = 64
-MAX_IMAGES_IN_GRAPH = 16  # Full fine-tuning on cases keeps the activations of at most this many images.
+MAX_IMAGES_IN_GRAPH = 16  # Training on cases keeps the activations of at most this many images.
 # In float16, a step whose scaled gradients overflow is skipped, and the scale is halved. The first steps are repeated
 # instead, or a short training could consist of skipped steps alone. Finding that out makes the host wait for the GPU.
 LOSS_SCALE_CALIBRATION_STEPS = 10
@@ -119,8 +119,7 @@ class TrainingRun:
 
     Attributes:
         base: Model to fine-tune.
-        images: uint8 pixels `(num_images, 3, size, size)`, or cached float16 activations of the frozen blocks
-            `(num_images, num_tokens, width)`.
+        images: uint8 pixels `(num_images, 3, size, size)`.
         labels: int64. Multi-class: class indices `(num_samples,)`. Multi-label: 0 or 1 `(num_samples, num_findings)`.
             Missing labels are `UNKNOWN`.
         val_images: Validation images, in the format of `images`. May be empty.
@@ -130,8 +129,6 @@ class TrainingRun:
         case_sizes: Number of images in each training case. Empty if every image has its own label.
         val_case_sizes: Number of images in each validation case.
         min_steps: Minimum number of optimizer steps. Epochs on a small dataset are lengthened to reach it.
-        initial_head: Tensors that replace the model's head before the first step. They are computed from the other
-            attributes, so the fingerprint omits them.
     """
 
     base: BaseModelFolder
@@ -144,7 +141,6 @@ class TrainingRun:
     case_sizes: CaseSizes = ()
     val_case_sizes: CaseSizes = ()
     min_steps: int = 0
-    initial_head: Mapping[str, torch.Tensor] = field(default_factory=dict)
 
     @property
     def schedule(self) -> BatchSchedule:
@@ -161,17 +157,10 @@ class TrainingRun:
         return [0, *accumulate(self.case_sizes)]
 
     def fingerprint(self) -> str:
-        """Hash all inputs that affect the result, except the hardware. This reads every image, so call it once.
-
-        A new field of `TrainSettings` changes the hash, unless it is left out at its default, as `precision` is.
-        """
+        """Hash all inputs that affect the result, except the hardware. This reads every image, so call it once."""
         hashed_fields = TrainSettings.model_fields.keys() - {"device", "processes"}
         hyperparameters = self.settings.model_dump(include=hashed_fields)
-        hyperparameters["label_adjust"] = 1.0  # A removed setting. Dropping it would invalidate existing checkpoints.
-        if self.settings.precision == "auto":  # As before this setting existed.
-            del hyperparameters["precision"]
-        if self.min_steps:
-            hyperparameters["min_steps"] = self.min_steps
+        hyperparameters["min_steps"] = self.min_steps
 
         header: list[Any] = [CHECKPOINT_FORMAT, self.base.digest]
         if self.base.start:
@@ -294,7 +283,8 @@ class _Trainer:
         self.schedule = run.schedule
         self.device = context.device
 
-        self.model = _setup_model(run, context)
+        self.model = build_model(run.base)
+        move_model(self.model, self.device)
         self.param_groups = parameter_groups(self.model, run.base, self.settings.weight_decay)
         self.optimizer = torch.optim.AdamW(
             [{"params": group.parameters, "weight_decay": group.weight_decay} for group in self.param_groups],
@@ -317,7 +307,7 @@ class _Trainer:
         self.start_time = time.monotonic()
         self.losses: list[torch.Tensor] = []  # They stay on the device: reading each back would synchronize the GPU.
         self.num_images = 0  # This rank's, times the world size.
-        self.model.train()
+        set_training_mode(self.model)
         return self.schedule.batches(self.state.epoch)[self.state.step :]
 
     def raise_if_stopped(self, stop: threading.Event) -> None:
@@ -371,9 +361,10 @@ class _Trainer:
             if (self.run.folder / CHECKPOINT_FILE).exists():  # Another run's must not stay beside this run's weights.
                 self.checkpoint_time = -math.inf
             return
-        _load_partial_state(self.model, checkpoint["network"])  # Frozen tensors are not saved.
-        for group in checkpoint["optimizer"]["param_groups"]:
-            group["fused"] = True  # Checkpoints of 0.12.0 and earlier store None.
+        # Frozen tensors are not saved. The network's own state dict has metadata, without which MNASNet cannot load it.
+        state_dict = self.model.state_dict()
+        state_dict.update(checkpoint["network"])
+        self.model.load_state_dict(state_dict)
         self.optimizer.load_state_dict(checkpoint["optimizer"])
         self.grad_scaler.load_state_dict(checkpoint["scaler"])
         self.state = TrainingState(**checkpoint["progress"])
@@ -418,7 +409,7 @@ class _Trainer:
         num_labels = (run.labels[local_batch] != UNKNOWN).sum()
         loss = torch.zeros((), device=self.device)
         num_images = 0
-        for indices in _micro_batches(local_batch, run.case_sizes, context.world_size):
+        for indices in _micro_batches(local_batch, run.case_sizes):
             images, case_sizes = _load_batch(run, indices, batch.data_pass, self.device)
             logits = forward_logits(self.model, run.base, images, case_sizes, self.dtype)
             labels = to_device(run.labels[indices], self.device)
@@ -475,24 +466,6 @@ class _Trainer:
 # --- Model -------------------------------------------------------------------------------------------------------
 
 
-def _setup_model(run: TrainingRun, context: DistributedContext) -> nn.Module:
-    model = build_model(run.base)
-    _load_partial_state(model, run.initial_head)
-    move_model(model, context.device)
-    # Frozen statistics need no synchronization, and the conversion would drop the activation of timm's BatchNormAct2d.
-    if context.world_size > 1 and context.device.type == "cuda" and run.base.batchnorm_layers:
-        synced: nn.Module = nn.SyncBatchNorm.convert_sync_batchnorm(model)  # type: ignore[no-untyped-call]
-        return synced
-    return model
-
-
-def _load_partial_state(model: nn.Module, tensors: Mapping[str, torch.Tensor]) -> None:
-    """Overwrite some of the model's tensors."""
-    state_dict = model.state_dict()  # Carries the version metadata, without which MNASNet cannot load it.
-    state_dict.update(tensors)
-    model.load_state_dict(state_dict)
-
-
 def forward_logits(
     model: nn.Module, base: BaseModelFolder, images: torch.Tensor, case_sizes: CaseSizes, dtype: torch.dtype
 ) -> torch.Tensor:
@@ -509,7 +482,7 @@ def forward_logits(
 
     if not case_sizes:
         return forward(images)
-    if base.recipe.rules.recomputes_large_batches and len(images) > MAX_IMAGES_IN_GRAPH:
+    if len(images) > MAX_IMAGES_IN_GRAPH:
         # Activation checkpointing: the backward pass recomputes one chunk at a time, whatever the size of a case.
         chunks = torch.split(images, MAX_IMAGES_IN_GRAPH)
         logits = torch.cat([recompute_in_backward(forward, chunk, use_reentrant=False) for chunk in chunks])
@@ -524,13 +497,10 @@ def forward_logits(
 # --- Batches -----------------------------------------------------------------------------------------------------
 
 
-def _micro_batches(indices: Sequence[int], case_sizes: CaseSizes, world_size: int) -> Iterator[Sequence[int]]:
-    """Split a batch of cases for gradient accumulation.
-
-    Distributed runs never split: SyncBatchNorm requires the same number of forward passes on every rank.
-    """
+def _micro_batches(indices: Sequence[int], case_sizes: CaseSizes) -> Iterator[Sequence[int]]:
+    """Split a batch of cases for gradient accumulation."""
     num_splits = 1
-    if case_sizes and world_size == 1:
+    if case_sizes:
         num_images = sum(case_sizes[index] for index in indices)
         num_splits = max(num_images // MICRO_BATCH_IMAGES, 1)
     for split in np.array_split(indices, min(num_splits, len(indices))):
@@ -553,8 +523,6 @@ def _load_batch(
     else:
         images = run.images.index_select(0, torch.as_tensor(indices))  # five times as fast as indexing
     images = to_device(images, device)
-    if images.dtype == torch.float16:  # Cached activations cannot be augmented.
-        return images, case_sizes
 
     params = sample_augmentation_params(run.settings.seed, data_pass, indices)
     if case_sizes:  # All images of a case get the same transform.

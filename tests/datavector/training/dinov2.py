@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -20,10 +21,10 @@ def register_tiny_dinov2(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(DINOV2_CONFIGS, ARCHITECTURE, TINY_SHAPE)
 
 
-def small_base(path: Path, classes: tuple[str, ...], size: int = 42, *, blocks: int | None = None) -> BaseModelFolder:
-    """Create a base model with the default recipe, or one that trains only its last `blocks` blocks."""
+def small_base(path: Path, classes: tuple[str, ...], size: int = 42, **options: Any) -> BaseModelFolder:
+    """Create a base model with random weights. `options` are those of `create_base`."""
     return create_base(
-        path, name="small", architecture=ARCHITECTURE, classes=classes, weights="random", size=size, blocks=blocks
+        path, name="small", architecture=ARCHITECTURE, classes=classes, weights="random", size=size, **options
     )
 
 

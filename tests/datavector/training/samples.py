@@ -18,7 +18,15 @@ COLOURS = ((40, 40, 40), (200, 40, 40), (200, 200, 200))
 
 def colour_base(folder: Path) -> BaseModelFolder:
     """Create a MobileNetV3 base model: it has BatchNorm and dropout, and is fast at 32 pixels."""
-    return create_base(folder, name="colours", architecture="mobilenet_v3_small", classes=CLASSES, size=SIZE, seed=0)
+    return create_base(
+        folder,
+        name="colours",
+        architecture="mobilenet_v3_small",
+        classes=CLASSES,
+        weights="random",
+        size=SIZE,
+        measured_noise=0,
+    )
 
 
 def noisy_colours(num_images: int, seed: int, size: int = SIZE) -> DecodedImages:
