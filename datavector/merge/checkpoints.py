@@ -27,7 +27,8 @@ from datavector.checkpoints.alignment import Alignment, align
 from datavector.checkpoints.output import SafetensorsWriter, in_storage_order, require_not_an_input, safetensors_target
 from datavector.errors import ArtifactError, UsageError
 from datavector.merge import MergeInput, configure_method, gram_matrix, merge_tensors, merge_vector_files
-from datavector.merge.batchnorm import default_method, pool_batchnorm_statistics, pool_tensors
+from datavector.merge.batchnorm import default_method, pool_tensors
+from datavector.merge.registry import require_noise_tolerance
 from datavector.merge.vector_set import DoubleArray, VectorSet
 from datavector.utils.console import ProgressCallback
 from datavector.utils.fs import atomic_write, user_path
@@ -179,10 +180,9 @@ def _merge_data_vectors(
     progress: ProgressCallback | None,
 ) -> MergeResult:
     method = method or base.recipe.method
-    statistics = pool_batchnorm_statistics(base, [vector.path for vector in vectors])
-    merge_vector_files(base, vectors, method, parameters, output, batchnorm_statistics=statistics, progress=progress)
-    if base.trained:  # only some layers are trainable, so the frozen ones must be added
-        write_full_weights(output, base, output)
+    require_noise_tolerance(method, base.recipe.noise)
+    merge_vector_files(base, vectors, method, parameters, output, progress=progress)
+    write_full_weights(output, base, output)
     return MergeResult(output, method, notes=())
 
 

@@ -1,7 +1,7 @@
 """Streaming merge of vector files.
 
 Called by the merge job's `VersionBuilder.merge`, and by `datavector merge`. The arithmetic is in
-`datavector.merge.methods`. Next, the job refits the head (`aggregator.pipeline.head_refit`).
+`datavector.merge.methods`. Next, the job adapts the head (`aggregator.pipeline.release_head`).
 
 Vectors are read in *blocks* (the same slice of each), so memory depends on neither model size nor vector count, except
 for methods that need whole tensors.
@@ -16,16 +16,16 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from datavector.artifacts.base_model import BaseModelFolder, is_batchnorm_statistic
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FLOAT, FloatArray, TensorSpec
 from datavector.artifacts.vector import open_vector
-from datavector.errors import ArtifactError, DataVectorError
+from datavector.artifacts.vector_noise import noise_scales
+from datavector.errors import ArtifactError, BaseModelError, DataVectorError
 from datavector.merge.registry import ConfiguredMethod, configure_method
 from datavector.merge.vector_set import DoubleArray, TensorSource, VectorSet, WholeTensor
 from datavector.utils.console import ProgressCallback
@@ -73,14 +73,12 @@ def merge_vector_files(
     output: Path,
     *,
     participation: float = 1.0,
-    batchnorm_statistics: Mapping[str, FloatArray] = MappingProxyType({}),
     progress: ProgressCallback | None = None,
 ) -> None:
     """Write theta + participation * merge(vectors), where theta are the weights that the hospitals started from.
 
-    The file holds only the trainable tensors. If each hospital fits a new classifier head from scratch
-    (`Rules.has_ridge_head`), the head's change is too large to be scaled or summed. The merged head is then the plain
-    mean of the hospitals' heads, whatever the method and the participation.
+    The file holds only the trainable tensors. A head that hospitals train is their plain mean, whatever the method and
+    the participation. A fixed head is theta's.
 
     Args:
         vectors: Vectors of `base`. Their order does not affect the output.
@@ -88,7 +86,6 @@ def merge_vector_files(
         parameters: Overrides of the method's default parameters.
         output: Replaced atomically.
         participation: Fraction of all hospitals that these vectors come from. It scales the merged vector.
-        batchnorm_statistics: BatchNorm running statistics by tensor name. Those that are omitted are copied from theta.
         progress: Called with the merged and the total number of elements.
 
     Raises:
@@ -108,14 +105,9 @@ def merge_vector_files(
             write_at(file.fileno(), values.data.cast("B"), layout.offsets[tensor_name] + start * FLOAT.itemsize)
 
         merge_tensors(theta, vector_set, configured_method, write, scale=participation, progress=progress)
-        head_tensors = _refitted_head_tensors(base)
-        if head_tensors:
-            merge_tensors(theta, replace(vector_set, tensors=head_tensors), configure_method("mean", {}), write)
+        heads = head_vectors(base, vector_set)
+        merge_tensors(theta, heads, configure_method("mean", {}), write, scale=0 if base.fixed_tensors else 1)
         write_at(file.fileno(), layout.header, 0)
-        for spec in layout.tensors:
-            if is_batchnorm_statistic(spec.name):
-                values = batchnorm_statistics[spec.name] if spec.name in batchnorm_statistics else theta.read(spec.name)
-                write(values.reshape(-1), spec.name, 0)
 
 
 def merge_tensors(
@@ -170,22 +162,28 @@ def gram_matrix(base: BaseModelFolder, vectors: Sequence[MergeInput]) -> DoubleA
 
 @contextmanager
 def open_vector_set(base: BaseModelFolder, vectors: Sequence[MergeInput]) -> Iterator[VectorSet]:
-    """Open the vector files in the given order. The set excludes BatchNorm statistics and a refitted head."""
+    """Open the vector files in the given order. The set has all trainable tensors but the head's."""
+    if base.is_retired:
+        raise BaseModelError(
+            f"the base model {base.name} is retired, and its vectors cannot be merged",
+            remedy="create its successor with `datavector base upgrade`, and train on that",
+        )
     if not vectors:
         raise DataVectorError("there are no vectors to merge", remedy="wait until a hospital has uploaded one")
-    head_tensors = _refitted_head_tensors(base)
-    tensors = [
-        spec
-        for spec in base.trainable_layout.tensors
-        if not is_batchnorm_statistic(spec.name) and spec not in head_tensors
-    ]
+    tensors = [spec for spec in base.trainable_layout.tensors if spec.name not in base.head_tensors]
     with ExitStack() as stack:
         yield VectorSet(
             tensors=tuple(tensors),
             sources=tuple(stack.enter_context(open_vector(vector.path, base)) for vector in vectors),
             sample_counts=tuple(vector.samples for vector in vectors),
             ids=tuple(vector.digest for vector in vectors),
+            noise_scales=noise_scales(base),
         )
+
+
+def head_vectors(base: BaseModelFolder, vectors: VectorSet) -> VectorSet:
+    """Return the same vectors, with only the head's tensors."""
+    return replace(vectors, tensors=tuple(base.layout.by_name[name] for name in base.head_tensors))
 
 
 def _with_digest(vector: MergeInput) -> MergeInput:
@@ -202,10 +200,3 @@ def _plan_tasks(vectors: VectorSet, *, whole_tensors: bool) -> list[_Task]:
         for start in range(0, tensor.elements, task_length):
             tasks.append(_Task(tensor, start, min(start + task_length, tensor.elements)))
     return sorted(tasks, key=lambda task: task.num_elements, reverse=True)
-
-
-def _refitted_head_tensors(base: BaseModelFolder) -> tuple[TensorSpec, ...]:
-    """Return the head's tensors if each hospital fits a new head from scratch, otherwise an empty tuple."""
-    if not base.recipe.rules.has_ridge_head:
-        return ()
-    return tuple(base.layout.by_name[name] for name in base.head_tensors)

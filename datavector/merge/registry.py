@@ -163,11 +163,22 @@ def get_method(name: str) -> Method:
     return _METHODS[name]
 
 
+def require_noise_tolerance(name: str, noise: float) -> None:
+    """Raise ConfigError if a merge method is refused for a base model whose recipe has this `noise`."""
+    if noise and not get_method(name).tolerates_noise:
+        raise ConfigError(
+            f"the vectors' noise ruins the merge method {name}",
+            remedy="use rescaled-mean, or a base model with --noise 0",
+        )
+
+
 def noise_refusal(name: str, noise: float) -> str:
-    """Return why a merge method is refused for a base model whose recipe has this `noise`, with the remedy; or ""."""
-    if not noise or get_method(name).tolerates_noise:
-        return ""
-    return f"the vectors' noise ruins the merge method {name}: use rescaled-mean, or a base model with --noise 0"
+    """Return the error of `require_noise_tolerance` with its remedy, or ""."""
+    try:
+        require_noise_tolerance(name, noise)
+    except ConfigError as error:
+        return str(error)
+    return ""
 
 
 def configure_method(name: str, parameters: Mapping[str, Any]) -> ConfiguredMethod:

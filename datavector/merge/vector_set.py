@@ -1,12 +1,16 @@
 """The input of a merge method: the hospitals' vectors, read block by block, with their Gram matrices.
 
+A vector's noise can have twenty times the squared norm of what it hides. It is independent of everything else, so it
+adds only to a Gram matrix's diagonal, from which its expected energy is subtracted.
+
 Tests: tests/datavector/merge/test_methods.py, tests/datavector/merge/test_engine.py.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Protocol
 
@@ -53,12 +57,14 @@ class VectorSet:
         sources: A reader for each vector.
         sample_counts: Number of training images behind each vector.
         ids: A unique string for each vector, such as its digest.
+        noise_scales: The standard deviation of each vector's noise, by the name of each tensor that has any.
     """
 
     tensors: tuple[TensorSpec, ...]
     sources: tuple[TensorSource, ...]
     sample_counts: tuple[int, ...] = ()
     ids: tuple[str, ...] = ()
+    noise_scales: Mapping[str, float] = field(default_factory=dict)
 
     def __len__(self) -> int:
         return len(self.sources)
@@ -86,18 +92,29 @@ class VectorSet:
             yield Block(rows, tensor.name, offset)
 
     @cached_property
-    def tensor_grams(self) -> dict[str, DoubleArray]:
-        """The vectors' inner products within each tensor, by its name: `(num_vectors, num_vectors)`."""
-        names = [tensor.name for tensor in self.tensors]
-        return dict(zip(names, thread_map(self._compute_gram, self.tensors), strict=True))
+    def gram(self) -> DoubleArray:
+        """The vectors' inner products over all tensors, without their noise: `(num_vectors, num_vectors)`."""
+        return self.gram_of(self.tensors)
+
+    def gram_of(self, tensors: Sequence[TensorSpec]) -> DoubleArray:
+        """Return the inner products over some of the tensors, without the noise.
+
+        The noise's energy is known only up to its sampling error. No squared norm is taken to be less than that error.
+        """
+        gram = np.zeros((len(self), len(self)))
+        energy = energy_variance = 0.0
+        for tensor in tensors:
+            gram += self._noisy_grams[tensor.name]
+            variance = self.noise_scales.get(tensor.name, 0.0) ** 2
+            energy += tensor.elements * variance
+            energy_variance += 2 * tensor.elements * variance**2  # of a chi-squared distribution
+        np.fill_diagonal(gram, np.maximum(np.diag(gram) - energy, math.sqrt(energy_variance)))
+        return gram
 
     @cached_property
-    def gram(self) -> DoubleArray:
-        """The vectors' inner products over all tensors: `(num_vectors, num_vectors)`."""
-        total = np.zeros((len(self), len(self)))
-        for tensor_gram in self.tensor_grams.values():
-            total += tensor_gram
-        return total
+    def _noisy_grams(self) -> dict[str, DoubleArray]:
+        names = [tensor.name for tensor in self.tensors]
+        return dict(zip(names, thread_map(self._compute_gram, self.tensors), strict=True))
 
     def _compute_gram(self, tensor: TensorSpec) -> DoubleArray:
         total = np.zeros((len(self), len(self)))
@@ -138,4 +155,4 @@ def cosine_matrix(gram: DoubleArray) -> DoubleArray:
     norms = np.sqrt(np.diag(gram))
     norm_products = norms[:, None] * norms[None, :]
     similarities: DoubleArray = np.divide(gram, norm_products, out=np.zeros_like(gram), where=norm_products > 0)
-    return similarities
+    return similarities.clip(-1, 1)  # Norms without the noise are estimates.

@@ -15,7 +15,7 @@ def interpolation_ratios(vectors: VectorSet) -> Mapping[str, float]:
 
     N is the number of vectors, and cos their mean pairwise cosine similarity. If that is negative, t is 0.
     """
-    return {name: _interpolation_ratio(gram) for name, gram in vectors.tensor_grams.items()}
+    return {tensor.name: _interpolation_ratio(vectors.gram_of([tensor])) for tensor in vectors.tensors}
 
 
 def _interpolation_ratio(gram: DoubleArray) -> float:

@@ -23,14 +23,15 @@ def rescaling_factor(vectors: VectorSet, *, max_factor: Annotated[float, Range(1
     """Compute rms(|tau_j|) / |mean(tau_j)|, capped at `max_factor` and at sqrt(N), the factor of orthogonal vectors.
 
     tau_j is the j-th of the N weight deltas (vectors). Without the second cap, the residue of vectors that cancel each
-    other would be amplified.
+    other would be amplified, and the result could have more noise than a single vector.
     """
     cap = min(max_factor, math.sqrt(len(vectors.gram)))
     mean_squared_norm = float(np.diag(vectors.gram).mean())
     squared_norm_of_mean = float(vectors.gram.mean())
     if squared_norm_of_mean * cap**2 <= mean_squared_norm:
         return round(cap, FACTOR_DECIMALS)
-    return round(math.sqrt(mean_squared_norm / squared_norm_of_mean), FACTOR_DECIMALS)
+    factor = math.sqrt(mean_squared_norm / squared_norm_of_mean)
+    return round(max(factor, 1.0), FACTOR_DECIMALS)  # Only the noise's sampling error can put it below 1.
 
 
 @method("rescaled-mean", prepare=rescaling_factor, exposure=NO_EXPOSURE)

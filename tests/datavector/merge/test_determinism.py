@@ -69,8 +69,8 @@ def test_merge_of_extreme_values_is_finite_and_order_independent(base, tmp_path_
             npst.arrays(np.float32, 24, elements=st.one_of(typical_floats, tiny_floats, huge_floats), fill=st.just(0.0))
         )
         path = folder / f"{index}"
-        write_tensors(path, base.vector_layout, (np.resize(values, spec.shape) for spec in base.layout.tensors))
+        write_tensors(path, base.vector_layout, (np.resize(values, spec.shape) for spec in base.vector_layout.tensors))
         inputs.append(MergeInput(path))
     first = merged_bytes(base, inputs, folder / "a", method)
     assert merged_bytes(base, inputs[::-1], folder / "b", method) == first
-    assert np.isfinite(np.frombuffer(first[len(base.layout.header) :], dtype="<f4")).all()
+    assert np.isfinite(np.frombuffer(first[len(base.trainable_layout.header) :], dtype="<f4")).all()

@@ -37,7 +37,7 @@ def test_merging_truncated_vector_raises_and_leaves_no_output(base, inputs, tmp_
 def test_merge_overflow_raises_and_keeps_previous_output(base, inputs, tmp_path):
     tensors = read_tensors(inputs[0].path, base.vector_layout)
     tensors["wide.weight"][3, 4] = 3e38
-    write_tensors(tmp_path / "huge", base.vector_layout, (tensors[spec.name] for spec in base.layout.tensors))
+    write_tensors(tmp_path / "huge", base.vector_layout, (tensors[spec.name] for spec in base.vector_layout.tensors))
     (tmp_path / "out").write_bytes(b"former")
     with pytest.raises(ArtifactError, match=r"wide\.weight overflow"):
         merge_vector_files(base, [MergeInput(tmp_path / "huge")] * 2, "sum", {}, tmp_path / "out")

@@ -111,15 +111,15 @@ def test_merge_method_matches_reference_implementation(base, inputs, tmp_path, m
     expected = REFERENCES[method]([read_deltas(vector, base) for vector in inputs], inputs)
     merged_bytes(base, inputs, tmp_path / "out", method)
     pretrained = read_tensors(base.path / "base.safetensors", base.layout)
-    actual = read_tensors(tmp_path / "out", base.layout)
-    for name in actual:
-        merged = pretrained[name] + expected.get(name, 0)  # BatchNorm statistics stay as they are
-        np.testing.assert_allclose(actual[name], merged, rtol=2e-6, atol=2e-6, err_msg=name)
+    actual = read_tensors(tmp_path / "out", base.trainable_layout)
+    for name, delta in expected.items():
+        np.testing.assert_allclose(actual[name], pretrained[name] + delta, rtol=2e-6, atol=2e-6, err_msg=name)
 
 
 def test_model_stock_ratio_is_zero_for_opposed_vectors():
     gram = np.array([[1, -0.999_999], [-0.999_999, 1]])
-    assert interpolation_ratios(SimpleNamespace(tensor_grams={"head.bias": gram})) == {"head.bias": 0}
+    vectors = SimpleNamespace(tensors=[TensorSpec("bias", (5,))], gram_of=lambda _: gram)
+    assert interpolation_ratios(vectors) == {"bias": 0}
 
 
 @pytest.mark.parametrize(
@@ -148,7 +148,7 @@ def test_dare_drops_by_density_rescales_and_is_reproducible_per_seed(base, input
 
     def dare_delta(name, seed, density=0.25):
         merged_bytes(base, first, tmp_path / name, "dare", density=density, seed=seed)
-        return read_tensors(tmp_path / name, base.layout)["wide.weight"].astype(float) - pretrained
+        return read_tensors(tmp_path / name, base.trainable_layout)["wide.weight"].astype(float) - pretrained
 
     delta = dare_delta("a", 1)
     same_seed = dare_delta("b", 1)
@@ -182,7 +182,9 @@ def test_merging_a_single_vector_reproduces_its_fine_tuned_weights(base, inputs,
     if method == "iso-c":  # flattens the spectrum of matrices even for a single vector
         expected = read_tensors(base.path / "base.safetensors", base.layout)["bias"]
         tau = read_tensors(inputs[0].path, base.vector_layout)["bias"]
-        np.testing.assert_allclose(read_tensors(tmp_path / "out", base.layout)["bias"], expected + tau, rtol=1e-6)
+        np.testing.assert_allclose(
+            read_tensors(tmp_path / "out", base.trainable_layout)["bias"], expected + tau, rtol=1e-6
+        )
     else:
         assert merged == merged_bytes(base, inputs[:1], tmp_path / "sum", "sum")
 
