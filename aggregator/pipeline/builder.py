@@ -1,44 +1,43 @@
-"""The steps that build a version: compare the vectors, merge them, refit the head, screen, and write the release.
+"""The steps that build a version: screen the vectors, merge them, adapt the head, and write the release.
 
 A version *adds* vectors to its *parent model*, which is the base model or an earlier version. It *inherits* the vectors
 of the versions that it builds on.
 
-Tests: tests/aggregator/test_job.py, tests/aggregator/pipeline/test_head_refit.py.
+Tests: tests/aggregator/test_job.py.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Iterator, Mapping, Sequence, Set
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, cast
 
 import numpy as np
 
-from aggregator.pipeline.head_refit import HeadRefit, evaluate_merged, evaluate_start_model, fit_head, hospital_heads
-from aggregator.pipeline.screening import StatisticsRule, find_harmful_vectors
+from aggregator.pipeline.harmful_vectors import find_harmful_vectors
+from aggregator.pipeline.release_head import ReleaseHead, evaluate_held_out, write_release_weights
+from aggregator.pipeline.swapped_labels import SwapTest
+from aggregator.pipeline.untrained_classes import find_untrained
 from aggregator.resources.common import utc_now
 from aggregator.resources.version import ModelVersion, VersionInput
 from aggregator.store.files import Store
-from aggregator.store.private_statistics import GuestStore
-from datavector.artifacts.base_model import BaseModelFolder
-from datavector.artifacts.local_layers import unmerged_layers
-from datavector.artifacts.weights_files import replace_tensors
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
+from datavector.artifacts.reference_images import load_reference
 from datavector.errors import ArtifactError
 from datavector.evaluation.classification import cap_sample_counts
 from datavector.evaluation.patient_counts import EvaluationResults
 from datavector.merge import MergeInput, merge_vector_files
-from datavector.merge.batchnorm import batchnorm_delta_norms, pool_batchnorm_statistics
-from datavector.merge.outliers import find_fully_tuned_outliers, find_outliers
-from datavector.merge.short_vectors import find_too_short, find_untrained, measure_vectors
+from datavector.merge.outliers import find_outliers, measure_vectors
 from datavector.merge.vector_set import DoubleArray, cosine_matrix
 from datavector.release.graph.ood_check import fit_and_check_detector
 from datavector.release.pooled_results import evaluate_reference_set
 from datavector.release.schema import Lineage
 from datavector.release.write import write_release
 from datavector.utils.cpu_memory import thread_map
-from datavector.utils.fs import sha256_file, write_json
+from datavector.utils.fs import sha256_file
 
 
 @dataclass(frozen=True)
@@ -77,8 +76,19 @@ class VersionBuilder:
 
     @property
     def weights_path(self) -> Path:
-        """The file for the merged weights."""
+        """The file for the released weights, which have the adapted head."""
         return self.store.weights(self.version.name)
+
+    @cached_property
+    def untrained(self) -> list[str]:
+        """The classes or findings that the release must never predict."""
+        return find_untrained(self.base, [entry.class_counts for entry in self.version.spec.inputs])
+
+    @cached_property
+    def new_vectors(self) -> Set[str]:
+        """The names of the added vectors that have never been released."""
+        released = {name for added in self.store.released_vectors().values() for name in added}
+        return self.version.added_vectors.keys() - released
 
     def added_inputs(self, exclude: Set[str] = frozenset()) -> list[VersionInput]:
         """Return the inputs that the version adds to its parent model, without the vectors named in `exclude`."""
@@ -92,42 +102,33 @@ class VersionBuilder:
         """
         outliers: dict[str, str] = {}
         similarity: dict[str, Any] = {}
+        max_case_images = self.base.classes.max_images
         available = [entry for entry in self.version.spec.inputs if entry.data_vector in self.vectors]
         for generation in sorted({entry.generation for entry in available}):
             entries = [entry for entry in available if entry.generation == generation]
-            gram, sizes = measure_vectors(self.base, [self.vectors[entry.data_vector] for entry in entries])
-            for entry, reason in zip(entries, self._screen(entries, gram, sizes), strict=True):
+            measures = measure_vectors(self.base, [self.vectors[entry.data_vector] for entry in entries])
+            steps = [self.base.recipe.expected_steps(entry.sample_count, max_case_images) for entry in entries]
+            for entry, reason in zip(entries, find_outliers(measures, np.array(steps)), strict=True):
                 if reason and not entry.is_inherited:
                     outliers[entry.data_vector] = reason
-            similarity = _summarise_similarity([entry.hospital for entry in entries], gram)
-        has_passed_before = self.version.spec.backbone_id in self.store.released_vectors()  # perhaps by older limits
+            similarity = _summarise_similarity([entry.hospital for entry in entries], measures.gram)
+        has_passed_before = (
+            self.version.added_vectors in self.store.released_vectors().values()
+        )  # perhaps by other limits
         return {} if has_passed_before else outliers, similarity
 
-    def _screen(self, entries: Sequence[VersionInput], gram: DoubleArray, sizes: DoubleArray) -> list[str]:
-        """Return for each entry why it must not be merged, or an empty string.
-
-        Each check sees only the vectors that passed the earlier ones, so that untrained vectors cannot outvote trained
-        ones, and a far too long vector does not make the others seem too short.
-        """
-        checks: tuple[Callable[[list[int]], list[str]], ...] = (
-            lambda passed: find_untrained(sizes[passed]),
-            lambda passed: self._find_outliers([entries[index] for index in passed], gram[np.ix_(passed, passed)]),
-            lambda passed: find_too_short(sizes[passed]),
-        )
-        reasons = dict.fromkeys(range(len(entries)), "")
-        for check in checks:
-            if passed := [index for index, reason in reasons.items() if not reason]:
-                reasons.update(zip(passed, check(passed), strict=True))
-        return [*reasons.values()]
-
-    def _find_outliers(self, entries: Sequence[VersionInput], gram: DoubleArray) -> list[str]:
-        paths = [self.vectors[entry.data_vector].path for entry in entries]
-        max_case_images = self.base.classes.max_images
-        steps = np.array([self.base.recipe.expected_steps(entry.sample_count, max_case_images) for entry in entries])
-        if not self.base.recipe.rules.is_full_fine_tuning:
-            return find_outliers(gram, batchnorm_delta_norms(self.base, paths), steps)
-        head_norms = np.array([head.norm for head in hospital_heads(self.base, paths)])
-        return find_fully_tuned_outliers(gram, head_norms, steps)
+    def find_swapped_labels(self, exclude: Set[str]) -> dict[str, str]:
+        """Return {vector name: reason} for the new first vectors, but those in `exclude`, that confuse two classes."""
+        unjudged = [entry for entry in self.added_inputs(exclude) if entry.data_vector in self.new_vectors]
+        if self.version.spec.start or not unjudged or not (reference := load_reference(self.base)):
+            return {}
+        reasons = {}
+        with self._trial_weights() as weights:
+            for entry in unjudged:
+                if test := SwapTest.plan(reference, self.base.classes, entry.class_counts):
+                    merge_vector_files(self.base, [self.vectors[entry.data_vector]], "mean", {}, weights)
+                    reasons[entry.data_vector] = test.run(self.base, weights)
+        return {name: reason for name, reason in reasons.items() if reason}
 
     def merge(self, output: Path, exclude: Set[str] = frozenset()) -> None:
         """Merge the added vectors into the parent model, except those named in `exclude`, and write the weights."""
@@ -142,85 +143,41 @@ class VersionBuilder:
         contributors = {entry.hospital for entry in entries}
         inherited = {entry.hospital for entry in self.version.spec.inputs if entry.is_inherited}
         participation = len(contributors) / len(contributors | inherited)
-        statistics = pool_batchnorm_statistics(self.base, [vector.path for vector in inputs])
-        merge_vector_files(
-            self.base,
-            inputs,
-            method.name,
-            method.parameters,
-            output,
-            participation=participation,
-            batchnorm_statistics=statistics,
-        )
-        replace_tensors(output, self.base, unmerged_layers(self.base, [vector.path for vector in inputs]))
+        merge_vector_files(self.base, inputs, method.name, method.parameters, output, participation=participation)
 
-    def refit_head(self) -> HeadRefit:
-        """Refit the head, write it into the merged weights, and save the projection of the features.
+    def adapt_head(self) -> ReleaseHead:
+        """Write the released weights, from the merged ones."""
+        merged = self.store.start_weights(self.version.name)
+        return write_release_weights(self.base, merged, self.weights_path, self.untrained)
 
-        Hospitals compute their feature statistics in that projection. Guests' clipping parameters are saved too.
-        """
-        store = self.store
-        spec = self.version.spec
-        # Hospitals download the projection, so it must not expose a single hospital's vector. It therefore depends
-        # only on the added vectors, which form complete anonymity sets (cohorts).
-        vector_paths = [self.vectors[entry.data_vector].path for entry in self.added_inputs()]
-        stored_projection = store.load_projection(spec.backbone_id)
-        statistics = {
-            upload.hospital: store.load_feature_statistics(spec.backbone_id, upload.hospital)
-            for upload in spec.feature_statistics
-        }
-        guest_store = GuestStore(store.root)
-        guests = guest_store.read(
-            spec.backbone_id, {guest.hospital: guest.digest for guest in spec.guests if not guest.is_inherited}
-        )
-        sizes = [*self.version.disclosed_sizes.values()]
-        refit = fit_head(
-            self.base,
-            self.weights_path,
-            vector_paths,
-            sizes,
-            statistics,
-            stored_projection,
-            guests,
-            spec.rare_classes or (),
-            self._statistics_rule(),
-        )
-        replace_tensors(self.weights_path, self.base, refit.head)
-        store.save_projection(spec.backbone_id, refit.projection)
-        if refit.frame:
-            guest_store.save_clipping(spec.backbone_id, refit.frame)
-        return refit
-
-    def _statistics_rule(self) -> StatisticsRule:
-        """Return today's rule, unless an older DataVector has released the backbone."""
-        backbone = self.version.spec.backbone_id
-        marker = self.store.screening_marker(backbone)
-        if backbone not in self.store.released_vectors():
-            write_json(marker, StatisticsRule.HARM.name, mode=0o600)
-        return StatisticsRule.HARM if marker.exists() else StatisticsRule.SEPARATION
-
-    def screen_new_vectors(self, results: EvaluationResults | None) -> dict[str, str]:
-        """Return {vector name: reason} for the never released vectors that make the model much less accurate.
+    def find_harmful_vectors(self, results: EvaluationResults | None) -> dict[str, str]:
+        """Return {vector name: reason} for the new vectors that make the model much less accurate than its parent.
 
         Args:
-            results: The version's `HeadRefit.screening_results`.
+            results: Of the whole model, on the held-out part of the reference set.
         """
-        released = {name for added in self.store.released_vectors().values() for name in added}
-        new_vectors = self.version.added_vectors.keys() - released
-        scratch_weights = self.weights_path.with_name("trial.safetensors")
+        start = self.version.spec.start
+        parent = self.store.weights(start) if start else self.base.path / BASE_WEIGHTS_FILE
+        with self._trial_weights() as weights:
 
-        def evaluate_without(names: frozenset[str]) -> EvaluationResults:
-            if not self.added_inputs(names):
-                return evaluate_start_model(self.base)
-            self.merge(scratch_weights, names)
-            return evaluate_merged(self.base, scratch_weights)
+            def evaluate_without(names: frozenset[str]) -> EvaluationResults:
+                if not self.added_inputs(names):
+                    return evaluate_held_out(self.base, parent)
+                self.merge(weights, names)
+                trial = ReleaseHead.fit(self.base, weights, self.untrained)
+                return cast(EvaluationResults, trial.held_out_results)  # there is a reference set
 
+            return find_harmful_vectors(results, self.new_vectors, evaluate_without, self.base.classes)
+
+    @contextmanager
+    def _trial_weights(self) -> Iterator[Path]:
+        path = self.weights_path.with_name("trial.safetensors")
         try:
-            return find_harmful_vectors(results, new_vectors, evaluate_without, self.base.classes)
+            yield path
         finally:
-            scratch_weights.unlink(missing_ok=True)
+            path.unlink(missing_ok=True)
 
-    def release(self, refit: HeadRefit, similarity: Mapping[str, Any]) -> dict[str, Any]:
+    def release(self, head: ReleaseHead, similarity: Mapping[str, Any]) -> dict[str, Any]:
         """Write the release, and return its entries for the job's report.
 
         Args:
@@ -241,18 +198,20 @@ class VersionBuilder:
         if spec.replaced:
             lineage["replacedInputs"] = [_lineage_entry(entry) for entry in spec.inputs if entry not in contributions]
         if self.base.classes.is_multilabel:
-            class_counts = spec.class_counts or {}
+            newest_last = sorted(contributions, key=lambda entry: -entry.generation)  # new data arrive in generation 0
             lineage["trainingCounts"] = {  # each hospital's training images per finding, as [absent, present]
-                hospital: np.reshape(counts, (-1, 2)).tolist() for hospital, counts in class_counts.items() if counts
+                entry.hospital: np.reshape(entry.class_counts, (-1, 2)).tolist()
+                for entry in newest_last
+                if entry.class_counts
             }
         report: dict[str, Any] = {
             "weights_sha256": sha256_file(self.weights_path),
-            "head": refit.report.model_dump(mode="json", exclude=None if refit.report.guests else {"guests"}),
-            "evaluation": evaluate_reference_set(refit.held_out_results),
+            "head": head.origin,
+            "evaluation": evaluate_reference_set(head.held_out_results),
         }
-        if refit.untrained:
-            report["untrained"] = [*refit.untrained]
-        detector, ood_test = fit_and_check_detector(self.base, self.weights_path, refit.features)
+        if self.untrained:
+            report["untrained"] = self.untrained
+        detector, ood_test = fit_and_check_detector(self.base, self.weights_path, head.reference_features)
         if ood_test:
             report["oodTest"] = ood_test
         store.save_ood_detector(name, detector)
@@ -263,12 +222,12 @@ class VersionBuilder:
             lineage=cast(Lineage, lineage | report),
             ood_detector=detector,
         )
-        return {**report, "excluded": dict(refit.excluded)}  # each hospital is told its own entry
+        return report
 
 
 def _require_start_weights(store: Store, start_version: str) -> Path:
     """Return the path of the weights that a version starts from."""
-    weights = store.weights(start_version)
+    weights = store.start_weights(start_version)
     if not weights.is_file():
         raise FileNotFoundError(f"the weights of {start_version} are missing; they are rebuilt from its vectors")
     return weights
@@ -293,7 +252,7 @@ def _verified_input(store: Store, entry: VersionInput, expected_size: int) -> Me
 
 def _lineage_entry(entry: VersionInput) -> dict[str, Any]:
     """Return a vector's entry in `release.json`."""
-    fields = {
+    fields: dict[str, Any] = {
         "vector": entry.data_vector,
         "hospital": entry.hospital,
         "digest": entry.digest,
@@ -301,6 +260,13 @@ def _lineage_entry(entry: VersionInput) -> dict[str, Any]:
     }
     if entry.generation:
         fields["generation"] = entry.generation
+    if training := entry.training:
+        fields["training"] = {
+            "epochs": training.epochs,
+            "steps": training.steps,
+            "learningRate": training.learning_rate,
+            "noise": training.noise,
+        }
     return fields
 
 

@@ -1,28 +1,43 @@
-"""Classes and findings of which a head has seen no example, and how they are kept from being predicted.
+"""Classes and findings of which a model has seen no example, and how they are kept from being predicted.
 
 Their logits cannot simply be constant, because every version of DataVector rejects such a release in its parity test.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
 
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FLOAT
 from datavector.head.linear import LinearHead
-from datavector.labels import Classes
+from datavector.labels import MIN_TRAINING_IMAGES, Classes, has_competing_classes
 
 COPY_SCALE = 0.1  # of the trained logit that an untrained one follows
 LOGIT_OFFSET = -20.0
 
 
-def find_untrained(classes: Classes, has_examples: NDArray[np.bool_]) -> list[str]:
-    """Name the classes without examples, or the findings without positive or negative ones.
+def trained_classes(counts: Sequence[int], classes: Classes) -> NDArray[np.bool_]:
+    """Return for each class whether a hospital with these counts has enough images of it, and of a competing class."""
+    has_enough = np.array(counts or [0] * len(classes)) >= MIN_TRAINING_IMAGES
+    return has_enough & has_competing_classes(has_enough, classes.softmax_size)
+
+
+def find_untrained(base: BaseModelFolder, hospital_counts: Iterable[Sequence[int]]) -> list[str]:
+    """Name the classes that neither the reference set nor a hospital has trained, or the findings that lack a side.
 
     Empty if that would leave nothing to predict.
+
+    Args:
+        hospital_counts: The training images per class of each vector in the model. An empty one may have any class.
     """
+    classes = base.classes
+    reference_counts = base.reference_summary.get("images", {})
+    has_examples = np.array([reference_counts.get(name, 0) > 0 for name in classes])
+    for counts in hospital_counts:
+        has_examples |= trained_classes(counts, classes) if counts else True
     is_trained = has_examples[0::2] & has_examples[1::2] if classes.is_multilabel else has_examples
     if is_trained.sum() < (1 if classes.is_multilabel else 2):
         return []

@@ -11,9 +11,8 @@ from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.reference_images import ReferenceImages
-from datavector.artifacts.safetensors_io import FloatArray, TensorFile
 from datavector.evaluation.patient_counts import EvaluationResults, PatientEvaluation, evaluate_logits
-from datavector.head.ridge import FeatureStatistics, compute_feature_statistics
+from datavector.head.linear import LinearHead
 from datavector.release.graph.onnx_graph import extract_features
 
 COLOURS = np.array([[110, 120, 160], [150, 120, 110]])  # of the classes a and b
@@ -37,33 +36,15 @@ def reference(count: int = 40, *, shift: float = 0) -> ReferenceImages:
     return ReferenceImages(images, labels, np.arange(len(labels)) % 5 == 0)
 
 
-def evaluate_locally(
-    base: BaseModelFolder, weights: Path, projection: FloatArray, images: Images, labels: Labels
-) -> tuple[EvaluationResults, FeatureStatistics]:
-    """Return a hospital's evaluation results and projected feature statistics for merged weights."""
-    features = extract_features(base, weights, images)
-    with TensorFile(weights, base.layout) as file:
-        logits = features @ file.read("head.weight").T + file.read("head.bias")
-    return evaluate_logits(labels, logits), compute_feature_statistics(features @ projection.T, labels, 2)
+def evaluate_locally(base: BaseModelFolder, weights: Path, images: Images, labels: Labels) -> EvaluationResults:
+    """Return a hospital's evaluation results for a version's weights."""
+    with base.open_weights(weights) as file:
+        head = LinearHead.read(file, base)
+    return evaluate_logits(labels, head.logits(extract_features(base, weights, images)))
 
 
-def simulate_evaluations(
-    store: Store, base: BaseModelFolder, version: ModelVersion, *hospitals: str, liar: str = "", classes: int = 2
-) -> None:
-    """Store the evaluation results and feature statistics of hospitals, each with its own synthetic images.
-
-    Args:
-        liar: A hospital whose labels are swapped.
-        classes: The number of classes that the hospitals have images of.
-    """
-    projection = store.load_projection(version.spec.backbone_id)
-    assert projection is not None
+def simulate_evaluations(store: Store, base: BaseModelFolder, version: ModelVersion, *hospitals: str) -> None:
+    """Store the evaluation results of hospitals, each on its own synthetic images."""
     for seed, name in enumerate(hospitals, start=10):
-        images, labels = synthetic_images(50, seed)
-        mask = labels < classes
-        reported_labels = 1 - labels if name == liar else labels
-        results, statistics = evaluate_locally(
-            base, store.weights(version.name), projection, images[mask], reported_labels[mask]
-        )
+        results = evaluate_locally(base, store.weights(version.name), *synthetic_images(50, seed))
         store.save_evaluation(version.name, name, PatientEvaluation(results))
-        store.save_feature_statistics(version.spec.backbone_id, name, statistics)

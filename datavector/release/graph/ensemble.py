@@ -19,7 +19,6 @@ from onnx import helper, numpy_helper
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.layer_scale import scaled_layers
 from datavector.artifacts.safetensors_io import FloatArray
-from datavector.artifacts.weights_files import read_local_weights
 from datavector.release import IMAGE_PROBABILITIES, MODEL_FILE, OOD_SCORE, PIXELS
 from datavector.release.graph.load import load_graph
 from datavector.release.graph.onnx_graph import (
@@ -54,13 +53,13 @@ class Ensemble:
 
     Attributes:
         release: its folder.
-        vector: the file of the hospital's first vector; None if it has none.
+        own_weights: the trainable tensors of the hospital's own model; None if it has none.
         block: which features another detector reads; see `datavector.release.graph.ood`.
     """
 
     release: Path
     base: BaseModelFolder
-    vector: Path | None
+    own_weights: Path | None
     block: int
 
     @property
@@ -68,7 +67,7 @@ class Ensemble:
         """Those that exist. The own network is left out if one ONNX file cannot hold both."""
         exists = {
             Output.RELEASE_LOGITS: True,
-            Output.OWN_LOGITS: self.vector and holds_two_networks(self.release, self.base),
+            Output.OWN_LOGITS: self.own_weights and holds_two_networks(self.release, self.base),
             Output.OOD_SCORE: read_description(self.release).get("hasOodDetector"),
             Output.FEATURES: self.base.head,
         }
@@ -133,9 +132,10 @@ class Ensemble:
         return bytes(model.SerializeToString())
 
     def _add_own_network(self, graph: onnx.GraphProto) -> None:
-        assert self.vector  # noqa: S101  see `outputs`
+        assert self.own_weights  # noqa: S101  see `outputs`
         present = {tensor.name.removeprefix(WEIGHT_PREFIX) for tensor in graph.initializer}
-        tensors = dict(read_local_weights(self.base, self.vector))
+        with self.base.open_weights(self.own_weights) as file:
+            tensors = {spec.name: file.read(spec.name) for spec in file.layout.tensors}
         with self.base.open() as pretrained:  # LayerScale is frozen, and the release has folded it into its layers
             for scale, layer in scaled_layers(self.base.layout.by_name.keys() - present).items():
                 for name in tensors.keys() & {f"{layer}.weight", f"{layer}.bias"}:

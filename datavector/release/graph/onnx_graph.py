@@ -20,7 +20,7 @@ import onnx
 from numpy.typing import NDArray
 from onnx import helper, numpy_helper
 
-from datavector.artifacts.base_model import BASE_GRAPH_FILE, BASE_WEIGHTS_FILE, BaseModelFolder
+from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModelFolder
 from datavector.artifacts.layer_scale import scaled_layers
 from datavector.artifacts.safetensors_io import FLOAT
 from datavector.errors import ReleaseError, TryAgain
@@ -31,8 +31,6 @@ from datavector.release.graph.subgraph import extract_subgraph, remove_unused_in
 from datavector.utils.child_python import python_module
 from datavector.utils.console import print_line
 from datavector.utils.extras import install_remedy
-
-BackboneInput = NDArray[np.uint8] | NDArray[np.float16]
 
 BATCH_SIZE = 8  # with 32, a merge Job at 224 pixels would outgrow its memory request
 MAX_PROTOBUF_BYTES = 2**31 - 2**20  # protobuf's message limit, minus room for the graph
@@ -82,45 +80,25 @@ def _fold_layer_scale(graph: onnx.GraphProto) -> None:
         node.input[:] = [input_by_scaled_output.get(name, name) for name in node.input]
 
 
-def embed(base: BaseModelFolder, images: NDArray[np.uint8]) -> BackboneInput:
-    """Run the frozen layers once, so that `extract_features` can reuse their output for any weights.
-
-    Args:
-        images: uint8, shape (images, size, size, 3).
-    Returns:
-        The frozen layers' activations: float16, shape (images, tokens, width). Unless `base.caches_activations`, the
-        images are returned unchanged.
-    """
-    if not base.caches_activations:
-        return images
-    model = fill_graph(base, base.path / BASE_WEIGHTS_FILE)
-    return _run_subgraph(model, PIXELS, _trainable_input_name(model, base), images.transpose(0, 3, 1, 2)).astype(
-        np.float16
-    )
-
-
 def extract_features(
-    base: BaseModelFolder, weights: Path, inputs: BackboneInput, block: int = 0
+    base: BaseModelFolder, weights: Path, images: NDArray[np.uint8], block: int = 0
 ) -> NDArray[np.float32]:
     """Compute the features that the head takes as input, with the trainable weights from a file.
 
     Args:
-        inputs: images, uint8 of shape (images, size, size, 3); or the output of `embed` for them.
+        images: shape (images, size, size, 3).
         block: compute the mean patch token after this many of DINOv2's blocks instead.
     Returns:
         float32, shape (images, features).
     """
     model = fill_graph(base, weights)
-    features = expose_features(model, base, block)
-    if inputs.dtype == np.uint8:
-        return _run_subgraph(model, PIXELS, features, inputs.transpose(0, 3, 1, 2))
-    return _run_subgraph(model, _trainable_input_name(model, base), features, inputs)
+    return _run_subgraph(model, expose_features(model, base, block), images.transpose(0, 3, 1, 2))
 
 
 def read_release_features(path: Path, base: BaseModelFolder, images: NDArray[np.uint8]) -> NDArray[np.float32]:
     """Return the inputs of a released model's head, for images with channels first."""
     model = onnx.load(path, load_external_data=False)
-    return _run_subgraph(model, PIXELS, expose_features(model, base, 0), images)
+    return _run_subgraph(model, expose_features(model, base, 0), images)
 
 
 def expose_features(model: onnx.ModelProto, base: BaseModelFolder, block: int, prefix: str = OOD_SCORE) -> str:
@@ -179,24 +157,17 @@ def add_branch(graph: onnx.GraphProto, weights: Mapping[str, NDArray[np.float32]
                 names[:] = [prefix + name if name in copied else name for name in names]
 
 
-def _trainable_input_name(model: onnx.ModelProto, base: BaseModelFolder) -> str:
-    """Return the name of the first trainable layer's input tensor."""
-    return _input_of(model, {f"{WEIGHT_PREFIX}{spec.name}" for spec in base.trainable_layout.tensors})
-
-
 def _input_of(model: onnx.ModelProto, weights: set[str]) -> str:
     """Return the name of the input tensor of the first node that uses one of these weights."""
     return str(next(node.input[0] for node in model.graph.node if weights.intersection(node.input)))
 
 
-def _run_subgraph(
-    model: onnx.ModelProto, input_name: str, output_name: str, inputs: BackboneInput
-) -> NDArray[np.float32]:
-    """Run the subgraph between two named tensors, in batches of fewer than twice BATCH_SIZE. This prunes `model`."""
-    extract_subgraph(model, input_name, output_name)
+def _run_subgraph(model: onnx.ModelProto, output_name: str, images: NDArray[np.uint8]) -> NDArray[np.float32]:
+    """Compute a named tensor for resized images, in batches of fewer than twice BATCH_SIZE. This prunes `model`."""
+    extract_subgraph(model, PIXELS, output_name)
     session = open_model(model.SerializeToString())
-    batches = np.array_split(inputs, max(1, len(inputs) // BATCH_SIZE))
-    return np.concatenate([session.run([output_name], {input_name: batch.astype(np.float32)})[0] for batch in batches])
+    batches = np.array_split(images, max(1, len(images) // BATCH_SIZE))
+    return np.concatenate([session.run([output_name], {PIXELS: batch.astype(np.float32)})[0] for batch in batches])
 
 
 def save_graph(model: onnx.ModelProto, path: Path, metadata: Mapping[str, str], text: str = "") -> None:

@@ -45,20 +45,18 @@ class OodOptions(NamedTuple):
     """
 
     block: int = 0
-    threshold_stds: float = 3.0
+    threshold_stds: float = 2.5
     margin: float = 1.0
     mean_noise: float = 0.0
     has_components: bool = True
 
     @classmethod
     def for_base(cls, base: BaseModelFolder, reference_images: int) -> OodOptions:
-        if not base.recipe.rules.is_full_fine_tuning:
-            return cls()
         block = max((block for block in range(1, EARLY_BLOCK + 1) if _count_features(base, block)), default=0)
         if not block:
-            return cls(threshold_stds=2.5)
+            return cls()
         has_components = reference_images >= MIN_IMAGES_FOR_BLOCK_COMPONENTS
-        return cls(block, threshold_stds=2.5, margin=1.3, mean_noise=1.5, has_components=has_components)
+        return cls(block, margin=1.3, mean_noise=1.5, has_components=has_components)
 
 
 @dataclass(frozen=True, eq=False)

@@ -29,7 +29,7 @@ def fit_and_check_detector(
 ) -> CheckedDetector:
     """Fit the detector of merged weights. `head_inputs` are those of the reference set, if already computed."""
     reference = load_reference(base)
-    if reference is None or not base.head:
+    if reference is None:
         return CheckedDetector()
     options = OodOptions.for_base(base, len(reference.images))
     foreign = draw_foreign_images(base.input)

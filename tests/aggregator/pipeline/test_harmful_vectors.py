@@ -5,12 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from aggregator.pipeline.reference_set import ReferenceSet, ReferenceSplit
-from aggregator.pipeline.screening import find_harmful_vectors
-from datavector.artifacts.training_recipe import LAST_BLOCKS_RECIPE, full_fine_tuning_recipe
+from aggregator.pipeline.harmful_vectors import find_harmful_vectors
 from datavector.evaluation.patient_counts import EvaluationResults, evaluate_logits
-from datavector.head.linear import LinearHead
-from datavector.labels import Classes
 
 CLASSES = ("healthy", "pneumonia", "effusion")
 LABELS = np.arange(150) % 3
@@ -74,25 +70,3 @@ def test_no_vector_is_flagged_without_reference_set():
 
 def test_accurate_model_needs_no_trial_merges():
     assert find_harmful_vectors(evaluate_merge(), {"north"}, pytest.fail, CLASSES) == {}
-
-
-@pytest.mark.parametrize(
-    ("recipe", "expected_harmful"),
-    [(full_fine_tuning_recipe(any_orientation=False), set()), (LAST_BLOCKS_RECIPE, {"north"})],
-)
-def test_full_fine_tuning_screening_ignores_base_model_that_memorised_reference_set(recipe, expected_harmful):
-    rng = np.random.default_rng(0)
-    classes = Classes(CLASSES)
-    is_held_out = np.arange(len(LABELS)) >= 120
-
-    def evaluate(features, penalty):
-        full = ReferenceSplit(features.astype(np.float32), LABELS, np.empty(0, dtype=np.int64), classes)
-        reference = ReferenceSet(full, full.subset(~is_held_out), full.subset(is_held_out))
-        zeros = LinearHead(np.zeros((3, features.shape[1]), np.float32), np.zeros(3, np.float32), classes)
-        head = zeros.refit(reference.train.feature_statistics(zeros), penalty=penalty)
-        return reference.for_screening(recipe).evaluate(head)
-
-    base = evaluate(rng.normal(size=(150, 768)), penalty=1)  # pure noise, in more dimensions than images
-    merged = evaluate(np.eye(3)[LABELS] + rng.normal(size=(150, 3)), penalty=20)  # about 60% right on any image
-    harmful = find_harmful_vectors(merged, {"north"}, lambda excluded: base if excluded else merged, CLASSES)
-    assert harmful.keys() == expected_harmful

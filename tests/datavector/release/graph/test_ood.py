@@ -102,11 +102,6 @@ def test_ood_score_is_finite_and_leaves_predictions_unchanged(release: Path, tin
             np.testing.assert_allclose(actual, expected, atol=1e-6)
 
 
-def test_detector_of_last_blocks_reads_the_heads_inputs(tmp_path: Path, monkeypatch):
-    register_tiny_dinov2(monkeypatch)
-    assert OodOptions.for_base(small_base(tmp_path / "base", ("a", "b"), blocks=2), 40) == (0, 3.0, 1.0, 0, True)
-
-
 def test_small_reference_set_gets_no_components_and_a_mean_whose_noise_raises_no_alarms(tmp_path: Path, monkeypatch):
     register_tiny_dinov2(monkeypatch)
     options = OodOptions.for_base(small_base(tmp_path / "base", ("a", "b")), 20)
