@@ -63,7 +63,7 @@ from datavector.release.graph.subgraph import split_at_pixels
 from datavector.release.lineage import (
     calibrations,
     critical_class,
-    has_provisional_head,
+    is_interim,
     read_description,
     thresholds,
 )
@@ -98,7 +98,7 @@ class Model:
         untrained: the labels that the model never predicts, for lack of training data.
         intended_use: as the policy states it; "" if it does not.
         critical: the label that must not be overlooked; "" if there is none.
-        is_provisional: whether its head is not yet fitted on the hospitals' statistics.
+        is_interim: whether the update that built it is still running.
         odds_factors: by label, for those that count less in a personalised model.
     """
 
@@ -113,7 +113,7 @@ class Model:
     untrained: Sequence[str] = ()
     intended_use: str = ""
     critical: str = ""
-    is_provisional: bool = False
+    is_interim: bool = False
     odds_factors: Mapping[str, float] = field(default_factory=dict)
 
     @classmethod
@@ -158,7 +158,7 @@ class Model:
                 calibrations=release_metadata.calibrations,
                 intended_use=release_metadata.intended_use,
                 critical=release_metadata.critical,
-                is_provisional=release_metadata.is_provisional,
+                is_interim=release_metadata.is_interim,
                 is_multilabel=properties.get("multilabel", False),
                 max_images=properties.get("maxImages", 1),
                 untrained=properties.get("untrained", ()),
@@ -179,7 +179,7 @@ class Model:
     @property
     def warning(self) -> str:
         """What stands beside each of its results for people; "" if nothing needs to."""
-        return model_warning(self.untrained, is_provisional=self.is_provisional)
+        return model_warning(self.untrained, is_interim=self.is_interim)
 
     @property
     def session(self) -> onnxruntime.InferenceSession:
@@ -350,7 +350,7 @@ class _InferenceMetadata(NamedTuple):
     calibrations: Mapping[str, tuple[float, float]]
     intended_use: str
     critical: str
-    is_provisional: bool
+    is_interim: bool
     model_identity: tuple[str, str]  # the version and the digest of the weights, which the ONNX file has too
 
 
@@ -363,7 +363,7 @@ def _read_metadata(release: Path, digests: Mapping[str, str]) -> _InferenceMetad
             calibrations(description),
             description.get("about", {}).get("purpose", ""),
             critical_class(description),
-            has_provisional_head(description),
+            is_interim(description),
             (description["version"], description["weights_sha256"]),
         )
     except (KeyError, ValueError, TypeError, AttributeError) as error:

@@ -18,6 +18,8 @@ class ModelInfo(TypedDict):
     """Log it with each result."""
     task: Literal["multiclass", "multilabel"]
     """With multiclass, exactly one class is true. With multilabel, any number can be, including none."""
+    interim: NotRequired[Literal[True]]
+    """Present while the update that built the model is still running. Its last model can be much better."""
     revocation_checked_at: NotRequired[str]
     """When the server last learnt that this version is not revoked, as in RFC 3339. Absent if it never has."""
 

@@ -36,6 +36,8 @@ def file_result(prediction: RawPrediction | FailedPrediction, model: Model) -> C
 def to_result(prediction: RawPrediction, model: Model) -> Classified | OutOfDistribution:
     """Return the result of a prediction. That of an out-of-distribution input has no probabilities to misuse."""
     info = ModelInfo(version=model.version, task="multilabel" if model.is_multilabel else "multiclass")
+    if model.is_interim:
+        info["interim"] = True
     if checked_at := prediction.get("confirmed"):
         info["revocation_checked_at"] = checked_at
     result: Classified | OutOfDistribution

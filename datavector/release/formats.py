@@ -13,6 +13,7 @@ from typing import Any
 from datavector.artifacts.base_formats import upgrade_legacy_input
 from datavector.errors import ReleaseError
 from datavector.release.schema import RELEASED_KEYS, ReleaseInfo
+from datavector.utils.console import format_list
 from datavector.utils.fs import reject_newer_format
 from datavector.utils.released_keys import rename_keys, swap_keys
 
@@ -60,6 +61,21 @@ def upgrade_description(description: ReleaseInfo, file: Path) -> ReleaseInfo:
     if file_format == FIRST_FORMAT:
         return {**description, "input": upgrade_legacy_input(description["input"])}
     return description
+
+
+def describe_head(head: Mapping[str, Any]) -> str:
+    """Say how a release's head was obtained. Formats up to 6 can have other origins than `HeadOrigin`, and a note."""
+
+    def with_shares(key: str) -> str:
+        return format_list([f"{name} ({100 * share:.0f} % of the weight)" for name, share in head[key].items()], 25)
+
+    text = "fitted on the aggregator's reference set" if head["kind"] == "site" else "merged, and not adapted"
+    if head["kind"] == "hospitals":
+        text = f"fitted on feature statistics of {head['images']} images of {with_shares('hospitals')}"
+        if head.get("guests"):
+            text += f", and on differentially private statistics of guests: {with_shares('guests')}"
+        text += "; any other weight is the aggregator's reference set"
+    return f"{text}; {head['note']}" if head.get("note") else text
 
 
 def has_renderable_results(description: ReleaseInfo) -> bool:

@@ -9,7 +9,7 @@ from datavector.utils.console import format_list
 
 REFERENCE_SET = "the aggregator's reference set"  # the aggregator's own labelled images; "site" in `release.json`
 ALL_HOSPITALS = "all hospitals together"
-PROVISIONAL_WARNING = "This model is provisional, and can be far worse than a hospital's own model."
+INTERIM_WARNING = "This is an interim model: its update is still running, and the last model can be much better."
 
 
 def describe_untrained(labels: Sequence[str]) -> str:
@@ -17,9 +17,9 @@ def describe_untrained(labels: Sequence[str]) -> str:
     return f"The model never predicts {names}, for lack of training data: a low score rules nothing out"
 
 
-def model_warning(untrained: Sequence[str], *, is_provisional: bool) -> str:
-    """Return what people must know wherever they see a model's results; "" for a final model with all classes."""
-    sentences = [PROVISIONAL_WARNING] if is_provisional else []
+def model_warning(untrained: Sequence[str], *, is_interim: bool = False) -> str:
+    """Return what people must know wherever they see a model's results; "" for a finished model with all classes."""
+    sentences = [INTERIM_WARNING] if is_interim else []
     if untrained:
         sentences.append(f"{describe_untrained(untrained)}.")
     return " ".join(sentences)

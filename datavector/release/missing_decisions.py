@@ -7,7 +7,6 @@ from datavector.release.lineage import thresholds
 from datavector.release.schema import OodTest, ReleaseInfo
 
 NO_REFERENCE_SET = "the base model has no reference set to fit an out-of-distribution detector on"
-NO_LINEAR_HEAD = "this architecture has no linear head, whose inputs an out-of-distribution detector needs"
 UNUSABLE_REFERENCE_SET = "no out-of-distribution detector can be fitted on the reference set"
 
 
@@ -20,8 +19,6 @@ def forecast_missing_decisions(base: BaseModelFolder, images_flag: str) -> str:
     from datavector.release.graph.ood_check import fit_and_check_detector  # imports onnx
 
     outcome = "make no decisions, and give only probabilities"
-    if not base.head:
-        return f"releases will {outcome}, as {NO_LINEAR_HEAD}; choose another --architecture"
     if not base.reference_summary:
         return f"releases will {outcome}, as {NO_REFERENCE_SET}; give about 100 labelled images with {images_flag}"
     detector, test = fit_and_check_detector(base, base.path / BASE_WEIGHTS_FILE)
@@ -34,8 +31,6 @@ def forecast_missing_decisions(base: BaseModelFolder, images_flag: str) -> str:
 
 def why_never_decides(base: BaseModelFolder) -> str:
     """Return the reason if no release of a base model can have a detector, and otherwise ""."""
-    if not base.head:
-        return NO_LINEAR_HEAD
     return "" if base.reference_summary else NO_REFERENCE_SET
 
 

@@ -169,6 +169,15 @@ class Evaluation(PooledResults):
     groups: list[SubgroupResults]
 
 
+class Training(TypedDict):
+    """What a hospital announced to have used for a vector."""
+
+    epochs: int
+    steps: int
+    learningRate: float  # at its peak
+    noise: float  # as a share of each base matrix's root mean square
+
+
 class VectorEntry(TypedDict):
     """A data vector that is part of the model."""
 
@@ -177,6 +186,7 @@ class VectorEntry(TypedDict):
     digest: str
     sampleCount: int  # the hospital's training images
     generation: NotRequired[int]  # omitted for generation 0
+    training: NotRequired[Training]
 
 
 class MergeMethod(TypedDict):
@@ -187,18 +197,14 @@ class MergeMethod(TypedDict):
 class HeadOrigin(TypedDict):
     """How the classifier head (the final linear layer) was obtained."""
 
-    # "merged" like the other layers, or fitted on the reference set ("site") or on feature sums ("hospitals")
-    kind: str
-    hospitals: dict[str, float]  # each hospital's share of the samples on which the head was fitted
-    guests: NotRequired[dict[str, float]]  # the same for hospitals that send only noisy (private) statistics
-    images: int  # if `kind` is "hospitals": the number of their images, without guests and the reference set
-    note: str  # a remark for readers, such as why a hospital's statistics were excluded
+    kind: str  # "site" if it is adapted on the reference set, and otherwise "merged"
+    images: int  # the reference samples that it is adapted on
 
 
 class VectorSimilarity(TypedDict):
-    """The norms and pairwise cosine similarities of the newest generation's vectors, in the order of `hospitals`."""
+    """The norms and pairwise cosine similarities of the newest generation's vectors, without their noise."""
 
-    hospitals: list[str]
+    hospitals: list[str]  # the order of the other keys
     norms: list[float]
     cosine: list[list[float]]
 
@@ -219,7 +225,7 @@ class Lineage(TypedDict):
     replacedInputs: NotRequired[list[VectorEntry]]  # no longer in the sum, but in a model that a hospital retrained
     inputsHash: str  # the hash from which the version's name is derived
     method: MergeMethod
-    weights_sha256: str  # of the merged weights
+    weights_sha256: str  # of the merged weights, with the adapted head
     head: HeadOrigin
     untrained: NotRequired[list[str]]  # the classes or findings that had too few examples, and are never predicted
     similarity: VectorSimilarity

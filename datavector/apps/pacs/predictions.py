@@ -34,7 +34,7 @@ class SamplePrediction(NamedTuple):
         images: for a case, in the order of `prediction["images"]`; else the only image.
         intended_use: of the model; "" if it is not stated.
         headline: as `predict` prints it.
-        warning: about the model, as that it is provisional.
+        warning: about the model, as that it is an interim one.
         decisions: by class, as `predict` prints them.
     """
 

@@ -20,7 +20,7 @@ from datavector.errors import ReleaseError
 from datavector.evaluation.classification import format_with_margin
 from datavector.release.formats import has_renderable_results
 from datavector.release.formatting import model_warning
-from datavector.release.lineage import has_provisional_head, read_description
+from datavector.release.lineage import is_interim, read_description
 from datavector.release.pages.leading_auroc import describe_mean_auroc, pooling_warning
 from datavector.release.pages.population import separation_warning
 from datavector.release.pages.report_summary import describe_failed_detector, headline
@@ -105,12 +105,11 @@ def _read_release(folder: Path) -> ReleaseInfo | None:
 
 def _summarize_release(description: ReleaseInfo) -> str:
     """Return a release's AUROC and the headline of its report, with their warnings."""
+    limits = model_warning(description.get("untrained", ()), is_interim=is_interim(description))
     if "personalised" in description:
-        limits = model_warning(description.get("untrained", ()), is_provisional=False)
         return f"{limits} {PRIVACY_WARNING} Its report has the results on this hospital's patients."
     auroc = f"{describe_mean_auroc(description)} {pooling_warning(description)}"
     warnings = f"{separation_warning(description)} {describe_failed_detector(description)}"
-    limits = model_warning(description.get("untrained", ()), is_provisional=has_provisional_head(description))
     return f"{limits} {auroc} {headline(description).title}. {warnings}"
 
 

@@ -28,11 +28,11 @@ from datavector.evaluation.roc import (
     format_percent_interval,
     format_rate,
 )
+from datavector.release.formats import describe_head
 from datavector.release.formatting import dataset_metrics, runtime_restriction, unit
 from datavector.release.lineage import (
     critical_class,
     finding_coverage,
-    format_head_weights,
     pretrained_origin,
     results_by_class,
     training_hospitals,
@@ -155,8 +155,7 @@ def report_page(release: ReleaseInfo) -> str:
         format_rate=format_rate,
         uncalibrated=_uncalibrated_reason,
         calibrated=MAX_CALIBRATION_ERROR,
-        head_hospitals=format_head_weights(release["head"].get("hospitals", {})),
-        head_guests=format_head_weights(release["head"].get("guests", {})),
+        head=describe_head(release["head"]),
         predictions=_confusion_and_reliability(classes, evaluation),
         outcomes=listed_outcomes if present else [],
         absent=len(all_outcomes) - len(present),

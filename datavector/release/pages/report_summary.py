@@ -15,7 +15,7 @@ from datavector.evaluation.classification import format_with_margin
 from datavector.evaluation.contradictions import describe_contradiction, describe_left_out
 from datavector.evaluation.decisions import MIN_GOOD_SENSITIVITY, ClassDecisions, describe_averaging
 from datavector.release.formatting import model_warning, unit
-from datavector.release.lineage import critical_class, has_provisional_head, results_by_class, thresholds
+from datavector.release.lineage import critical_class, is_interim, results_by_class, thresholds
 from datavector.release.pages.leading_auroc import describe_mean_auroc, pooling_warning
 from datavector.release.pages.population import counted_noun, describe_evaluated, person_noun, separation_warning
 from datavector.release.pages.prediction_outcomes import (
@@ -57,7 +57,7 @@ def headline(release: ReleaseInfo) -> Headline:
     if (pooling or detector or contradictions) and summary.kind == "good":
         summary = summary._replace(kind="warn")
     untrained = release.get("untrained", [])
-    warning = model_warning(untrained, is_provisional=has_provisional_head(release))
+    warning = model_warning(untrained, is_interim=is_interim(release))
     if not warning:
         return summary
     text = _join_lines(warning, summary.text)

@@ -18,10 +18,10 @@ from typing import NamedTuple
 from datavector.artifacts.base_model import Input
 from datavector.evaluation.classification import format_with_margin
 from datavector.evaluation.roc import format_percent_interval
+from datavector.release.formats import describe_head
 from datavector.release.formatting import dataset_metrics, unit
 from datavector.release.lineage import (
     finding_coverage,
-    format_head_weights,
     pretrained_origin,
     results_by_class,
     training_hospitals,
@@ -29,12 +29,11 @@ from datavector.release.lineage import (
 from datavector.release.pages.leading_auroc import AurocKind, leading_auroc, unranked_pairs
 from datavector.release.pages.population import counted_noun, person_noun, separation_warning
 from datavector.release.pages.report_summary import OVERLAP_NOT_CHECKED, headline
-from datavector.release.schema import Evaluation, HeadOrigin, ReleaseInfo
+from datavector.release.schema import Evaluation, ReleaseInfo
 from datavector.utils.console import format_count, format_list
 
 MAX_LISTED = 25  # classes, hospitals or groups that an item names
 MISSING = "not stated"
-MIN_REPORTED_WEIGHT = 0.005  # a smaller share of the classifier head's training samples would be shown as 0 %
 
 
 class Item(NamedTuple):
@@ -101,11 +100,11 @@ def _items(release: ReleaseInfo) -> Iterator[tuple[str, str, str]]:
     yield "12a", "Partition", _format_partition(release)
     parameters = ", ".join(f"{key} = {value}" for key, value in release["method"]["parameters"].items())
     method = f"{release['method']['name']} ({parameters or 'defaults'})"
-    yield "12c", "Model", f"{base['architecture']}, merged by {method}; its head is {_format_head(release['head'])}"
+    yield "12c", "Model", f"{base['architecture']}, merged by {method}; its head is {describe_head(release['head'])}"
     if recipe := base.get("training"):
         retrainings = format_count(max(entry.get("generation", 0) for entry in release["inputs"]), "retraining")
-        defaults = "These are the base model's defaults, which a hospital's settings can override"
-        yield "12c", "Training", f"One training, and {retrainings} from a merged model. Each: {recipe}. {defaults}"
+        yield "12c", "Training", f"One training, and {retrainings} from a merged model. Each: {recipe}"
+        yield "12c", "Training at each hospital", _format_trainings(release)
     current_method = "AUROC at a new hospital: Student's prediction interval on the logit scale"
     older_method = "Random effects on the logit scale, with a prediction interval"
     # Releases that used the older method are recognised by lacking the key "rest".
@@ -216,22 +215,16 @@ def _format_field(release: ReleaseInfo, field: str) -> str:
     return format_list([f"{name}: {value}" for name, value in values.items()], MAX_LISTED) or MISSING
 
 
-def _format_head(head: HeadOrigin) -> str:
-    """Describe how the classifier head was obtained. Guests are hospitals that send only noisy statistics."""
-    if head["kind"] == "merged":
-        text = "merged"
-    elif head["kind"] == "site":
-        text = "fitted on the aggregator's reference set"
-    else:
-        hospitals = head.get("hospitals", {})
-        guests = head.get("guests", {})
-        text = f"fitted on feature statistics of {head['images']} images of {', '.join(format_head_weights(hospitals))}"
-        reference_weight = 1 - sum([*hospitals.values(), *guests.values()])
-        if reference_weight >= MIN_REPORTED_WEIGHT:
-            text += f" and the aggregator's reference set ({100 * reference_weight:.0f} % of the weight)"
-        if guests:
-            text += f", and on differentially private statistics of guests: {', '.join(format_head_weights(guests))}"
-    return f"{text}; {head['note']}" if head["note"] else text
+def _format_trainings(release: ReleaseInfo) -> str:
+    """List what the hospitals announced with their vectors. Equal trainings of a hospital are listed once."""
+    entries = [
+        f"{entry['hospital']} ({format_count(training['epochs'], 'epoch')}, {format_count(training['steps'], 'step')}, "
+        f"peak learning rate {training['learningRate']:g}, noise {100 * training['noise']:g} %)"
+        for entry in sorted(release["inputs"], key=lambda entry: (entry["hospital"], entry.get("generation", 0)))
+        if (training := entry.get("training"))
+    ]
+    unknown = "Not recorded. A hospital's settings may have overridden the base model's defaults"
+    return format_list([*dict.fromkeys(entries)], MAX_LISTED) or unknown
 
 
 def _thresholds(release: ReleaseInfo) -> str:

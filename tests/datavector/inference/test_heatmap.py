@@ -13,7 +13,7 @@ from datavector.commands.main import command_line
 from datavector.data import DisplayImage
 from datavector.inference.heatmap import Explanation, Heatmap, explained_label, occlude
 from datavector.inference.heatmap_file import free_heatmap_path, save_heatmap
-from datavector.release.formatting import PROVISIONAL_WARNING
+from datavector.release.formatting import INTERIM_WARNING
 from tests.datavector.inference.edited_releases import notice_bright
 from tests.datavector.inference.sample_results import MODEL, result_for
 
@@ -88,10 +88,10 @@ def test_caption_names_the_chosen_class_and_only_the_log_names_the_input(tiny_re
         assert np.ptp(np.asarray(saved)[256:]) > 200, "dark text on white, below the image"
 
 
-def test_caption_has_the_warning_of_a_provisional_model(tmp_path):
+def test_caption_has_the_warning_of_an_interim_model(tmp_path):
     explanation = Explanation(Image.new("RGB", (224, 224)), "heat map for nevus")
     save_heatmap(explanation, tmp_path / "final.png")
-    save_heatmap(explanation, tmp_path / "provisional.png", PROVISIONAL_WARNING)
-    with Image.open(tmp_path / "final.png") as final, Image.open(tmp_path / "provisional.png") as provisional:
-        assert provisional.height > final.height
-        assert provisional.info["Warning"] == PROVISIONAL_WARNING
+    save_heatmap(explanation, tmp_path / "interim.png", INTERIM_WARNING)
+    with Image.open(tmp_path / "final.png") as final, Image.open(tmp_path / "interim.png") as interim:
+        assert interim.height > final.height
+        assert interim.info["Warning"] == INTERIM_WARNING

@@ -30,11 +30,17 @@ def test_classes_are_sorted_and_have_a_decision_at_each_threshold():
     ]
 
 
-def test_table_warns_of_a_provisional_model_and_its_missing_classes():
-    model = replace(MODEL, is_provisional=True, untrained=["a"])
+def test_table_warns_of_an_interim_model_and_its_missing_classes():
+    model = replace(MODEL, is_interim=True, untrained=["a"])
     text = format_result(result_for(0, 0, 1, untrained=["a"]) | {"file": "x.png"}, model)
-    assert "This model is provisional" in text
+    assert "This is an interim model" in text
     assert "never predicts a," in text
+
+
+@pytest.mark.parametrize("is_interim", [False, True])
+def test_result_marks_only_an_interim_model(is_interim):
+    prediction = {"is_ood": True, "probabilities": {}, "calibrated": None, "above": None, "version": MODEL.version}
+    assert to_result(prediction, replace(MODEL, is_interim=is_interim))["model"].get("interim", False) == is_interim
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,6 @@ from torchvision.models import SwinTransformer, VisionTransformer
 
 from datavector.artifacts.base_model import BaseModelFolder, Input, InputOptions, PixelType, save_base
 from datavector.artifacts.safetensors_io import write_tensors
-from datavector.artifacts.training_recipe import CNN_RECIPE
 from datavector.backbones.factory import export_tensors
 from datavector.labels import Classes, multilabel_classes
 from datavector.release import MODEL_FILE
@@ -43,7 +42,7 @@ def lineage(version: str = "brain-0123456789", **changes: object) -> Lineage:
         "inputsHash": "0123456789abcdef",
         "method": {"name": "sum", "parameters": {"scale": 1.0}},
         "weights_sha256": "1" * 64,
-        "head": {"kind": "site", "hospitals": {}, "images": 100, "note": ""},
+        "head": {"kind": "site", "images": 100},
         "similarity": {"hospitals": ["north", "south"], "norms": [6.4, 5.9], "cosine": [[1.0, -0.14], [-0.14, 1.0]]},
         "evaluation": evaluate_reference_set(None),
         **changes,
@@ -102,8 +101,8 @@ def base_of(
         input=replace(INPUT, size=size, **input_options),
         head_seed=2,
         pretrained="",
-        tensors=export_tensors(network),
-        recipe=CNN_RECIPE,
+        tensors=(tensors := export_tensors(network)),
+        trained=tuple(tensors),  # also BatchNorm statistics, which `train` renews to keep random networks alive
     )
 
 

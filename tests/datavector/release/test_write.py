@@ -105,7 +105,7 @@ def test_release_json_records_provenance(tiny_release: Path) -> None:
         "sampleCount": 80,
     }
     assert description["method"] == {"name": "sum", "parameters": {"scale": 1.0}}
-    assert description["head"] == {"kind": "site", "hospitals": {}, "images": 100, "note": ""}
+    assert description["head"] == {"kind": "site", "images": 100}
     assert description["weights_sha256"] == "1" * 64
     assert description["opset"] == 20
     assert description["parity"]["max_abs_difference"] <= 1e-4 < description["parity"]["logit_spread"]
@@ -141,7 +141,7 @@ def test_model_card_escapes_markup_in_names(tiny_release: Path) -> None:
     description["head"] = {"kind": "hospitals", "hospitals": {"a*": 0.5}, "images": 9, "note": "without <b>|c"}
     card = model_card(description)
     assert r"| x\|\<b\> \# y | 120 |" in card
-    assert r"of 9 images of a\* (50 % of the weight) and the aggregator" in card
+    assert r"of 9 images of a\* (50 % of the weight); any other weight" in card
     assert r"; without \<b\>\|c" in card
 
 

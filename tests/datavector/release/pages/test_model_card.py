@@ -11,8 +11,10 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from datavector.inference.predict import Model
 from datavector.release.lineage import read_description
 from datavector.release.pages.model_card import model_card
+from datavector.release.write import update_reports
 from tests.datavector.release.samples import CLASSES
 
 
@@ -60,3 +62,24 @@ def test_model_card_documents_ood_output_only_if_model_has_detector(tiny_release
 def test_model_card_says_that_overlap_is_not_checked(tiny_release: Path) -> None:
     limitations = model_card(read_description(tiny_release)).partition("## Limitations")[2]
     assert "Overlap between hospitals, or with the reference set, is not checked." in limitations
+
+
+def test_model_card_states_the_training_that_each_hospital_announced(tiny_release: Path) -> None:
+    description = read_description(tiny_release)
+    assert not re.search(r"\d (epoch|step)", model_card(description)), "defaults are no facts"
+    for entry, epochs in zip(description["inputs"], (3, 1), strict=True):
+        entry["training"] = {"epochs": epochs, "steps": 7 * epochs, "learningRate": 2e-5, "noise": 0.08}
+    assert (
+        "north (3 epochs, 21 steps, peak learning rate 2e-05, noise 8 %), "
+        "south (1 epoch, 7 steps, peak learning rate 2e-05, noise 8 %)"
+    ) in model_card(description)
+
+
+def test_release_is_interim_only_until_its_update_ends(release_copy: Path) -> None:
+    digests = set()
+    for is_interim in (True, False):
+        digests.add(update_reports(release_copy, is_interim=is_interim).immutable_digest)
+        assert Model.open(release_copy, None).is_interim == is_interim
+        for page in ("MODEL_CARD.md", "report.html"):
+            assert ("an interim model" in (release_copy / page).read_text(encoding="utf-8")) == is_interim
+    assert len(digests) == 1

@@ -74,7 +74,7 @@ HOSPITAL_RESULTS = {
     ),  # its vector is not in the model
 }
 PARITY = {"max_abs_difference": 1e-6, "logit_spread": 1.0}
-HEAD = {
+OLD_HEAD = {  # of release formats up to 6
     "kind": "hospitals", "hospitals": dict.fromkeys(HOSPITALS, 0.25), "images": 200, "note": "west gave too few images",
 }  # fmt: skip
 
@@ -96,7 +96,7 @@ def reference_only(unevaluated: dict[str, Any]) -> dict[str, Any]:
 def evaluated(reference_only: dict[str, Any]) -> dict[str, Any]:
     """The release.json of a model that two hospitals have also evaluated."""
     evaluation = add_hospital_results(reference_only["evaluation"], HOSPITAL_RESULTS, frozenset(HOSPITALS))
-    return dict(json.loads(json.dumps(reference_only | {"evaluation": evaluation, "head": HEAD})))
+    return dict(json.loads(json.dumps(reference_only | {"evaluation": evaluation})))
 
 
 SKIN_CLASSES = ("melanoma", "nevus", "keratosis", "dermatofibroma", "angioma")
@@ -172,7 +172,6 @@ def large_release(unevaluated: dict[str, Any], hospitals: int, classes: int) -> 
     return unevaluated | {
         "classes": [f"class {number}" for number in range(classes)],
         "inputs": inputs,
-        "head": HEAD | {"hospitals": dict.fromkeys(names, 0.01)},
         "similarity": {"hospitals": names, "norms": [1.0] * hospitals, "cosine": cosine.tolist()},
         "evaluation": add_hospital_results(evaluate_reference_set(None), results, frozenset(names)),
     }
@@ -258,9 +257,9 @@ def test_model_card_claims_patient_level_split_only_if_known(clinics):
 def test_summary_is_green_only_with_patient_ids(reference_only, patient_ids, style):
     results = {"west": replace(HOSPITAL_RESULTS["west"], patient_ids=patient_ids)}
     evaluation = add_hospital_results(reference_only["evaluation"], results, frozenset(HOSPITALS))
-    assert headline(reference_only | {"evaluation": evaluation, "head": HEAD}).kind == style
-    provisional = headline(reference_only | {"evaluation": evaluation})
-    assert (provisional.kind, "This model is provisional" in provisional.text) == ("warn", True)
+    assert headline(reference_only | {"evaluation": evaluation}).kind == style
+    interim = headline(reference_only | {"evaluation": evaluation, "interim": True})
+    assert (interim.kind, "This is an interim model" in interim.text) == ("warn", True)
 
 
 def test_rates_at_thresholds_name_the_hospital_that_they_leave_out(reference_only):
@@ -333,16 +332,13 @@ def test_report_renders_with_zero_norm_vectors(reference_only):
     assert "norm of its vector" in text_of(report_page(reference_only | {"similarity": zero_norms}))
 
 
-def test_report_shows_provenance_of_head_and_weights(reference_only, evaluated):
-    assert "The head is fitted on the features of the aggregator's reference set." in text_of(
-        report_page(reference_only)
-    )
+def test_report_shows_provenance_of_head_and_weights(evaluated):
     text = text_of(report_page(evaluated))
-    assert "The head is fitted on the hospitals' feature statistics" in text
-    assert "from 200 images of north (25 % of the weight), south (25 % of the weight)." in text
-    guests = evaluated | {"head": evaluated["head"] | {"guests": {"east": 0.02}}}
-    expected = "weight), and on differentially private statistics of guests, who report no image counts: east (2 % of"
-    assert expected in text_of(report_page(guests))
+    assert "The head is fitted on the aggregator's reference set." in text
+    old_text = text_of(report_page(evaluated | {"head": OLD_HEAD | {"guests": {"east": 0.02}}}))
+    assert "feature statistics of 200 images of north (25 % of the weight), south (25 % of the weight), and" in old_text
+    assert "differentially private statistics of guests: east (2 % of the weight)" in old_text
+    assert OLD_HEAD["note"] in old_text
     assert "parameters scale = 1" in text
     assert "ONNX opset 20 rounding 1.0e-06 at most" in text
     for digest in (evaluated["base"]["digest"], evaluated["inputsHash"], "1" * 64, "a" * 64, "b" * 64):
@@ -384,7 +380,7 @@ def with_ood_patients(result: PatientEvaluation, *ood_patients: int) -> PatientE
 
 def test_headline_reports_sensitivity_of_critical_class(reference_only):
     hospitals = {"north": with_ood_patients(HOSPITAL_RESULTS["north"], 0, 3), "west": HOSPITAL_RESULTS["west"]}
-    critical = {**reference_only, "about": {"critical": "melanoma"}, "hasOodDetector": True, "head": HEAD}
+    critical = {**reference_only, "about": {"critical": "melanoma"}, "hasOodDetector": True}
 
     def headline_for(**results: PatientEvaluation) -> tuple[str, str, str]:
         evaluation = add_hospital_results(reference_only["evaluation"], results, frozenset(HOSPITALS))
