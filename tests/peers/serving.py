@@ -25,12 +25,12 @@ from aggregator.resources.policy import MergePolicy
 from aggregator.resources.version import ModelVersion, newest_ready
 from aggregator.settings import ReceiverSettings, Tls
 from aggregator.store.files import Store
-from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModelFolder, Input, Recipe, save_base
+from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModelFolder, Input, save_base
 from datavector.artifacts.reference_images import ReferenceImages, save_reference
 from datavector.artifacts.safetensors_io import FLOAT
-from datavector.artifacts.training_recipe import full_fine_tuning_recipe
+from datavector.artifacts.training_recipe import Recipe
 from datavector.utils.fs import sha256_file
-from datavector.wire.v1.exchange_pb2 import VectorInfo
+from datavector.wire.v1.exchange_pb2 import Training, VectorInfo
 
 ROOT = Path(__file__).parents[2]
 
@@ -53,7 +53,7 @@ handmade (uint8[batch,height,width,3] images) => (float[batch,2] logits, float[b
     probabilities = Softmax <axis = 1> (logits)
 }"""
 NUM_FEATURES = 8
-DEFAULT_RECIPE = full_fine_tuning_recipe(any_orientation=False)
+DEFAULT_RECIPE = Recipe(head_rate_factor=6.0)  # `write_random_vector` changes the head too, and adds no noise
 
 
 def make_base(
@@ -70,7 +70,8 @@ def make_base(
     Args:
         elements: The number of additional, unused parameters, which set the size of its vectors.
         reference: Its reference set, on which it claims to have been trained.
-        trained: The prefixes of the trainable tensors, which its vectors contain. Empty means all.
+        trained: The prefixes of the trainable tensors, which its vectors contain. Empty means all but
+            BatchNorm statistics.
     """
     rng = np.random.default_rng(0)
     tensors = {
@@ -129,6 +130,7 @@ def announce(
     path: Path, base: BaseModelFolder, *, sequence: int = 1, class_counts: Sequence[int] = (6, 4)
 ) -> VectorInfo:
     """Build the announcement with which an agent begins to upload a vector file."""
+    recipe = base.recipe
     return VectorInfo(
         base_digest=base.digest,
         sha256=sha256_file(path),
@@ -136,6 +138,12 @@ def announce(
         sequence=sequence,
         sample_count=sum(class_counts),
         class_counts=class_counts,
+        training=Training(
+            epochs=recipe.epochs,
+            steps=recipe.expected_steps(sum(class_counts)),
+            learning_rate=recipe.learning_rate,
+            noise=recipe.noise,
+        ),
     )
 
 
