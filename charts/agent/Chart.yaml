@@ -1,6 +1,6 @@
 apiVersion: v2
 name: datavector-agent
-description: A hospital's agent. It fine-tunes a shared classifier on local images, and uploads the weight delta and evaluation statistics.
+description: A hospital's agent. It fine-tunes a shared classifier on local images, and uploads the weight delta and evaluation results.
 type: application
 version: 0.23.0
 appVersion: 0.23.0
