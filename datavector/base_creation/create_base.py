@@ -140,7 +140,7 @@ def save_backbone(
     head = find_head({key: tensor.shape for key, tensor in tensors.items()}, len(classes))
     if head is None:
         raise UsageError(
-            f"{backbone.architecture} has no linear head, which hospitals could share",
+            f"{backbone.architecture} has no linear head with a bias, which hospitals could share",
             remedy="create a base model with another --architecture",
         )
     num_features = tensors[f"{head}.weight"].shape[1]

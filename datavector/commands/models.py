@@ -1,4 +1,4 @@
-"""The commands `base create`, `base graph` and `merge`.
+"""The commands `base create`, `base upgrade`, `base graph` and `merge`.
 
 Tests: tests/datavector/base_creation/test_task_option.py, tests/datavector/merge/test_checkpoints.py.
 """
@@ -41,6 +41,8 @@ from datavector.utils.console import format_count
 
 if TYPE_CHECKING:
     from datavector.artifacts.base_model import BaseModelFolder
+
+OpsetOption = Annotated[int, typer.Option(min=18, max=21, help="ONNX operator set of the releases.")]
 
 
 @base_app.command("create")
@@ -116,7 +118,7 @@ def base_create(
         ),
     ] = None,
     seed: Annotated[int, typer.Option(min=0, help="Seed of the head's random rows, and of random weights.")] = 0,
-    opset: Annotated[int, typer.Option(min=18, max=21, help="ONNX operator set of the releases.")] = 20,
+    opset: OpsetOption = 20,
     device: DeviceOption = None,
 ) -> None:
     """Create the base model that the aggregator distributes to every hospital."""
@@ -153,6 +155,35 @@ def base_create(
         mirror=STORED_FLIPS[flip],
         **recipe_options(epochs, learning_rate, min_steps, augment, noise),
     )
+    _print_summary(output, base)
+
+
+@base_app.command("upgrade")
+def base_upgrade(
+    folder: Annotated[Path, typer.Argument(help="Folder of the retired base model, with its reference set.")],
+    output: OutputOption,
+    name: Annotated[
+        str | None, typer.Option(help="Name that policies refer to. Default: the old one, with -v2.")
+    ] = None,
+    weights: Annotated[
+        str | None, typer.Option(help="DINOv2's pretrained weights, as for base create, if the command asks for them.")
+    ] = None,
+    epochs: EpochsOption = None,
+    learning_rate: LearningRateOption = None,
+    min_steps: MinStepsOption = None,
+    augment: AugmentOption = "",
+    noise: NoiseOption = None,
+    opset: OpsetOption = 20,
+    device: DeviceOption = None,
+) -> None:
+    """Create the successor of a base model from before 0.23.0, which is no longer trained."""
+    from datavector.artifacts.base_model import BaseModelFolder
+    from datavector.base_creation.upgrade import upgrade_base
+
+    _require_no_base_model(output)
+    options = recipe_options(epochs, learning_rate, min_steps, augment, noise)
+    retired = BaseModelFolder.load(folder)
+    base = upgrade_base(retired, output, name=name, weights=weights, opset=opset, device=device or "auto", **options)
     _print_summary(output, base)
 
 
