@@ -8,10 +8,8 @@ Tests: tests/datavector/release/test_write.py, tests/datavector/release/test_pre
 
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Mapping
 from importlib.metadata import version
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -28,9 +26,6 @@ from datavector.release import OOD_SCORE, PIXELS
 from datavector.release.graph.onnx_session import open_model
 from datavector.release.graph.ood import LAYER_AFTER_BLOCK, OodDetector
 from datavector.release.graph.subgraph import extract_subgraph, remove_unused_initializers
-from datavector.utils.child_python import python_module
-from datavector.utils.console import print_line
-from datavector.utils.extras import install_remedy
 
 BATCH_SIZE = 8  # with 32, a merge Job at 224 pixels would outgrow its memory request
 MAX_PROTOBUF_BYTES = 2**31 - 2**20  # protobuf's message limit, minus room for the graph
@@ -185,13 +180,13 @@ def read_graph(base: BaseModelFolder) -> onnx.ModelProto:
     """Read the base model's graph, without its weights.
 
     Raises:
-        TryAgain: the base model has no graph, and torch, which is needed to export one, is not installed. A retry
-            succeeds once the graph has been exported on another machine.
+        TryAgain: the base model has no graph. A retry succeeds once it has been exported.
     """
     path = base.path / BASE_GRAPH_FILE
+    export = f"run `datavector base graph {base.path}`"
     if not path.is_file():
-        _make_graph(base)
-    remedy = f"remove it, and run `{_export_command(base)}`"
+        raise TryAgain(f"{base.path} has no {BASE_GRAPH_FILE}, which merges need", remedy=f"{export} where torch is")
+    remedy = f"remove it, and {export}"
     try:
         model = onnx.load(path, load_external_data=False)
     except Exception as error:  # protobuf's errors have no narrower base class
@@ -199,25 +194,3 @@ def read_graph(base: BaseModelFolder) -> onnx.ModelProto:
     if {entry.key: entry.value for entry in model.metadata_props}.get("base") != base.digest:
         raise ReleaseError(f"{path} is not the graph of {base.digest}", remedy=remedy)
     return model
-
-
-def _make_graph(base: BaseModelFolder) -> None:
-    """Export the graph, which base models in file format 1 lack. A subprocess does it, so torch is not imported."""
-    if not all(find_spec(name) for name in ("torch", "onnxscript")):
-        raise TryAgain(
-            f"{base.path} has no {BASE_GRAPH_FILE}, which merges need",
-            remedy=f"run `{_export_command(base)}` where the package torch is (to install it, "
-            f"{install_remedy('base')}); for a cluster, see the upgrade notes of 0.1.0 in CHANGELOG.md",
-        )
-    print_line(f"exporting {BASE_GRAPH_FILE} for the older base model {base.name}; this happens once and takes minutes")
-    command = [*python_module("datavector"), "base", "graph", str(base.path)]
-    process = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
-    if process.returncode:
-        raise ReleaseError(
-            f"{base.path / BASE_GRAPH_FILE} cannot be made: {process.stderr.strip()}",
-            remedy=f"see `{_export_command(base)}`",
-        )
-
-
-def _export_command(base: BaseModelFolder) -> str:
-    return f"datavector base graph {base.path}"

@@ -19,13 +19,12 @@ from PIL import ExifTags, Image
 from torch import nn
 
 from datavector.artifacts.base_model import BASE_GRAPH_FILE, BASE_WEIGHTS_FILE, BaseModelFolder
-from datavector.base_creation.create_base import create_base
 from datavector.base_creation.trace_base_model import ServedNetwork, torch_logits, write_graph
 from datavector.errors import ReleaseError
 from datavector.evaluation.patient_counts import EvaluationResults, PatientEvaluation
 from datavector.inference.standalone_onnx import export_release
 from datavector.release import MODEL_FILE
-from datavector.release.graph.onnx_graph import extract_features, fill_graph
+from datavector.release.graph.onnx_graph import extract_features
 from datavector.release.graph.onnx_session import onnx_logits, open_model
 from datavector.release.graph.parity_probes import generate_probes, load_probes
 from datavector.release.lineage import parse_description
@@ -319,12 +318,6 @@ def test_write_release_rejects_corrupt_base_model_graph(
         ReleaseError, match=rf"{BASE_GRAPH_FILE} {message}.*; remove it, and run `datavector base graph "
     ):
         write_release(tmp_path / "release", base=base, weights=weights, lineage=lineage())
-
-
-def test_missing_base_model_graph_is_exported_on_demand(tmp_path: Path) -> None:
-    base = create_base(tmp_path, architecture="efficientnet_lite0", classes=("a", "b"), size=32)
-    model = fill_graph(base, base.path / BASE_WEIGHTS_FILE)
-    assert {entry.key: entry.value for entry in model.metadata_props} == {"base": base.digest}
 
 
 class Untraceable(nn.Module):
