@@ -9,11 +9,13 @@ from numpy.typing import NDArray
 
 from aggregator.resources.version import ModelVersion
 from aggregator.store.files import Store
-from datavector.artifacts.base_model import BaseModelFolder
-from datavector.artifacts.reference_images import ReferenceImages
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
+from datavector.artifacts.reference_images import ReferenceImages, load_reference
 from datavector.evaluation.patient_counts import EvaluationResults, PatientEvaluation, evaluate_logits
 from datavector.head.linear import LinearHead
+from datavector.head.shared import fit_shared_head
 from datavector.release.graph.onnx_graph import extract_features
+from tests.peers.serving import write_graph
 
 COLOURS = np.array([[110, 120, 160], [150, 120, 110]])  # of the classes a and b
 
@@ -34,6 +36,18 @@ def reference(count: int = 40, *, shift: float = 0) -> ReferenceImages:
     """Return a reference set in which every fifth image is held out."""
     images, labels = synthetic_images(count, 1, shift=shift)
     return ReferenceImages(images, labels, np.arange(len(labels)) % 5 == 0)
+
+
+def with_shared_head(base: BaseModelFolder) -> BaseModelFolder:
+    """Give a handmade base model a head that fits its reference set. A random one can look like swapped labels."""
+    samples = load_reference(base)
+    assert samples
+    train = samples.subset(np.flatnonzero(~samples.held_out))
+    features = extract_features(base, base.path / BASE_WEIGHTS_FILE, train.images)
+    head = fit_shared_head(base.classes, features, train.labels, (), seed=0)
+    fitted = base.with_weights(base.path, head.tensors(base), reference_summary=base.reference_summary)
+    write_graph(fitted)
+    return fitted
 
 
 def evaluate_locally(base: BaseModelFolder, weights: Path, images: Images, labels: Labels) -> EvaluationResults:
