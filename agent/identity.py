@@ -7,6 +7,7 @@ twice, and could not withdraw what it sent under the first.
 from __future__ import annotations
 
 import logging
+import secrets
 from collections.abc import Collection
 from typing import Literal
 
@@ -23,7 +24,7 @@ logger = logging.getLogger(__name__)
 RENAMING_GUIDE = "docs/consortium.md#renaming-a-hospital"
 
 SentVector = tuple[str, str]
-"""The digest of the base model, and the SHA-256 of a vector or of a guest's report."""
+"""The digest of the base model, and the SHA-256 of a vector; see `Ledger.vectors`."""
 
 
 class Identity(BaseModel):
@@ -34,6 +35,7 @@ class Identity(BaseModel):
         withdrawn: what the aggregator has confirmed as withdrawn, under any name.
         former_vectors, former_evaluations: what was sent, and the versions that were evaluated, under earlier names.
         noise_secret: in hexadecimal, the seed of the noise on evaluation scores; empty before the first evaluation.
+        vector_secret: the same for the noise on vectors. It is random, whereas the images give `noise_secret`.
     """
 
     model_config = ConfigDict(frozen=True)
@@ -44,6 +46,7 @@ class Identity(BaseModel):
     former_vectors: frozenset[SentVector] = frozenset()
     former_evaluations: frozenset[str] = frozenset()
     noise_secret: str = ""
+    vector_secret: str = ""
 
     @classmethod
     def read(cls, state: StateFolder) -> Identity:
@@ -57,6 +60,15 @@ class Identity(BaseModel):
 
     def write(self, state: StateFolder, **changes: object) -> None:
         write_json(state.identity, self.model_copy(update=changes).model_dump(mode="json"), mode=0o600)
+
+
+def read_vector_secret(state: StateFolder) -> bytes:
+    """Return the secret of the noise on this hospital's vectors. The first call draws and stores it."""
+    identity = Identity.read(state)
+    secret = identity.vector_secret or secrets.token_hex(32)
+    if not identity.vector_secret:
+        identity.write(state, vector_secret=secret)
+    return secret.encode()
 
 
 def require_same_hospital(state: StateFolder, hospital: str) -> None:

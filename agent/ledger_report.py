@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -11,28 +10,24 @@ import numpy as np
 from google.protobuf.json_format import ParseDict, ParseError
 
 from agent.state_folder import StateFolder
-from agent.transport.disclosure_ledger import WITHDRAWALS, Entry, EntryKind, noise_scales
-from agent.transport.privacy_budget import PrivacyBudget, spent_mu
+from agent.transport.disclosure_ledger import Entry, EntryKind
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.artifacts.local_layers import read_local_layers
 from datavector.artifacts.vector import open_vector
 from datavector.errors import BaseModelError, UsageError
 from datavector.evaluation.roc import BIN_EDGES, SCORE_BINS
-from datavector.head.differential_privacy import DELTA, auroc_from_mu, epsilon_from_mu
-from datavector.head.linear import one_vs_rest_classes
-from datavector.head.nested_statistics import without_padding
-from datavector.head.ridge import FeatureStatistics
 from datavector.labels import Classes
 from datavector.utils.console import format_count
 from datavector.utils.fs import sha256_file
 from datavector.utils.log import printable
 from datavector.wire.evaluation_reports import parse_patient_ids
-from datavector.wire.guest_statistics import from_guest_message
 from datavector.wire.names import EvaluationReport
-from datavector.wire.v1.exchange_pb2 import Counts, FeatureSums, GuestSums, Rest, VectorInfo
+from datavector.wire.v1.exchange_pb2 import Counts, Rest, VectorInfo
 
-# Fields of an EvaluationReport that reveal no patient. `about` describes the dataset; `guest` holds DP statistics.
-_NON_DISCLOSING_FIELDS = {"version", "refusal", "about", "guest"}
+# What reports of versions up to 0.22 could hold besides results, by the key in the ledger.
+_STATISTICS = {
+    "sums": "Feature statistics of the training images",
+    "guest": "A guest's feature statistics, with noise, in units of 2^-20",
+}
 _TITLES: dict[str, str] = {
     EntryKind.EVALUATION: "evaluation",
     EntryKind.GUARANTEE: "DP budget",
@@ -55,9 +50,6 @@ def print_ledger(state: StateFolder, *, as_json: bool) -> None:
             size = f"{entry.bytes:>12,} bytes" if entry.bytes else f"{'':>18}"
             summary = f"{entry.state:<11} {_title(entry):<12} {size}  {entry.sha256[:16]:<16}"
             print(printable(f"{number:>4}  {entry.time}  {summary}  {subject} -> {entry.to}"))
-    budget = PrivacyBudget.from_ledger(entries)
-    if budget and not as_json:
-        print(f"Privacy budget (AUROC {budget.auroc:g}): {budget.format_remaining(entries)}.")
 
 
 def print_entry(state: StateFolder, number: int) -> None:
@@ -76,8 +68,6 @@ def print_entry(state: StateFolder, number: int) -> None:
         lines = ["Another version of DataVector wrote this line. All that was sent:", *_format_payload(entry)]
     for line in lines:
         print(printable(line))
-    if noise_scales([entry]):  # the entry is a DP query
-        print(describe_guarantee(entries[:number]))
 
 
 def _title(entry: Entry) -> str:
@@ -120,7 +110,10 @@ def _describe_entry(entry: Entry, state: StateFolder) -> Iterator[str]:
     elif entry.what == EntryKind.ANNOUNCEMENT:
         yield from _describe_announcement(ParseDict(dict(entry.payload or {}), VectorInfo()), base)
     else:
-        yield from _describe_evaluation(ParseDict(dict(entry.payload or {}), EvaluationReport()), base)
+        report = dict(entry.payload or {})
+        statistics = [f"{title}: {json.dumps(report.pop(key))}" for key, title in _STATISTICS.items() if key in report]
+        yield from _describe_evaluation(ParseDict(report, EvaluationReport()), base)
+        yield from statistics
 
 
 def _format_payload(entry: Entry) -> list[str]:
@@ -133,6 +126,14 @@ def _describe_announcement(info: VectorInfo, base: BaseModelFolder) -> Iterator[
     if info.class_counts:
         yield from _format_class_counts(info.class_counts, base.classes)
     yield f"Sequence number {info.sequence}, {info.size:,} bytes, for base model {info.base_digest[:19]}."
+    if info.HasField("training"):
+        training = info.training
+        yield (
+            f"Training: {format_count(training.epochs, 'epoch')}, {format_count(training.steps, 'step')}, "
+            f"peak learning rate {training.learning_rate:g}, noise {100 * training.noise:g}%."
+        )
+    if info.sent_before:
+        yield "The aggregator was told that this vector may have been sent before."
     if info.start:
         yield f"It was retrained from {info.start}, for generation {info.generation}."
     if info.top_up_of:
@@ -148,8 +149,6 @@ def _describe_vector(entry: Entry, path: Path, base: BaseModelFolder) -> Iterato
         yield f"{path} is gone or holds another vector, so there are no numbers to show."
         return
     yield f"The file itself is {path} (safetensors)."
-    if read_local_layers(path, base):
-        yield "The hospital's own head is not in it: the head's tensors are made from the base model's."
     yield f"{'numbers':>10}  {'root mean square':>16}  tensor"
     with open_vector(path, base) as vector:
         for spec in vector.layout.tensors:
@@ -179,10 +178,6 @@ def _describe_evaluation(report: EvaluationReport, base: BaseModelFolder) -> Ite
         yield from _describe_results(report.validation, base)
     for group in report.groups:
         yield from _format_histograms(group.scores, base, f"Those of them whose {group.trait} is {group.value}")
-    if report.HasField("sums"):
-        yield from _describe_feature_statistics(report.sums, base)
-    if report.HasField("guest"):
-        yield from _describe_private_statistics(report.guest, base)
 
 
 def _describe_results(counts: Counts, base: BaseModelFolder) -> Iterator[str]:
@@ -233,65 +228,7 @@ def _format_score_range(bin_index: np.intp) -> str:
     return f"{edges[bin_index]:.3g} to {edges[bin_index + 1]:.3g}"
 
 
-def _describe_feature_statistics(statistics: FeatureSums, base: BaseModelFolder) -> Iterator[str]:
-    classes = one_vs_rest_classes(base.classes)
-    dimensions = len(statistics.sums) // len(classes)
-    yield f"Training {classes.unit}s:"
-    yield from _format_class_counts(statistics.counts, classes)
-    yield f"Sums of their features, projected to {dimensions} dimensions, one row per class:"
-    yield from _format_matrix(statistics.sums, dimensions)
-    yield "Second moment of these features, summed over all classes:"
-    yield from _format_matrix(statistics.second, dimensions)
-    sums, second_moment = (np.reshape(values, (-1, dimensions)) for values in (statistics.sums, statistics.second))
-    disclosed = without_padding(FeatureStatistics(np.array(statistics.counts), sums, second_moment)).dimensions
-    if disclosed < dimensions:
-        yield f"The hospital's size allows only {format_count(disclosed, 'dimension')}. The others are padding."
-
-
-def describe_guarantee(entries: Sequence[Entry]) -> str:
-    """State the differential privacy guarantee that holds for these ledger entries together."""
-    mu = spent_mu(entries)  # the privacy loss so far, in Gaussian differential privacy
-    if not mu:
-        return "Nothing has left with a guarantee."
-    # Round up to two decimals. The 1e-4 keeps floating-point error from turning 0.70 into 0.71.
-    bound = math.ceil(100 * auroc_from_mu(mu) - 1e-4) / 100
-    unprotected = [str(number) for number, entry in enumerate(entries, 1) if _is_unprotected(entry)]
-    opening = f"Apart from lines {', '.join(unprotected)}, which have no guarantee: from" if unprotected else "From"
-    return (
-        f"{opening} what this hospital has sent, no attacker can infer a patient's membership with an AUROC above "
-        f"{bound:.2f}, whatever else they know (epsilon {epsilon_from_mu(mu):.2f}, delta {DELTA:.5f}, by patient). "
-        "An image without a patient ID counts as a patient."
-    )
-
-
-def _is_unprotected(entry: Entry) -> bool:
-    """Whether the entry sent patient-derived data without noise, or content that this version does not know."""
-    if entry.state != "sending" or entry.what in WITHDRAWALS:
-        return False
-    return (
-        entry.what != EntryKind.EVALUATION
-        or entry.payload is None
-        or not entry.payload.keys() <= _NON_DISCLOSING_FIELDS
-    )
-
-
-def _describe_private_statistics(message: GuestSums, base: BaseModelFolder) -> Iterator[str]:
-    classes = one_vs_rest_classes(base.classes)
-    dimensions = len(message.sums) // len(classes)
-    statistics = from_guest_message(message, len(classes), dimensions).dequantize(classes.softmax_size)
-    patients, features, (count_noise, feature_noise) = statistics
-    yield f"Patients of each class, give or take {count_noise:.1f} by noise, then their feature sums in {dimensions}"
-    yield f"dimensions, give or take {feature_noise:.1f}; one patient's features have a norm of at most 1:"
-    for name, count, row in zip(classes, patients, features, strict=True):
-        yield f"{count:>10.1f}  {' '.join(f'{value:>7.1f}' for value in row)}  {name}"
-
-
 def _format_class_counts(counts: Sequence[int], classes: Classes) -> Iterator[str]:
     suppressed = "0 or few" if classes.is_multilabel else "few"
     for name, count in zip(classes, counts, strict=True):
         yield f"{count:>10,}  {name}" if count else f"{suppressed:>10}  {name} (count suppressed)"
-
-
-def _format_matrix(values: Sequence[float], width: int) -> Iterator[str]:
-    for start in range(0, len(values), width):
-        yield " ".join(f"{value:>10.4g}" for value in values[start : start + width])

@@ -19,8 +19,9 @@ from agent.runtime import exit_on_signal, lock_state_folder, open_agent, require
 from agent.settings import AgentSettings
 from agent.state_folder import StateFolder
 from agent.training import preflight
+from agent.training.limits import describe_base_obstacle, lacks_noise
 from agent.transport.erasure_request import read_erasures
-from datavector.errors import DataVectorError, Interrupted
+from datavector.errors import DataVectorError, Interrupted, UsageError
 from datavector.utils.console import print_line
 from datavector.utils.log import configure_logging
 from datavector.utils.names import redact_labels
@@ -87,5 +88,7 @@ def run_preflight(settings: AgentSettings) -> None:
     check_this_machine(settings, preflight.print_check)
     with open_agent(settings, patience_seconds=0) as agent:
         find_policy = partial(preflight.check_aggregator, settings, agent.client)
-        prepare(agent, find_policy, preview_images, preflight.print_check)
+        base = prepare(agent, find_policy, preview_images, preflight.print_check).base
+    if settings.training.enabled and lacks_noise(settings, base):
+        raise UsageError("the agent would not train", remedy=describe_base_obstacle(settings, base))
     print_line("ready")

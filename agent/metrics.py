@@ -46,7 +46,7 @@ class Metrics:
         )
         self.left_out = Gauge(
             "datavector_agent_left_out",
-            "This hospital's quarantined vectors, and the current versions that leave out its statistics or results.",
+            "This hospital's quarantined vectors, and the current versions that leave out its results.",
             ["work"],
             registry=self.registry,
         )

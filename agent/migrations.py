@@ -32,6 +32,7 @@ from agent.data.patient_recognition import group_by_patient
 from agent.data.training_history import MAX_VANISHED_FRACTION, TrainingHistory, label_pixels
 from agent.settings import Data
 from agent.state_folder import AGENT, StateFolder
+from agent.transport.offline_spool import discard_spooled_work
 from datavector.artifacts.base_model import Input
 from datavector.data import RASTER_EXTENSIONS, VIDEO_EXTENSIONS, VOLUME_EXTENSIONS, ImageRecord, extension
 from datavector.data.image_identity import KnownFiles, short_digest
@@ -43,6 +44,7 @@ from datavector.utils.names import normalize_name
 logger = logging.getLogger(__name__)
 
 MARKER = {"format": "datavector-agent/2", "needs": "0.23.0"}
+LOCAL_LAYERS_FILE = "vector.local.safetensors"
 EXCERPT_BYTES = 1 << 14  # version 0.19 hashed this many bytes from each of a file's start, middle and end
 UNMATCHED = 0  # as `Sample.copies`: the sample is still a `LegacySample`
 REMOVED_EARLIER = "removed"  # stands for the pixels of training images that were deleted before the upgrade
@@ -53,7 +55,10 @@ def migrate(state: StateFolder) -> None:
     marker = state.root / f".datavector-{AGENT}"
     if MARKER["format"].encode() in marker.read_bytes():
         return
-    erase_local_heads(state)
+    erase_old_heads(state)
+    discard_spooled_work(state.root)  # feature statistics, and vectors of base models that are retired now
+    for activations in state.training.glob("frozen-*.bin"):
+        activations.unlink()
     (state.root / "frequencies.json").unlink(missing_ok=True)
     # Up to 0.22, a fit that found the release worse than chance gave no model, but rejected nothing. So repeat it.
     with suppress(FileNotFoundError, ValueError, KeyError, TypeError):
@@ -62,12 +67,16 @@ def migrate(state: StateFolder) -> None:
     write_json(marker, MARKER)
 
 
-def erase_local_heads(state: StateFolder) -> None:
-    """Erase the heads that versions up to 0.22 fitted, and their exports. They hold patients' features."""
+def erase_old_heads(state: StateFolder) -> None:
+    """Erase the heads that versions up to 0.22 fitted or kept out of vectors, and their exports.
+
+    They hold patients' features. The own model loses nothing, since its training's weights have all its layers.
+    """
     releases = [*map(Path, state.release_folders())]
     exports = {Path(f"{release.resolve()}.local.onnx") for release in releases}
     exports.update(*(link.parent.glob("*.local.onnx") for link in releases if link.name == CURRENT_LINK))
-    for path in (state.root / "local-heads", *exports):
+    local_layers = [state.root / LOCAL_LAYERS_FILE, *state.retrainings.glob(f"*/{LOCAL_LAYERS_FILE}")]
+    for path in (state.root / "local-heads", *local_layers, *exports):
         try:
             if path.is_dir():
                 shutil.rmtree(path)

@@ -184,10 +184,7 @@ def connect(
     files = CertificateFiles(settings.tls.certificate, settings.tls.key, settings.tls.ca)
     state = StateFolder(settings.state)
     if settings.offline_dir:
-        # `guest`: sends only differentially private statistics. `only_looks`: evaluates releases, but never retrains.
-        poll_request = PollRequest(
-            policy=policy_name(settings), guest=settings.privacy.as_guest, only_looks=not settings.accepts_retraining
-        )
+        poll_request = PollRequest(policy=policy_name(settings), only_looks=not settings.accepts_retraining)
         return OfflineClient(
             settings.offline_dir,
             state.root,

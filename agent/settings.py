@@ -15,17 +15,17 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import BeforeValidator, Field, ValidationInfo, field_validator, model_validator
+from pydantic import BeforeValidator, Field, model_validator
 
 from datavector.config import LogFormat, LogLevel, MetricsPort, Section, load_known_settings
 from datavector.data import CellMeaning, ManifestOptions
 from datavector.errors import UnknownSetting, UsageError
 from datavector.evaluation.patient_counts import MIN_CLASS_PATIENTS
-from datavector.head.nested_statistics import MIN_IMAGES_PER_DIMENSION
 from datavector.labels import Classes
 from datavector.training.settings import TrainSettings
 
 PREFIX = "DATAVECTOR_AGENT_"
+DEFAULT_MAX_GENERATION = 3
 
 # Placeholders for required settings, in commands that do not connect to the aggregator.
 PLACEHOLDER_CONNECTION = {"aggregator": "localhost:1", "tls.certificate": ".", "tls.key": ".", "tls.ca": "."}
@@ -118,15 +118,15 @@ class Data(Section):
         gt=0,
         lt=1,
         description="Fraction of the training images held out to select the epoch, unless the data define splits. "
-        "With full fine-tuning, only a hospital without a test split holds them out.",
+        "Only a hospital without a test split holds them out.",
     )
     test: float = Field(
         default=0.2,
         ge=0,
         lt=1,
         description="Fraction of the patients held out from all training to evaluate releases, unless the data define "
-        "splits. A class that would have fewer than 5 test patients keeps all for training. With full "
-        "fine-tuning, a large hospital holds out only what the report needs.",
+        "splits. A class that would have fewer than 5 test patients keeps all for training. A large "
+        "hospital holds out only what the report needs.",
     )
     max_corrupt: float = Field(
         default=0.05, ge=0, le=1, description="Fraction of unreadable images above which the agent stops."
@@ -179,7 +179,9 @@ class Training(TrainSettings):
         "a cohort for another hospital's vector. Needs evaluation.enabled.",
     )
     max_generation: int = Field(
-        default=3, ge=0, description="Highest generation (asynchronous round) for which to retrain; 0 never retrains."
+        default=DEFAULT_MAX_GENERATION,
+        ge=0,
+        description="Highest generation (asynchronous round) for which to retrain; 0 never retrains.",
     )
     max_retrains_per_day: int = Field(
         default=3,
@@ -209,36 +211,23 @@ class PrivacySettings(Section):
     max_update_norm_ratio: float = Field(
         default=10,
         gt=0,
-        description="Maximum distance of a release from the base model, as a multiple of the norm of this hospital's "
-        "vector. Benign releases stay below 3, unless this hospital learnt far less than the others.",
+        description="Maximum distance of a merged model from the base model, less its noise, as a multiple of that of "
+        "this hospital's own model. Benign models stay below 3, unless this hospital learnt far less than the others.",
     )
-    min_images_per_dimension: int = Field(
-        default=MIN_IMAGES_PER_DIMENSION,
-        ge=1,
-        description="Training images required per projection dimension of the feature statistics. Whatever the "
-        "value, d dimensions also need 4d² patients, or without a reference set 4d² images.",
+    min_noise: float | None = Field(
+        default=None,
+        ge=0,
+        le=1,
+        description="Least noise on a vector, as a share of the weights, such as 0.08. If the base model's recipe has "
+        "less, the agent does not train. By default 0.08 for DINOv2-S, and otherwise the level that was measured for "
+        "the base model.",
     )
     min_class_size: int = Field(
         default=MIN_CLASS_PATIENTS,
         ge=1,
-        description="Classes with fewer patients are suppressed in announcements, evaluation results, subgroups and "
-        "feature statistics, and are not trained on.",
+        description="Classes with fewer patients are suppressed in announcements, evaluation results and subgroups, "
+        "and are not trained on.",
     )
-    dp_max_auroc: float = Field(
-        default=1,
-        gt=0.5,
-        le=1,
-        description="Take part as a guest: do not train, and send only differentially private feature statistics. The "
-        "value bounds the AUROC of any membership inference attack, such as 0.7. 1 turns guest mode off.",
-    )
-    dp_max_queries: int = Field(
-        default=4, ge=1, description="Number of DP queries, at most one per day, that share a guest's privacy budget."
-    )
-
-    @property
-    def as_guest(self) -> bool:
-        """Whether the hospital is a guest, which sends only differentially private statistics."""
-        return self.dp_max_auroc < 1
 
 
 class AgentSettings(Section):
@@ -282,7 +271,7 @@ class AgentSettings(Section):
     personalised_model: bool = Field(
         default=False,
         description="Adapt each served release to this hospital, in the state folder's personalised/current. That "
-        "model is never uploaded, and reveals who was a patient. Not for guests.",
+        "model is never uploaded, and reveals who was a patient.",
     )
     metrics_port: MetricsPort = 0
     log_format: LogFormat = "text"
@@ -313,7 +302,6 @@ class AgentSettings(Section):
             "training.max_generation": self.training.max_generation,
             "training.max_retrains_per_day": self.training.max_retrains_per_day,
             "evaluation.enabled": self.evaluation.enabled,
-            "privacy.dp_max_auroc": not self.privacy.as_guest,
         }
         return next((name for name, allows in allowances.items() if not allows), "")
 
@@ -339,10 +327,3 @@ class AgentSettings(Section):
         if self.data is None:
             raise UsageError("no images are named", remedy="give their folder or manifest, or set data.path")
         return self.data
-
-    @field_validator("privacy")
-    @classmethod
-    def _reject_personalising_guest(cls, privacy: PrivacySettings, info: ValidationInfo) -> PrivacySettings:
-        if privacy.as_guest and info.data.get("personalised_model"):
-            raise ValueError("a guest has no test split, so turn personalised_model off, or remove dp_max_auroc")
-        return privacy

@@ -1,13 +1,12 @@
 """The layout of an agent's state folder.
 
 ledger.jsonl            disclosure ledger: everything that was sent, and the hospital's decisions
-vector.safetensors      the data vector
-vector.local.*          the hospital's own head and last block, if the vector leaves them out; never sent
+vector.safetensors      the data vector, with its noise
 vector.json             its announcement: the metadata that is sent first (digest, size, image counts)
-identity.json           the hospital's name, its confirmed withdrawals, and the secret of its score noise
+identity.json           the hospital's name, its confirmed withdrawals, and the secrets of its noise; never sent
 policy.json             the aggregator's merge policy, as of the agent's last start
 bases/<hex>/            base models
-images/, training/      cache of decoded images; checkpoints and the training result
+images/, training/      cache of decoded images; checkpoints, the trained weights and the own model; never sent
 test-part               the fraction of patients that the hospital holds out to evaluate releases
 taught.json             training history: digests of the patients and images that were used in training
 patients.json           keyed digests of the patients of each upload and personalised fit
@@ -43,10 +42,12 @@ from typing import TypeVar
 from google.protobuf.json_format import Parse, ParseError
 
 from agent.transport.disclosure_ledger import Ledger
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.errors import UsageError
 from datavector.labels import Classes
 from datavector.release import CURRENT_LINK
 from datavector.release.personalised import PERSONALISED_FOLDER, SIGNER_FILE, is_personalised
+from datavector.training.disk_usage import TUNED_WEIGHTS_FILE
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
 
 logger = logging.getLogger(__name__)
@@ -64,6 +65,7 @@ BACKUP_FILES = (
     "patients.json",
     f".datavector-{AGENT}",  # says whether a restored folder must be migrated
 )
+OWN_MODEL_FILE = "own-{}.safetensors"
 UNCLAIMED_FILES = (*BACKUP_FILES, PERSONALISED_FOLDER)  # may precede the first start; a server may have begun earlier
 
 Stored = TypeVar("Stored", PolicyInfo, VectorInfo)
@@ -81,6 +83,7 @@ class StateFolder:
         self.policy = root / "policy.json"
         self.images = root / "images"
         self.training = root / "training"
+        self.tuned_weights = self.training / TUNED_WEIGHTS_FILE
         self.test_split_marker = root / "test-part"
         self.training_history = root / "taught.json"
         self.patients = root / "patients.json"
@@ -117,6 +120,15 @@ class StateFolder:
         """The folder of a base model."""
         return self.root / "bases" / digest.removeprefix("sha256:")
 
+    def own_model(self, sha256: str) -> Path:
+        """The file of the *own model*: the weights behind a first vector, without noise, with a head fitted here."""
+        return self.training / OWN_MODEL_FILE.format(sha256[:16])
+
+    def find_own_model(self, base: BaseModelFolder, vector: VectorInfo) -> Path | None:
+        """Return the own model's file, if `vector` is of this base model. A retired one's training fitted a head."""
+        path = self.tuned_weights if base.is_retired else self.own_model(vector.sha256)
+        return path if vector.base_digest == base.digest and path.is_file() else None
+
     def read_announcement(self) -> VectorInfo:
         """Read the announcement of the first vector; an empty one if there is none."""
         return read_stored(self.announcement, VectorInfo()) or VectorInfo()
@@ -149,9 +161,9 @@ def announced_counts(announcement: VectorInfo, classes: Classes) -> Sequence[int
 
 
 def read_stored(path: Path, message: Stored) -> Stored | None:
-    """Parse a JSON file into `message`. Return None if the file is missing, damaged or from a newer DataVector."""
+    """Parse a JSON file into `message`. Return None if the file is missing or damaged."""
     try:
-        return Parse(path.read_text(encoding="utf-8"), message)
+        return Parse(path.read_text(encoding="utf-8"), message, ignore_unknown_fields=True)
     except FileNotFoundError:
         return None
     except (ParseError, ValueError) as error:

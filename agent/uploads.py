@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from agent.identity import Identity
 from agent.state_folder import StateFolder
-from agent.transport.disclosure_ledger import Entry, EntryKind, noise_scales
+from agent.transport.disclosure_ledger import Entry, EntryKind
 from agent.transport.erasure_request import ErasureRequest, read_erasures
 from datavector.artifacts.vector import vector_name
 
@@ -80,7 +80,7 @@ def _identify(entry: Entry) -> tuple[str, str]:
         return "vector", entry.payload["sha256"]
     if entry.what == EntryKind.VECTOR and entry.sha256:
         return "vector", entry.sha256
-    if noise_scales([entry]):
+    if entry.is_guest_report:
         return "guest statistics", entry.sha256
     if (entry.what, entry.state) == (EntryKind.EVALUATION, "sending") and "refusal" not in (entry.payload or ()):
         return "evaluation", entry.sha256

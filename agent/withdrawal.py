@@ -10,16 +10,14 @@ from contextlib import suppress
 
 from agent.erasures import confirm_all
 from agent.identity import RENAMING_GUIDE, Identity, SentVector, find_unlisted, record_withdrawn
-from agent.migrations import erase_local_heads
+from agent.migrations import erase_old_heads
 from agent.releases.revocation import end_models
 from agent.runtime import connect, open_agent, policy_name
 from agent.settings import AgentSettings
 from agent.state_folder import AGENT, UNCLAIMED_FILES, StateFolder
 from agent.transport.disclosure_ledger import EntryKind
-from agent.transport.privacy_budget import PrivacyBudget
 from agent.uploads import describe_withdrawal, list_uploads
 from datavector.artifacts.base_model import DIGEST_PATTERN
-from datavector.artifacts.local_layers import local_layers_path
 from datavector.errors import DataVectorError, DiskFull, Interrupted, UsageError, rebuild_error
 from datavector.utils.console import format_list, print_line
 from datavector.utils.fs import claim_folder, is_empty_folder
@@ -51,7 +49,7 @@ def withdraw(
         return
     state.ledger.decide(EntryKind.WITHDRAWAL, base_digest)
     end_models(state)
-    erase_local_heads(state)  # the agent may never start again
+    erase_old_heads(state)  # the agent may never start again
     scope = f" for {base_digest}" if base_digest else ""
     nothing_leaves = f"nothing{scope} leaves from here any more"
     try:
@@ -87,7 +85,7 @@ def withdraw(
 
 def own_model_files(state: StateFolder) -> list[str]:
     """Return the files and folders that hold the hospital's own model."""
-    paths = (state.vector, local_layers_path(state.vector), state.training, state.retrainings)
+    paths = (state.vector, state.training, state.retrainings)
     return [str(path) for path in paths if path.exists() and not is_empty_folder(path)]
 
 
@@ -152,24 +150,19 @@ def _describe_consequences(settings: AgentSettings, base_digest: str) -> str:
 
 
 def rejoin(state: StateFolder, *, base_digest: str) -> None:
-    """Allow the agent to send again after a withdrawal. Withdrawn vectors stay withdrawn.
-
-    For a guest, a hospital that sent only differentially private statistics, a rejoin for all base models also
-    lifts the ban on sending vectors.
+    """Allow the agent to send again after a withdrawal, or as a former guest. Withdrawn vectors stay withdrawn.
 
     Args:
         base_digest: rejoin only for this base model; empty for all.
     """
     _validate_arguments(state, base_digest)
-    was_guest = PrivacyBudget.from_ledger(state.ledger.entries()) is not None
+    was_guest = state.ledger.is_former_guest()
+    if was_guest and base_digest:
+        raise UsageError("a former guest rejoins for all base models", remedy="leave out --base")
     end_models(state)  # in case `withdraw` was interrupted
     state.ledger.decide(EntryKind.REJOIN, base_digest)
-    if was_guest and base_digest:
-        advice = "it stays a guest: to send vectors, run `datavector rejoin` without --base"
-    elif was_guest:
-        advice = (
-            "with privacy.dp_max_auroc as a guest, within the remaining privacy budget; without it, vectors are sent"
-        )
+    if was_guest:
+        advice = "it will send vectors and evaluation results, which have no formal privacy guarantee"
     else:
         advice = "withdrawn vectors are not accepted again: train with another seed or other images"
     scope = f" for {base_digest}" if base_digest else ""

@@ -6,15 +6,12 @@ sent so far as *closed*, which means that the agent declines to compute them aga
 
 from __future__ import annotations
 
-import hashlib
-from pathlib import Path
 from typing import Literal
 
 import pydantic
 
 from agent.state_folder import StateFolder
-from agent.transport.disclosure_ledger import Entry, EntryKind
-from datavector.artifacts.base_model import BaseModelFolder
+from agent.transport.disclosure_ledger import EntryKind
 from datavector.utils.fs import write_json
 
 # When the hospital corrects labels, the agent asks to evaluate earlier model versions again, but only the newest ones,
@@ -30,14 +27,12 @@ class _Record(pydantic.BaseModel):
             logged before that point must never be computed again.
         corrected_entries: the length of the ledger when the hospital last corrected labels.
         labels: a digest of the label corrections. It changes when the hospital corrects more labels.
-        backbones: maps each model version to a digest of its backbone weights.
     """
 
     format: Literal["datavector-answers/1"] = "datavector-answers/1"
     closed_entries: int = 0
     corrected_entries: int = 0
     labels: str = ""
-    backbones: dict[str, str] = {}
 
 
 class Answers:
@@ -92,42 +87,10 @@ class Answers:
         return [version for version in outdated[-MAX_CORRECTED_VERSIONS:] if not self.is_version_closed(version)]
 
     def is_version_closed(self, version: str) -> bool:
-        return any(entry.version == version for entry in self._closed_with("validation", "sums", "guest"))
-
-    def are_statistics_closed(self, version: str) -> bool:
-        """Whether the agent must not send statistics of the image features that the model `version` computes.
-
-        It must not if it sent such statistics before an image was last excluded, for any model with the same backbone
-        weights. The difference between the old and the new statistics would reveal the excluded patient.
-        """
-        backbones = self._read().backbones
-        closed = {backbones.get(entry.version, entry.version) for entry in self._closed_with("sums", "guest")}
-        return backbones.get(version, version) in closed
-
-    def note_backbone(self, version: str, base: BaseModelFolder, weights: Path) -> None:
-        """Store a digest of the backbone (all weights except the head) of the model `version`.
-
-        `are_statistics_closed` compares these digests to find out which models share a backbone.
-        """
-        backbone = hashlib.sha256()
-        with base.open_weights(weights) as file:
-            for tensor in file.layout.tensors:
-                if not tensor.name.startswith(f"{base.head}."):
-                    backbone.update(file.read(tensor.name).tobytes())
-        record = self._read()
-        record.backbones[version] = backbone.hexdigest()
-        self._write(record)
-
-    def _closed_with(self, *fields: str) -> list[Entry]:
-        """Return the ledger entries of the evaluation reports that were sent before an image was last excluded.
-
-        Only reports with at least one of the `EvaluationReport` fields in `fields` are returned. A report counts even
-        if the aggregator never confirmed it, because it may still have arrived.
-        """
+        """Whether results on this version were sent before the last exclusion, even if no reply confirmed them."""
         entries = self._state.ledger.entries()[: self._read().closed_entries]
-        return [
-            entry for entry in entries if entry.what == EntryKind.EVALUATION and {*fields} & {*(entry.payload or ())}
-        ]
+        reports = (entry for entry in entries if (entry.what, entry.version) == (EntryKind.EVALUATION, version))
+        return any("validation" in (entry.payload or ()) for entry in reports)
 
     def _read(self) -> _Record:
         try:

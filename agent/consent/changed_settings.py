@@ -38,12 +38,7 @@ def describe_changed_settings(settings: AgentSettings, classes: Classes) -> str:
         return ""
 
     def list_images(source: Data, files: KnownFiles) -> set[ImageRef]:
-        options = replace(
-            source.manifest_options(classes),
-            strict=settings.privacy.as_guest,
-            digest_files=files.digest_files,
-            allows_unread_consent=True,
-        )
+        options = replace(source.manifest_options(classes), digest_files=files.digest_files, allows_unread_consent=True)
         return {*ImageDataset.read(source.path, options).image_refs}
 
     subject = f"the change of {format_list(changed)}"

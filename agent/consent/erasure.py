@@ -11,8 +11,7 @@ from pathlib import Path
 
 from agent.data.training_history import delivered_vectors
 from agent.state_folder import StateFolder
-from datavector.artifacts.local_layers import local_layers_path
-from datavector.training.disk_usage import RESULT_FILE, TUNED_WEIGHTS_FILE
+from datavector.training.disk_usage import RESULT_FILE
 from datavector.utils.fs import sha256_file
 
 
@@ -23,21 +22,23 @@ def erase_reports(state: StateFolder) -> None:
 
 
 def erase_scratch_folders(state: StateFolder) -> None:
-    """Delete what a killed task has left: an evaluation's cached activations, or a release that may be revoked."""
+    """Delete what a killed task has left: a release that may be revoked."""
     _delete(filter(Path.is_dir, state.evaluation_folder.glob("*")))
 
 
 def erase_trainings(state: StateFolder) -> bool:
-    """Delete training checkpoints and undelivered vectors, and return whether there was anything to delete.
+    """Delete checkpoints, and undelivered vectors with their weights. Return whether there was anything to delete.
 
     RESULT_FILE is kept. It holds no image data, and the next training needs it to notice that the images have changed.
     """
     paths = {*state.training.glob("*"), *state.retrainings.glob("*/training"), *state.retrainings.glob("*/vector.*")}
     paths.discard(state.training / RESULT_FILE)
-    if state.vector.is_file() and sha256_file(state.vector) in delivered_vectors(state):
-        paths.discard(state.training / TUNED_WEIGHTS_FILE)
-    else:
-        paths.update(filter(Path.exists, (state.vector, local_layers_path(state.vector))))
+    if state.vector.is_file():
+        sha256 = sha256_file(state.vector)
+        if sha256 in delivered_vectors(state):
+            paths -= {state.tuned_weights, state.own_model(sha256)}
+        else:
+            paths.add(state.vector)
     _delete(paths)
     return bool(paths)
 

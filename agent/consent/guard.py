@@ -260,7 +260,6 @@ class ConsentGuard:
             base=self._base.digest,
             settings=vector_settings_digest(self._settings),
             data=review.roster.data,
-            is_guest=review.roster.is_guest,
             training_size=len(training),
             training_classes=_large_classes(training, self._settings.privacy.min_class_size),
         ).write(self._state)
@@ -299,7 +298,7 @@ class ConsentGuard:
         settings = self._settings
         state = self._state
         migrations.require_moved_filter(stored.data, self._data)
-        roster = stored.model_copy(update={"data": _describe(self._data), "is_guest": settings.privacy.as_guest})
+        roster = stored.model_copy(update={"data": _describe(self._data)})
         review = review_images(
             state,
             roster,
@@ -457,7 +456,7 @@ def vector_settings_digest(settings: AgentSettings) -> str:
     fields = {
         "training": TrainSettings.model_fields.keys() - {"device", "processes"},
         "data": {"validation", "test"},
-        "privacy": {"min_class_size", "dp_max_auroc"},
+        "privacy": {"min_class_size"},
     }
     return short_digest(settings.model_dump_json(include=fields, exclude_defaults=True))
 

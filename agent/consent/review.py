@@ -206,7 +206,7 @@ def review_images(
     require_current_mounts(data)
     with files.serving_headers():
         digest_files = partial(files.digest_files, input=base.input, on_batch=on_batch)
-        current = read_index(state, data, base.classes, is_guest=roster.is_guest, digest_files=digest_files)
+        current = read_index(state, data, base.classes, digest_files=digest_files)
     current = current.identified(base.input, files, on_batch)
     history = migrations.read_history(state, current.records, data.folder)
     return _compare(roster, history, current, files, data, update)
@@ -333,7 +333,7 @@ def find_loss(before: int, now: int, lost_classes: Sequence[str], unit: str) -> 
 
 
 def read_index(
-    state: StateFolder, data: Data, classes: Classes, *, is_guest: bool, digest_files: DigestFiles | None = None
+    state: StateFolder, data: Data, classes: Classes, *, digest_files: DigestFiles | None = None
 ) -> ImageDataset:
     """Index the images that the settings in `data` allow. Raise ConsentUnknown if the data cannot be indexed.
 
@@ -343,7 +343,7 @@ def read_index(
     """
     if data.consent and not digest_files:
         digest_files = KnownFiles.load(state.known_files, read_only=True).digest_files
-    options = replace(data.manifest_options(classes), strict=is_guest, digest_files=digest_files)
+    options = replace(data.manifest_options(classes), digest_files=digest_files)
     try:
         if not (state.manifest_marker.exists() and data.path.is_dir()):
             return ImageDataset.read(data.path, options)

@@ -37,8 +37,8 @@ class Roster(BaseModel):
             order, because a checkpoint can be resumed only with the same order.
         base: the digest of the base model; "" if no list has been saved yet.
         settings: a digest of the settings that affect the trained vector.
-        data, is_guest: the settings `data` and `privacy.as_guest` when the agent last read its images. They are saved
-            so that other `datavector` commands can check consent in the same way.
+        data: the settings `data` when the agent last read its images. They are saved so that other `datavector`
+            commands can check consent in the same way.
         training_size, training_classes: the size and the classes of the training split when the list was made. Classes
             with too few patients to train on are left out.
         unread: the pixel digests of the images that could not be read during the training from the base model. They
@@ -55,7 +55,6 @@ class Roster(BaseModel):
     base: str = ""
     settings: str = ""
     data: dict[str, Any] = {}
-    is_guest: bool = False
     training_size: int = 0
     training_classes: tuple[str, ...] = ()
     unread: frozenset[str] = frozenset()

@@ -23,7 +23,7 @@ from pydantic import BaseModel, Field, ValidationError
 
 from agent.data.pseudonyms import Pseudonyms
 from agent.state_folder import StateFolder
-from agent.transport.disclosure_ledger import noise_scales, timestamp
+from agent.transport.disclosure_ledger import timestamp
 from datavector.data import ImageDataset, ImageRecord
 from datavector.data.image_identity import MAX_EXPORTS
 from datavector.data.index.patient_lookup import find_spelling_keys
@@ -41,7 +41,7 @@ class Use(StrEnum):
     """What a patient's images were read for."""
 
     TRAINING = "training"
-    STATISTICS = "feature statistics"
+    STATISTICS = "feature statistics"  # up to 0.22
     TEST = "test"
 
 
@@ -262,15 +262,7 @@ def record_upload(state: StateFolder, message: Message, images: ImageDataset) ->
         record.add_work(message.sha256, images, {"train": Use.TRAINING, "val": Use.TRAINING})
     elif isinstance(message, EvaluationReport) and not message.refusal:
         sha256 = hashlib.sha256(message.SerializeToString(deterministic=True)).hexdigest()
-        is_guest = message.HasField("guest")
-        # If this differentially private report is already in the ledger (the log of uploads), it is only being resent.
-        # Its patients were noted the first time, and `images` may hold other patients by now.
-        if is_guest and sha256 in noise_scales(state.ledger.entries()):
-            return
-        uses = {"test" if len(images.subset("test")) else "val": Use.TEST}
-        if is_guest or message.HasField("sums"):
-            uses["train"] = Use.STATISTICS
-        record.add_work(sha256, images, uses)
+        record.add_work(sha256, images, {"test" if len(images.subset("test")) else "val": Use.TEST})
     record.write(state)
 
 

@@ -9,22 +9,16 @@ from collections.abc import Sequence
 from dataclasses import replace
 from math import ceil
 from pathlib import Path
-from time import monotonic
 from typing import Unpack
-
-import torch
 
 from datavector.artifacts.base_model import BaseModelFolder, InputOptions
 from datavector.base_creation.create_base import create_base
 from datavector.base_creation.pretrained import RANDOM_WEIGHTS
 from datavector.data import ImageDataset, ImageRecord
-from datavector.labels import Classes, encode_labels
-from datavector.training.activation_cache import count_batches
+from datavector.labels import Classes
 from datavector.training.cpu_time import LONG_SECONDS, faster_options
 from datavector.training.device import choose_device
-from datavector.training.disk_usage import activation_cache_bytes, estimate_state_bytes, retraining_bytes
-from datavector.training.head_init import Probe
-from datavector.training.inference import inference_batch_size
+from datavector.training.disk_usage import estimate_state_bytes, retraining_bytes
 from datavector.training.lr_schedule import BatchSchedule
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
@@ -41,15 +35,13 @@ def estimate_training_cost(
     """
     train_set = images.subset("train")
     device = choose_device(training.device)
-    step_times: list[float] = []
     with tempfile.TemporaryDirectory() as folder, progress("measuring a few steps"):
         model = base or create_base(
-            Path(folder, "base"), classes=images.classes, weights=RANDOM_WEIGHTS, **preprocessing
+            Path(folder, "base"), classes=images.classes, weights=RANDOM_WEIGHTS, measured_noise=0, **preprocessing
         )
         min_steps = training.min_steps(model.recipe)
         training = training.with_recipe_defaults(model.recipe)
-        # Take two batches of images, so that the trial run can measure the time between two steps.
-        records = _sample_records(train_set.records, 2 * max(training.batch_size, inference_batch_size(device)))
+        records = _sample_records(train_set.records, 2 * training.batch_size)
         if model.classes.is_multilabel:
             # Time a multi-label model as if it were single-label, so that each image needs only one label.
             model = replace(model, classes=Classes(model.classes, is_multilabel=False))
@@ -58,44 +50,23 @@ def estimate_training_cost(
         records = [replace(record, labels=(model.classes[index % 2],)) for index, record in enumerate(records)]
         sample = ImageDataset(records, model.classes).decode(model.input, max_corrupt=1)
         two_epochs = training.model_copy(update={"epochs": 2, "processes": 1})
-        result = train(
-            model, sample, None, two_epochs, Path(folder, "training"), on_step=lambda *_: step_times.append(monotonic())
-        )
+        result = train(model, sample, None, two_epochs, Path(folder, "training"))
     image_count = len(images.image_refs)
     case_sizes = [len(record.image_refs) for record in train_set] if model.classes.is_case_level else []
-    schedule = BatchSchedule(len(train_set), training.with_case_batch_size(model.recipe, case_sizes), min_steps)
+    schedule = BatchSchedule(len(train_set), training.with_case_batch_size(case_sizes), min_steps)
     passes = schedule.total_steps / schedule.steps_per_pass
     seconds = passes * len(train_set.image_refs) / result.history[-1].images_per_second
-    # Add the time of the forward-only batches. If a training has any, it runs them first, so the gap between the trial
-    # run's first two `step_times` is the duration of one such batch.
-    seconds += _count_forward_batches(model, images, training.epochs, device) * (step_times[1] - step_times[0])
     # Peak memory of this process. ru_maxrss is in bytes on macOS, and in KiB on Linux.
     memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
     disk = estimate_state_bytes(
         model.layout.size, image_count, model.input.size, trainable_bytes=model.trainable_layout.size
     )
-    disk += activation_cache_bytes(model, image_count) + retraining_bytes(model)
+    disk += retraining_bytes(model)
     advice = f"; {faster_options(model)}" if device.type == "cpu" and seconds >= LONG_SECONDS else ""
     return (
         f"{format_duration(seconds)} for {passes:.0f} passes of {model.architecture} at {model.input.size} pixels "
         f"(a few steps were measured), {memory / 2**30:.1f} GiB of memory and {disk / 2**30:.1f} GiB of disk{advice}"
     )
-
-
-def _count_forward_batches(base: BaseModelFolder, images: ImageDataset, epochs: int, device: torch.device) -> int:
-    """Count the batches of a training that need only a forward pass, for the estimate of the training time.
-
-    If the base model caches its frozen layers' outputs, count the batches that fill the cache. Without that cache, a
-    head that is fitted by ridge regression needs batches for the fit and for each validation. Other models need none.
-    """
-    if base.caches_activations:
-        return count_batches(len(images.image_refs), device)
-    if not base.recipe.rules.has_ridge_head:
-        return 0
-    records = images.subset("train").records
-    labels = encode_labels([record.labels for record in records], images.classes)
-    probe = Probe.draw(labels, [len(record.image_refs) for record in records])
-    return count_batches(len(probe.image_indices) + (epochs + 1) * len(images.subset("val").image_refs), device)
 
 
 def _sample_records(records: Sequence[ImageRecord], image_count: int) -> Sequence[ImageRecord]:

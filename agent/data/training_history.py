@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Iterable, Sequence, Set
 from pathlib import Path
 from typing import Literal
 
@@ -14,9 +14,6 @@ from agent.data.file_digests import FileDigests
 from agent.data.patient_recognition import Recognition, Role, Use, uses_of
 from agent.state_folder import StateFolder
 from agent.transport.disclosure_ledger import EntryKind
-from datavector.artifacts.base_model import BaseModelFolder
-from datavector.artifacts.safetensors_io import FloatArray
-from datavector.artifacts.vector import vector_sha256
 from datavector.data import ImageDataset, ImageRecord, ImageRef
 from datavector.data.image_identity import short_digest
 from datavector.utils.fs import write_json
@@ -213,16 +210,6 @@ def delivered_vectors(state: StateFolder) -> set[str]:
     sent = {entry.sha256 for entry in entries if (entry.what, entry.state) == (EntryKind.VECTOR, "sent")}
     # If the reply to an upload was lost, the upload log has no "sent" entry. `TrainingHistory.delivered` covers that.
     return {*sent, TrainingHistory.read(state).delivered} - {""}
-
-
-def was_sent_whole(state: StateFolder, base: BaseModelFolder, tuned: Mapping[str, FloatArray]) -> bool:
-    """Whether the weights `tuned` were uploaded together with their local layers, which must then stay in the vector.
-
-    With another SHA-256, the aggregator would count the vector as new. It might then release a model with only one
-    truly new vector, and the change in the model would reveal that vector.
-    """
-    sent = state.ledger.vectors()
-    return base.has_local_layers and bool(sent) and (base.digest, vector_sha256(base, tuned)) in sent
 
 
 def has_ever_delivered(state: StateFolder) -> bool:

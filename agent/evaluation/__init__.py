@@ -1,1 +1,1 @@
-"""Evaluation of merged models on the hospital's images. Only `evaluator` and `guest_evaluator` send results."""
+"""Evaluation of merged models on the hospital's images. Only `evaluator` sends results."""

@@ -27,7 +27,7 @@ from agent.identity import Identity
 from agent.releases.personalised_folder import PersonalisedFolder
 from agent.releases.revoked_versions import is_revoked
 from agent.settings import AgentSettings
-from agent.state_folder import StateFolder, read_stored
+from agent.state_folder import StateFolder
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.safetensors_io import FloatArray
 from datavector.data import DecodedImages, ImageDataset, WarningNote
@@ -48,10 +48,8 @@ from datavector.release import (
 from datavector.release.lineage import read_description, results_by_class
 from datavector.release.personalised import is_personalised, release_of
 from datavector.release.signature import Trust
-from datavector.training.activation_cache import compute_shared_activations
 from datavector.training.device import choose_device
 from datavector.utils.console import format_count, print_line, progress, wide_console
-from datavector.wire.v1.exchange_pb2 import VectorInfo
 
 CHOSEN_ON_TEST_SPLIT = (
     "This model's thresholds were chosen on its hospital's test split, and look too good on those patients. "
@@ -72,7 +70,7 @@ def evaluate(
     """Evaluate a release, compare it with the own model if there is one, print the results and write the HTML page.
 
     Args:
-        settings: provide the data, and the state folder with the hospital's vector and base model, if any.
+        settings: provide the data, and the state folder with the own model and the base model, if any.
         by: manifest columns that define subgroups; empty for sex, age and device.
         use_all: evaluate on all images instead of the held-out ones.
         page: the HTML report to write. Its disk holds the decoded images meanwhile, since /tmp may be in memory.
@@ -120,14 +118,14 @@ def evaluate(
         explain=partial(compute_heatmap, model),
         critical=model.critical,
         suppressed=model.untrained,
-        is_provisional=model.is_provisional,
+        is_interim=model.is_interim,
         is_independent=is_independent,
         odds_factors=model.odds_factors,
         counterpart=_run_counterpart(model, images, settings),
         is_revoked=is_revoked(state, model.version),
     )
     if base:
-        comparison = _add_baselines(comparison, base, state, device, page.parent)
+        comparison = _add_baselines(comparison, base, state, device)
     _print_overview(comparison)
     if comparison.model_warning:
         print_line(f"warning: {comparison.model_warning}")
@@ -166,20 +164,15 @@ def _write_predictions(comparison: Comparison, hospital: str, path: Path) -> Non
 
 
 def _add_baselines(
-    comparison: Comparison, base: BaseModelFolder, state: StateFolder, device: torch.device, scratch: Path
+    comparison: Comparison, base: BaseModelFolder, state: StateFolder, device: torch.device
 ) -> Comparison:
     """Add the logits of the base model and, if the hospital has fine-tuned it, of the own model."""
-    vector = None
-    training_counts = []
-    # The announcement is the metadata that was uploaded with the vector, including its class counts.
-    announcement = read_stored(state.announcement, VectorInfo())
-    if announcement and announcement.base_digest == base.digest and state.vector.is_file():
-        vector = state.vector
-        training_counts = list(announcement.class_counts)
+    vector = state.read_announcement()
+    own_model = state.find_own_model(base, vector)
+    training_counts = [*vector.class_counts] if own_model else []
     images = comparison.images
     with tempfile.TemporaryDirectory() as folder:
-        inputs = compute_shared_activations(base, images.images, scratch, device)
-        baselines = run_baselines(base, vector, inputs, images.case_sizes, Path(folder), device)
+        baselines = run_baselines(base, own_model, images.images, images.case_sizes, Path(folder), device)
     return replace(comparison, logits={**comparison.logits, **baselines}, training_counts=training_counts)
 
 
@@ -187,8 +180,6 @@ def _select_images(
     images: ImageDataset, settings: AgentSettings, base: BaseModelFolder | None, *, use_all: bool
 ) -> tuple[ImageDataset, list[str]]:
     """Return the images to evaluate on, and warnings about any overlap with training data."""
-    if settings.privacy.as_guest:  # a guest has no splits: it sends differentially private statistics of all images
-        return images, ["This hospital is a guest: the model may use noisy feature statistics of these patients."]
     with_splits = assign_splits(images, settings, base.recipe if base else None)
     unit = images.classes.unit
     folder = settings.require_data().folder

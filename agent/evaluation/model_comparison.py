@@ -45,7 +45,7 @@ from datavector.evaluation.roc import Estimate, auroc, count_auroc_classes, form
 from datavector.inference.heatmap import Heatmap
 from datavector.inference.prevalence import Prevalence
 from datavector.labels import Classes, Labels, keep_classes, known_labels
-from datavector.personalisation.advice import ReleaseStatus, Verdict, advise
+from datavector.personalisation.advice import REVOKED, Verdict, advise
 from datavector.personalisation.choice import MASKED_LOGIT, HeldOut, find_trained_classes
 from datavector.personalisation.cross_validation import CrossValidation
 from datavector.personalisation.overview import OWN_MODEL, PERSONALISED, RELEASE, Overview, Predictions, predictions_of
@@ -153,7 +153,7 @@ class Comparison:
     explain: Callable[[NDArray[np.uint8], int], Heatmap] | None = None
     critical: str = ""
     suppressed: Sequence[str] = ()
-    is_provisional: bool = False
+    is_interim: bool = False
     is_independent: bool = False
     odds_factors: Mapping[str, float] = field(default_factory=dict)
     counterpart: Counterpart | None = None
@@ -463,7 +463,7 @@ class Comparison:
     @cached_property
     def personalised(self) -> CrossValidation | None:
         """A preview of what the setting `personalised_model` would give; None if it would give no model."""
-        if self.subject != RELEASE or self.is_provisional or not self.is_independent or self._held_out.why_unusable():
+        if self.subject != RELEASE or not self.is_independent or self._held_out.why_unusable():
             return None
         preview = CrossValidation.run(self._held_out)
         return replace(preview, changes=()) if self.is_ood is None else preview  # no detector, no decisions
@@ -491,13 +491,13 @@ class Comparison:
         )
 
     def verdict(self) -> Verdict:
-        status = ReleaseStatus.PROVISIONAL if self.is_provisional else ReleaseStatus.FINAL
-        status = ReleaseStatus.REVOKED if self.is_revoked else status
-        return advise(self.overview, status, critical=self.critical, is_independent=self.is_independent)
+        if self.is_revoked:
+            return REVOKED
+        return advise(self.overview, critical=self.critical, is_independent=self.is_independent)
 
     @property
     def model_warning(self) -> str:
-        return model_warning(self.suppressed, is_provisional=self.is_provisional)
+        return model_warning(self.suppressed, is_interim=self.is_interim)
 
     @property
     def _thresholds(self) -> dict[str, dict[str, float]]:

@@ -8,26 +8,23 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING
 
-from agent.consent.answers import Answers
 from agent.consent.guard import ConsentGuard
 from agent.consent.roster import ALL_SPLITS
 from agent.data.training_history import has_complete_history
 from agent.identity import Identity
 from agent.participant.phases import Participating
 from agent.runtime import Agent
+from agent.settings import DEFAULT_MAX_GENERATION
 from agent.state_folder import announced_counts
-from agent.training.finetune import TrainingInputs, load_images, report_progress
-from agent.transport.privacy_budget import PrivacyBudget
+from agent.training.finetune import TrainingInputs, load_images
 from datavector.release.card_fields import read_about
 from datavector.wire.poll_reply import PollReply
 from datavector.wire.v1.exchange_pb2 import VectorInfo
 
 if TYPE_CHECKING:
     from agent.evaluation.evaluator import ReleaseEvaluator
-    from agent.evaluation.guest_evaluator import GuestEvaluator
 
 logger = logging.getLogger(__name__)
 
@@ -44,16 +41,12 @@ def evaluate_release(agent: Agent, phase: Participating, poll: PollReply, guard:
         return False
     permit = guard.permit(ALL_SPLITS)
     evaluator = create_evaluator(agent, replace(phase.inputs, images=permit.images), phase.vector)
-    # Ask `_must_skip` again, because `guard.permit` may just have excluded an image. A hospital that uses
-    # differential privacy must then not resend its earlier report on this model, which may be based on that image.
-    if _must_skip(agent, evaluator, poll):
-        return False
     with guard.sending(agent.client, permit):
-        logger.info("evaluation of %s: %s", poll.version, evaluator.evaluate(poll, agent.state.evaluation_folder))
+        logger.info("evaluation of %s: %s", poll.version, evaluator.evaluate(poll))
     return True
 
 
-def _must_skip(agent: Agent, evaluator: ReleaseEvaluator | GuestEvaluator, poll: PollReply) -> bool:
+def _must_skip(agent: Agent, evaluator: ReleaseEvaluator, poll: PollReply) -> bool:
     """Whether to skip the offered release for now, for example because the daily limit of evaluations is reached.
 
     The reason is logged once, and not again at every poll.
@@ -66,41 +59,25 @@ def _must_skip(agent: Agent, evaluator: ReleaseEvaluator | GuestEvaluator, poll:
     return bool(reason)
 
 
-def create_evaluator(
-    agent: Agent, inputs: TrainingInputs, vector_info: VectorInfo
-) -> ReleaseEvaluator | GuestEvaluator:
+def create_evaluator(agent: Agent, inputs: TrainingInputs, vector_info: VectorInfo) -> ReleaseEvaluator:
     """Create the object that evaluates releases on the images of `inputs`."""
     from agent.evaluation.evaluator import ReleaseEvaluator
-    from agent.evaluation.guest_evaluator import GuestEvaluator
     from datavector.training.device import choose_device
-    from datavector.training.precision import feature_dtype
 
     settings = agent.settings
-    device = choose_device(settings.training.device)
-    if settings.privacy.as_guest:
-        return GuestEvaluator(
-            budget=PrivacyBudget(settings.privacy.dp_max_auroc, settings.privacy.dp_max_queries),
-            answers=Answers(agent.state),
-            client=agent.client,
-            ledger=agent.state.ledger,
-            base=inputs.base,
-            load_images=lambda: load_images(agent, inputs, ("train",))[0],
-            report_progress=partial(report_progress, agent),
-            device=device,
-        )
     return ReleaseEvaluator(
         settings=settings.privacy,
         max_per_day=settings.evaluation.max_per_day,
         client=agent.client,
         state=agent.state,
         base=inputs.base,
-        vector=agent.state.vector if vector_info.sha256 else None,
+        own_model=agent.state.find_own_model(inputs.base, vector_info),
+        max_merges=1 + max(settings.training.max_generation, DEFAULT_MAX_GENERATION),
         announced=announced_counts(vector_info, inputs.base.classes),
         load_images=lambda split: load_images(agent, inputs, (split,))[0],
         held_out="test" if len(inputs.images.subset("test")) else "val",
         records=inputs.images.records,
         has_complete_history=has_complete_history(agent.state, inputs.policy, vector_info),
-        device=device,
+        device=choose_device(settings.training.device),
         about=read_about(settings.datasheet).stated() if settings.datasheet else {},
-        feature_dtype=feature_dtype(device, inputs.base, settings.training.precision),
     )

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from agent.consent.errors import ConsentUnknown, RosterOutdated, StaleMount, WorkOutdated
 from datavector.errors import (
     AlreadyWithdrawn,
+    BaseModelError,
     CertificateError,
     DataError,
     DiskFull,
@@ -144,6 +145,7 @@ RULES = (
     # retries if its data or disk are not ready yet. Any other error points to wrong settings.
     Rule(Activity.START,        DataError | DiskError,      RETRY,      EXIT,       EXIT),
     Rule(Activity.START,        UnknownSetting,             RETRY,      EXIT,       EXIT),  # erasures must go on
+    Rule(Activity.START,        BaseModelError,             RETRY,      EXIT,       EXIT),  # a pin, after a move
     Rule(Activity.START,        Exception,                  EXIT,       EXIT,       EXIT),
 
     Rule(Activity.CONTRIBUTION, WorkOutdated,               START_OVER, START_OVER, START_OVER),

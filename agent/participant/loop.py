@@ -20,7 +20,6 @@ from agent.consent.mounts import restart_renews_mounts
 from agent.consent.restarts import is_starved
 from agent.data.training_history import has_ever_delivered
 from agent.erasures import RETRYABLE_ERRORS, expect_next_run, repeat_withdrawals, withdraw_due_erasures
-from agent.participant.evaluations import create_evaluator
 from agent.participant.failures import Activity, NotTrained, Reaction, Retry, Task, find_rule
 from agent.participant.phases import Participating, Paused, StandingBy, Starting, Uploading
 from agent.participant.polling import poll_aggregator
@@ -30,6 +29,7 @@ from agent.training.retraining import delete_retraining_files
 from agent.transport.erasure_request import open_erasures, unconfirmed_erasures
 from datavector.errors import (
     AlreadyWithdrawn,
+    BaseModelError,
     CertificateError,
     DataError,
     DataVectorError,
@@ -124,10 +124,10 @@ class Loop:
     def _poll(self) -> None:
         agent = self._agent
         participant = self._participant
-        if agent.settings.offline_dir and not isinstance(participant.phase, Participating):
+        if agent.settings.offline_dir and not isinstance(participant.phase, Participating | StandingBy):
             # An offline agent writes its requests to a folder, and the aggregator later handles them in order. A poll
-            # written before the vector's upload would be answered without that vector. So poll only in the phase
-            # Participating, which follows the upload.
+            # written before the vector's upload would be answered without that vector. So poll only when no
+            # upload is due.
             return
         causes = (retry.cause for activity, retry in reversed(self._retries.items()) if activity not in UNREPORTED)
         limits = participant.limits(failure=next(filter(None, causes), ""))
@@ -184,7 +184,7 @@ class Loop:
         errors = [retry.error for retry in self._retries.values() if retry.error]
         if self._reply and isinstance(phase, Participating):
             if not (self._retries or (self._reply.version and settings.evaluation.enabled)):
-                logger.info(create_evaluator(self._agent, phase.inputs, phase.vector).IDLE_MESSAGE)
+                logger.info("there is no new release to evaluate")
             if (self._retries or phase.declined_retraining or has_open_erasure) and not settings.offline_dir:
                 self._poll_and_erase()
         for request in unconfirmed_erasures(self._agent.state.ledger):
@@ -245,7 +245,7 @@ class Loop:
                 check_held_models(self._agent)
                 if isinstance(error, AlreadyWithdrawn):
                     self._replace_withdrawn_model()
-                elif isinstance(error, DataError | UnknownSetting) and activity not in UNREPORTED:
+                elif isinstance(error, DataError | UnknownSetting | BaseModelError) and activity not in UNREPORTED:
                     self._poll_despite(activity, retry)
                 raise error
             case Reaction.START_OVER:

@@ -18,11 +18,6 @@ MESSAGES = {
         "check the images and labels with `datavector check`, and the settings under `training`; after a correction, "
         "restart the agent; if all is right, ask the aggregator's team to accept the vector",
     ),
-    Notice.STATISTICS: (
-        "statistics",
-        "this hospital's feature statistics are left out of the head of {}",
-        "check that no class folders or labels are swapped, also in data.labels; after a correction, restart the agent",
-    ),
     Notice.RESULTS: (
         "results",
         "this hospital's evaluation results are left out of the thresholds of {}",

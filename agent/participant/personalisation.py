@@ -31,6 +31,7 @@ from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from agent.training.finetune import load_images
 from agent.transport.client import safe_join
+from agent.transport.erasure_request import is_listed
 from datavector.data import ImageDataset
 from datavector.data.image_identity import short_digest
 from datavector.errors import CertificateError, NotReady
@@ -40,7 +41,7 @@ from datavector.personalisation.write import describe_model
 from datavector.pki.authority import create_agent_signer
 from datavector.pki.certificate import load_chain_and_key
 from datavector.release import REPORT_FILE
-from datavector.release.lineage import has_provisional_head, read_description, thresholds
+from datavector.release.lineage import is_interim, read_description, thresholds
 from datavector.release.personalised import is_personalised
 from datavector.release.rejections import read_rejection
 from datavector.release.schema import ReleaseInfo
@@ -164,8 +165,6 @@ def _choose_model(agent: Agent, phase: Phase, release: Path) -> tuple[str, str]:
         return release.name, "personalised_model is off"
     if isinstance(phase, StandingBy):
         return release.name, "this hospital has withdrawn"
-    if has_provisional_head(description):
-        return release.name, "it is provisional"
     if not isinstance(phase, Participating):
         return release.name, "the agent has yet to read its images, or to deliver its vector"
     last = LastFit.read(agent.state)
@@ -200,15 +199,15 @@ def _why_unusable(state: StateFolder, phase: Participating, images: ImageDataset
 def _find_own_model(state: StateFolder, phase: Participating) -> OwnModel | None:
     """Return the hospital's own model: the base model, fine-tuned on this hospital's images alone.
 
-    Its weights are in the file `state.vector`. Return None if they were never uploaded, were withdrawn from the
-    aggregator, or are no longer in that file.
+    Return None unless its vector was delivered and is still valid: neither withdrawn, nor listed by an erasure.
     """
-    sha256 = phase.vector.sha256
-    is_withdrawn = (phase.vector.base_digest, sha256) in state.ledger.vectors(withdrawn=True)
-    is_stored = state.vector.is_file() and cached_sha256(state.vector) == sha256
-    if is_withdrawn or not is_stored or sha256 not in delivered_vectors(state):
+    vector = phase.vector
+    key = (vector.base_digest, vector.sha256)
+    is_invalid = key in state.ledger.vectors(withdrawn=True) or is_listed(state.ledger, *key)
+    weights = state.find_own_model(phase.inputs.base, vector)
+    if is_invalid or weights is None or vector.sha256 not in delivered_vectors(state):
         return None
-    return OwnModel(state.vector, sha256, [*phase.vector.class_counts])
+    return OwnModel(weights, vector.sha256, [*vector.class_counts])
 
 
 def _digest_sources(state: StateFolder, release: ReleaseInfo, own_model: OwnModel | None) -> str:
@@ -216,6 +215,7 @@ def _digest_sources(state: StateFolder, release: ReleaseInfo, own_model: OwnMode
         canonical_json([METHOD_VERSION, release["version"], thresholds(release), release.get("about")]).decode(),
         own_model.sha256 if own_model else "",
         cached_sha256(state.signer_certificate),
+        *["interim"] * is_interim(release),  # the personalised model repeats that mark
     )
 
 

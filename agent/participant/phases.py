@@ -73,7 +73,7 @@ class Participating(Prepared):
 
 @dataclass(frozen=True)
 class StandingBy:
-    """The hospital has withdrawn from the federation, so the agent only polls, and neither trains nor evaluates.
+    """The hospital has yet to rejoin, so the agent only polls, and neither trains nor evaluates.
 
     Attributes:
         until: the `monotonic()` value at which the agent checks again whether it may take part.

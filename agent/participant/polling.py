@@ -46,14 +46,11 @@ def poll_aggregator(
     message = agent.client.poll(
         policy,
         sorted(versions_for_poll(agent.state, trains=trains)),
-        as_guest=settings.privacy.as_guest,
         trains=trains,
         repeats_withdrawals=is_online,
-        limits=limits if is_online else None,
+        limits=limits,
         images_read_for=images_read_for if is_online else None,
-        # The releases to evaluate again, because the hospital has corrected its labels. In differential privacy mode
-        # (`as_guest`), the hospital sends no evaluation results, so there are none to correct.
-        corrected=() if settings.privacy.as_guest else Answers(agent.state).corrected_versions(),
+        corrected=Answers(agent.state).corrected_versions(),
         serves=release_of(PersonalisedFolder(agent.state.personalised).served) if is_online else None,
     )
     poll = PollReply.from_message(message)

@@ -91,8 +91,6 @@ def prepare(
     policy = checks.check_and_get("aggregator", find_policy)
     if policy is not None:
         checks.check("consent", partial(preflight.check_consent, ledger, policy.base_digest))
-        if settings.privacy.as_guest or preflight.was_guest(ledger, policy):
-            checks.check("guarantee", partial(preflight.check_guarantee, settings.privacy, ledger, policy))
     if policy is not None and checks.check("disk", partial(preflight.check_disk, settings, policy)):
         write_json(agent.state.policy, _storable_policy(policy))
         base = checks.check_and_get("base model", partial(preflight.check_base_model, settings, agent.client, policy))
@@ -166,16 +164,15 @@ def find_current_policy(agent: Agent) -> tuple[PolicyInfo, str]:
     """Fetch the merge policy from the aggregator, and return it with a line of text for the preflight output.
 
     If the aggregator is unreachable, return the policy that was saved at the last start, since training needs no
-    connection. In three cases, keep trying to reach the aggregator instead:
+    connection. In two cases, keep trying to reach the aggregator instead:
 
     - No policy was saved.
-    - The hospital uses differential privacy (`as_guest`), and must learn how much of its budget is spent.
     - The state folder was restored from a backup, so only the aggregator knows for sure which vector was sent last, and
       on how many images it was trained.
     """
     settings = agent.settings
     is_restored = agent.state.training_history.is_file() and not agent.state.training.is_dir()
-    if settings.privacy.as_guest or is_restored:
+    if is_restored:
         return preflight.check_aggregator(settings, agent.client)
     try:
         with agent.client.single_attempts():

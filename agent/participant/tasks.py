@@ -23,6 +23,7 @@ from agent.consent.roster import TRAINING_SPLITS
 from agent.consent.roster_state import Abandoned, Outdated
 from agent.data.splits import is_evaluation_only
 from agent.data.training_history import delivered_vectors
+from agent.evaluation.distance import EvaluationDeclined
 from agent.identity import record_hospital
 from agent.participant.evaluations import evaluate_release
 from agent.participant.failures import Activity, NotTrained, Task
@@ -45,11 +46,11 @@ from agent.training import preflight
 from agent.training.finetune import TrainingInputs, build_first_vector, deliver_first_vector
 from agent.training.image_choice import calls_for_new_vector, take_current_images
 from agent.training.image_watch import ImageWatch
-from agent.training.limits import describe_limits
+from agent.training.limits import describe_base_obstacle, describe_limits, lacks_noise
 from agent.training.retraining import delete_retraining_files, describe_start, retrain
 from agent.training.time_window import is_within_hours, must_wait
+from agent.transport.disclosure_ledger import FORMER_GUEST, FORMER_GUEST_REMEDY
 from agent.transport.erasure_request import read_erasures
-from agent.transport.privacy_budget import PrivacyBudget
 from agent.transport.withdrawal_replay import DAY, HOUR
 from datavector.data import describe_training_minimum
 from datavector.errors import UnreadableData
@@ -81,10 +82,12 @@ class Participant:
     outcome: str = "none"
 
     def __post_init__(self) -> None:
-        settings = self.agent.settings
-        self.trains = settings.training.enabled and not settings.privacy.as_guest
         self._base_checked_at = monotonic()
         self._erasure_count = 0
+        with suppress(UnreadableData):  # an unreadable ledger is reported by the tasks that need it
+            if self.agent.state.ledger.is_former_guest():
+                logger.warning("standing by: %s; %s", FORMER_GUEST, FORMER_GUEST_REMEDY)
+                self.stand_by()
 
     def tasks(self, poll: PollReply | None) -> Iterator[Task]:
         """Yield the tasks that are due. `poll` is the aggregator's reply, or None if there was no reply.
@@ -99,8 +102,9 @@ class Participant:
             yield Task(Activity.START, self._prepare)
         elif self.agent.settings.data:
             yield Task(Activity.MOUNT_CHECK, partial(require_current_mounts, self.agent.settings.data))
-        # Check hourly whether the aggregator has switched to another base model. Skip this if the poll got no reply.
-        is_base_check_due = monotonic() > self._base_checked_at + HOUR
+        # Check hourly whether the aggregator has switched to another base model, and after each poll while that would
+        # let the agent train. Skip this if the poll got no reply.
+        is_base_check_due = self._base_obstacle or monotonic() > self._base_checked_at + HOUR
         if poll and isinstance(self.phase, Prepared) and is_base_check_due:
             yield Task(Activity.BASE_CHECK, partial(self._check_base, self.phase.inputs.policy))
         # Look for new images only after a successful poll, because its reply says whether the aggregator wants new
@@ -119,14 +123,10 @@ class Participant:
             yield from self._requested_tasks(poll)
 
     def _requested_tasks(self, poll: PollReply) -> Iterator[Task]:
-        """Yield the evaluation and retraining that `poll` asks for, then the task that personalises the model.
-
-        The caller must not poll between the evaluation and the retraining. If an agent polls again without delivering
-        the requested vector, the aggregator concludes that the agent has postponed the retraining.
-        """
+        """Yield the evaluation and retraining that `poll` asks for, then the task that personalises the model."""
         if isinstance(self.phase, Participating):
             yield Task(Activity.EVALUATION, partial(self._evaluate, self.phase, poll), poll.version)
-        if isinstance(self.phase, Participating) and self.trains and self.can_train:
+        if isinstance(self.phase, Participating) and self.can_train:
             subject = poll.retraining.name if poll.retraining else ""
             yield Task(Activity.RETRAINING, partial(self._retrain, self.phase, poll), subject)
         if isinstance(phase := self.phase, Participating):
@@ -184,7 +184,27 @@ class Participant:
 
     @property
     def can_train(self) -> bool:
-        return not isinstance(self.phase, Prepared) or self.phase.inputs.can_train
+        return not (self._training_refusal or self._base_obstacle)
+
+    @property
+    def _base_obstacle(self) -> str:
+        phase = self.phase
+        return describe_base_obstacle(self.agent.settings, phase.inputs.base) if isinstance(phase, Prepared) else ""
+
+    @property
+    def _training_refusal(self) -> str:
+        """The setting or `Cause` for which the agent sends no vector, or "". A retired base model is no refusal."""
+        settings = self.agent.settings
+        phase = self.phase
+        if isinstance(phase, StandingBy):
+            return Cause.NOT_REJOINED if self.agent.state.ledger.is_former_guest() else Cause.WITHDRAWAL
+        if not settings.training.enabled:
+            return "training.enabled"
+        if not isinstance(phase, Prepared):
+            return ""
+        if lacks_noise(settings, phase.inputs.base):
+            return "privacy.min_noise"
+        return "" if phase.inputs.can_train else Cause.TOO_FEW
 
     @property
     def images_read_for(self) -> int | None:
@@ -193,36 +213,41 @@ class Participant:
         The value is 0 while the agent has yet to look, or to deliver its vector. This asks the aggregator to wait for
         the hospital's new images. None means that the agent will not look for new images.
         """
-        if not self.trains or isinstance(self.phase, StandingBy):
+        if not self.agent.settings.training.enabled or isinstance(self.phase, StandingBy):
             return None
         return self.phase.watch.read_for if isinstance(self.phase, Participating) else 0
 
-    def limits(self, failure: str) -> AgentLimits | None:
+    def limits(self, failure: str) -> AgentLimits:
         """Build the part of a poll that tells the aggregator which work this agent declines, or is failing at.
 
-        `failure` is the cause of a task's current failure, or "". Return None if the hospital has withdrawn.
+        `failure` is the cause of a task's current failure, or "".
         """
         phase = self.phase
-        if isinstance(phase, StandingBy):
-            return None
         base_digest = phase.inputs.base.digest if isinstance(phase, Prepared) else ""
         vector = phase.vector if isinstance(phase, Uploading | Participating) else VectorInfo()
         has_declined = isinstance(phase, Participating) and phase.declined_retraining
-        limits = describe_limits(self.agent.settings, base_digest, vector, Cause.TOO_FAR if has_declined else "")
+        obstacle = self._training_refusal or (Cause.TOO_FAR if has_declined else "")
+        limits = describe_limits(self.agent.settings, base_digest, vector, obstacle)
+        limits.training_refusal = self._training_refusal
+        if isinstance(phase, StandingBy):
+            limits.evaluation_refusal = obstacle
+            return limits
         # `is_starved`: the training keeps restarting because patients keep being excluded, so it may never finish.
         # Report that as a failure, so that the aggregator stops waiting for it.
-        if not failure and self.trains and is_starved(self.agent.state):
+        if not failure and self.can_train and is_starved(self.agent.state):
             failure = Cause.OTHER
-        # In differential privacy mode (`as_guest`), hide the failure: its cause could reveal something about the
-        # images.
-        limits.failure = "" if self.agent.settings.privacy.as_guest else failure
+        if not self.agent.settings.offline_dir:  # every bundle would repeat it
+            limits.failure = failure
         return limits
 
     def observe(self, poll: PollReply) -> None:
         """Process a poll reply. Raise AlreadyWithdrawn if the hospital has withdrawn but is not yet standing by."""
         phase = self.phase
         ledger = self.agent.state.ledger
-        if isinstance(phase, StandingBy) and (ledger.decisions() != phase.decisions or monotonic() > phase.until):
+        is_check_due = isinstance(phase, StandingBy) and (
+            ledger.decisions() != phase.decisions or monotonic() > phase.until
+        )
+        if is_check_due and not ledger.is_former_guest():
             self.start_over()
         if isinstance(phase, Prepared):
             ledger.require_consent(phase.inputs.base.digest)
@@ -230,8 +255,8 @@ class Participant:
             self.agent.status.update("cohort", AWAITING_COHORT if poll.awaits_cohort else "")
             phase.watch.observe(poll.next_update)
         # No retraining is requested, so delete the files of earlier ones: they may hold a model that has since been
-        # revoked. (In the phase Participating, `_retrain` does this.)
-        elif poll.retraining is None:
+        # revoked.
+        if poll.retraining is None:
             delete_retraining_files(self.agent)
 
     # --- Training from the base model
@@ -266,7 +291,7 @@ class Participant:
         If there is nothing to train, skip ahead to the phase Participating, and return None.
         """
         inputs = phase.inputs
-        if not (self.trains and inputs.can_train):
+        if not self.can_train:
             self.take_part(inputs, self._vector_without_training(inputs))
             return None
         permit = self._guard(phase).permit(TRAINING_SPLITS)
@@ -280,8 +305,12 @@ class Participant:
 
     def _vector_without_training(self, inputs: TrainingInputs) -> VectorInfo:
         settings = self.agent.settings
-        if settings.privacy.as_guest or is_evaluation_only(settings):
+        if is_evaluation_only(settings):
             return VectorInfo()
+        if self._base_obstacle:
+            logger.warning("not training: %s", self._base_obstacle)
+            vector = self.agent.state.read_announcement()
+            return vector if vector.base_digest == inputs.base.digest else VectorInfo()
         if not inputs.can_train:
             shortage = describe_training_minimum(inputs.base.classes, settings.privacy.min_class_size)
             logger.warning("this hospital cannot train, as %s: it evaluates releases, and uploads no vector", shortage)
@@ -307,8 +336,6 @@ class Participant:
         if not settings.evaluation.enabled:
             logger.info("releases are not evaluated: evaluation.enabled is false")
         record_hospital(agent.state, agent.client.hospital)
-        if settings.privacy.as_guest:
-            PrivacyBudget(settings.privacy.dp_max_auroc, settings.privacy.dp_max_queries).record(agent.state.ledger)
         watches = settings.require_data().watch
         watch = ImageWatch(watches, inputs.policy.next_update, monotonic(), inputs.has_waiting_images)
         self.phase = Participating(inputs, vector, watch)
@@ -338,7 +365,8 @@ class Participant:
             self.start_over()
 
     def _is_scan_due(self, watch: ImageWatch) -> bool:
-        may_train_now = self.trains and is_within_hours(self.agent.settings.training.hours)
+        training = self.agent.settings.training
+        may_train_now = training.enabled and not self._base_obstacle and is_within_hours(training.hours)
         return self.scans and may_train_now and watch.is_due(monotonic())
 
     def _scan(self, phase: Participating) -> None:
@@ -361,9 +389,6 @@ class Participant:
             self.outcome = "done"
 
     def _retrain(self, phase: Participating, poll: PollReply) -> None:
-        # Imported late, because it loads torchvision, which takes seconds.
-        from agent.evaluation.evaluator import EvaluationDeclined
-
         request = poll.retraining
         if request and request.name == phase.declined_retraining:
             return

@@ -146,7 +146,7 @@ class PatientLookup:
     def _read_data(self, settings: AgentSettings, state: StateFolder) -> None:
         """Check the data as the agent would now, and add their patients to the record in memory."""
         data = settings.require_data()
-        roster = Roster.read(state).model_copy(update={"is_guest": settings.privacy.as_guest})
+        roster = Roster.read(state)
         policy = last_policy(settings)
         if not (base_digest := roster.base or (policy and policy.base_digest)) or not state.base(base_digest).is_dir():
             raise NotReady(f"{state.root} has no base model", remedy="give the agent's own --config, or start it")
@@ -168,10 +168,10 @@ class PatientLookup:
             elif not split:
                 status = "left out: its patient was trained on, and so cannot be tested"
             else:
-                status = "in use for a guest's statistics" if roster.is_guest else SPLITS[split]
+                status = SPLITS[split]
                 status += ", and trained on" if has_trained and split in TRAINING_SPLITS else ""
             listed.append((record, True, status))
-        options = replace(data.manifest_options(self._base.classes), strict=roster.is_guest)
+        options = data.manifest_options(self._base.classes)
         with review.files.serving_headers():
             used = {path for path, _ in review.current.image_refs}
             left_out = list_left_out(data.path, options, used, {path for path, _ in review.copies})

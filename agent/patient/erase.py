@@ -23,6 +23,7 @@ from agent.transport.client import Client
 from agent.transport.erasure_request import ErasureRequest, unconfirmed_erasures
 from agent.uploads import list_uploads
 from agent.withdrawal import WITHDRAW_RETRY_SECONDS
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.vector import vector_name
 from datavector.errors import DataError, DataVectorError, NotReady, Refused, UsageError
 from datavector.utils.clock import utc_now
@@ -151,11 +152,10 @@ def _list_uploads(request: ErasureRequest, state: StateFolder) -> None:
 
 
 def _require_replaceable(settings: AgentSettings, state: StateFolder) -> None:
-    trains = settings.training.enabled and not settings.privacy.as_guest
     has_vector = any(upload.kind == "vector" and not upload.withdrawn for upload in list_uploads(state))
-    if settings.offline_dir or not (trains and has_vector):
+    if settings.offline_dir or not (settings.training.enabled and has_vector):
         raise UsageError(
-            "a guest, an offline hospital or one that does not train cannot have its uploads replaced first",
+            "an offline hospital or one that does not train cannot have its uploads replaced first",
             remedy="give --within 0",
         )
 
@@ -194,6 +194,8 @@ def _describe_consequences(
     for version, base in served:
         if version in revoked and is_immediate:
             yield f"All hospitals lose the served model {version} now; see docs/withdrawal.md#what-a-withdrawal-costs"
+        elif version in revoked and base == own_base and BaseModelFolder.load_description(state.base(base)).is_retired:
+            yield f"No model replaces the served one, {version}, until the policy has left its retired base model."
         elif version in revoked and base == own_base:
             yield f"The agent trains again, so that a new model replaces the served one, {version}, before that."
         elif version in revoked:

@@ -43,7 +43,7 @@ def run_cached(
             use_gpu = agent.settings.training.device != "cpu"
             return ensemble.run(images, outputs, use_gpu=use_gpu, on_progress=on_progress)
 
-    networks = np.array([ensemble.release.name, cached_sha256(ensemble.vector) if ensemble.vector else ""])
+    networks = np.array([ensemble.release.name, cached_sha256(ensemble.own_weights) if ensemble.own_weights else ""])
     purpose = "test" if Output.RELEASE_LOGITS in outputs else "detector"
 
     def load(output: Output) -> FloatArray:

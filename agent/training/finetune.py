@@ -1,4 +1,4 @@
-"""Fine-tunes a model at a hospital, and uploads the *vector*: the tuned weights minus the start weights.
+"""Fine-tunes a model at a hospital, and uploads the *vector*: tuned minus start weights, plus noise.
 
 The "first vector" is the one trained from the base model. `Participant._contribute` calls `build_first_vector`, and
 then `deliver_first_vector`. The module `retraining` makes the later vectors.
@@ -20,23 +20,24 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import compress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 from google.protobuf.json_format import MessageToDict
 
 from agent.consent.restarts import reset_restarts
 from agent.consent.roster import ALL_SPLITS, record_training, record_vector
-from agent.data.splits import all_for_testing
-from agent.data.training_history import TrainingHistory, was_sent_whole
+from agent.data.training_history import TrainingHistory
 from agent.erasures import withdraw_due_erasures
+from agent.identity import read_vector_secret
 from agent.runtime import Agent
-from agent.state_folder import StateFolder, announced_counts
+from agent.state_folder import OWN_MODEL_FILE, StateFolder, announced_counts
 from agent.training.time_window import StopOrWindowEnd
+from agent.transport.disclosure_ledger import EntryKind
 from agent.transport.erasure_request import erasure_mark, is_listed
 from agent.transport.upload import Delivery, upload
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.artifacts.local_layers import withhold_local_layers
+from datavector.artifacts.safetensors_io import write_tensors
 from datavector.artifacts.vector import write_vector
 from datavector.data import (
     DecodedImages,
@@ -51,10 +52,11 @@ from datavector.labels import MIN_TRAINING_IMAGES, count_labels, keep_classes
 from datavector.training.disk_usage import RESULT_FILE
 from datavector.utils.console import format_count, format_list, progress
 from datavector.utils.fs import write_json
-from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
+from datavector.wire.v1.exchange_pb2 import PolicyInfo, Training, VectorInfo
 
 if TYPE_CHECKING:
     from datavector.training.lr_schedule import BatchSchedule
+    from datavector.training.train import TrainResult
     from datavector.training.trainer import EpochReport
 
 logger = logging.getLogger(__name__)
@@ -79,23 +81,30 @@ class TrainingInputs:
     check_consent: Callable[[], None] = lambda: None
 
 
+class TrainedVector(NamedTuple):
+    """A vector's SHA-256, the images that it was trained on, and how."""
+
+    sha256: str
+    images: DecodedImages
+    training: Training
+
+
 def build_first_vector(agent: Agent, inputs: TrainingInputs) -> VectorInfo:
     """Fine-tune from the base model. An interrupted training is resumed, and a finished one is reused.
 
-    Write the vector, its metadata and the training history to the state folder, and return the metadata.
+    Write the vector, its metadata, the own model and the training history to the state folder, and return the metadata.
 
     Raises:
         Interrupted: the agent is stopped, or there is something to train outside `training.hours`.
     """
     previous = agent.state.read_announcement()
     agent.state.ledger.require_consent(inputs.base.digest)
-    images, sha256 = _train_with_safe_seed(agent, inputs, previous)
-    announcement = _build_announcement(agent, inputs, images, sha256, previous)
+    announcement = _build_announcement(agent, inputs, _train_with_safe_seed(agent, inputs, previous), previous)
     _record_first_vector(agent, inputs, announcement, previous)
     return announcement
 
 
-def _train_with_safe_seed(agent: Agent, inputs: TrainingInputs, previous: VectorInfo) -> tuple[DecodedImages, str]:
+def _train_with_safe_seed(agent: Agent, inputs: TrainingInputs, previous: VectorInfo) -> TrainedVector:
     """Run `train_and_subtract`, with a new seed if the result will replace a vector that was already uploaded.
 
     With the old seed, a small change to the data would give almost the same vector. Someone who subtracts the releases
@@ -118,15 +127,15 @@ def _train_with_safe_seed(agent: Agent, inputs: TrainingInputs, previous: Vector
     # 1. Try the previous seed, which reproduces the previous vector if nothing has changed. If that vector was uploaded
     # and the images or settings have changed since, `train_and_subtract` raises OtherResult, which leads to step 2.
     with suppress(OtherResult):
-        images, sha256 = train_and_subtract(agent, inputs, state, seed + history.seed, overwrite=not was_sent)
-        # If the agent has lost its previous vector, for example with its disk, OtherResult is not raised. Detect a
-        # change by comparing the new vector with those already uploaded (`sent`).
-        replaces_sent_vector = not previous.sha256 and bool(sent) and sha256 not in sent
+        trained = train_and_subtract(agent, inputs, state, seed + history.seed, overwrite=not was_sent)
+        # OtherResult is not raised if the agent has lost its previous training, or the secret of its noise. The same
+        # weights must not leave with other noise either, because the mean of both vectors would have less of it.
+        replaces_sent_vector = (was_sent or not previous.sha256) and bool(sent) and trained.sha256 not in sent
         needs_new_seed = replaces_sent_vector and history.seed != new_offset
         # Also use a new seed if a patient's erasure request names this exact vector (`is_listed`), because such a
         # vector must not be uploaded again.
-        if not (needs_new_seed or is_listed(state.ledger, inputs.base.digest, sha256)):
-            return images, sha256
+        if not (needs_new_seed or is_listed(state.ledger, inputs.base.digest, trained.sha256)):
+            return trained
     # 2. Train with a new seed. Save the seed first, so that an interrupted training resumes with it.
     logger.info("the images or settings have changed: training a new vector, with a new seed")
     history = TrainingHistory.read(state)  # a consent check during step 1 may have changed it
@@ -149,15 +158,13 @@ def _record_first_vector(agent: Agent, inputs: TrainingInputs, vector: VectorInf
 
 def train_and_subtract(
     agent: Agent, inputs: TrainingInputs, files: StateFolder, seed: int, *, overwrite: bool = True
-) -> tuple[DecodedImages, str]:
-    """Fine-tune the model `inputs.base`, and write the vector (tuned weights minus start weights) to `files.vector`.
+) -> TrainedVector:
+    """Fine-tune the model `inputs.base`, and write the vector to `files.vector`.
 
     Args:
         files: the folder to work in. If it holds a finished training with the same inputs, that training is reused.
         seed: used instead of the setting `training.seed`.
         overwrite: if False, raise OtherResult when `files` holds a finished training with other images or settings.
-    Returns:
-        The training images, and the SHA-256 of the vector.
     """
     settings = agent.settings.training
     base = inputs.base
@@ -212,28 +219,46 @@ def train_and_subtract(
             on_step=on_step,
             stop=StopOrWindowEnd(agent.stop, settings.hours),
         )
-    # 3. Subtract the start weights, and write the vector. Layers that must stay at the hospital are left out.
-    tuned = result.tensors(base)
-    if not was_sent_whole(agent.state, base, tuned):
-        tuned = withhold_local_layers(files.vector, base, tuned)
-    sha256 = write_vector(files.vector, base, tuned)
+    # 3. Subtract the start weights, add the noise, and write the vector.
+    sha256 = write_vector(files.vector, base, result.tensors(base), read_vector_secret(agent.state))
+    if is_first_training and not files.own_model(sha256).is_file():
+        _write_own_model(agent, base, result, labelled_images, files.own_model(sha256))
     samples = format_count(result.num_samples, base.classes.unit)
     size = format_count(files.vector.stat().st_size, "byte")
     if has_trained:
         logger.info("trained on %s, kept epoch %d; vector of %s", samples, result.epoch, size)
     else:
         logger.info("nothing to train: reusing the finished training (%s); vector of %s", samples, size)
-    return training_images, sha256
+    training = Training(
+        epochs=result.epochs, steps=result.steps, learning_rate=result.learning_rate, noise=base.recipe.noise
+    )
+    return TrainedVector(sha256, training_images, training)
+
+
+def _write_own_model(
+    agent: Agent, base: BaseModelFolder, result: TrainResult, images: DecodedImages, path: Path
+) -> None:
+    """Replace the own model by the trained weights, with a head that is fitted on the training `images`."""
+    from datavector.training.head_init import fit_own_head
+
+    for earlier in path.parent.glob(OWN_MODEL_FILE.format("*")):
+        earlier.unlink()
+    head = fit_own_head(base, result.weights, images, agent.settings.training, stop=agent.stop)
+    tensors = result.tensors(base) | head
+    write_tensors(
+        path, base.trainable_layout, (tensors[spec.name] for spec in base.trainable_layout.tensors), mode=0o600
+    )
 
 
 def _build_announcement(
-    agent: Agent, inputs: TrainingInputs, images: DecodedImages, sha256: str, previous: VectorInfo
+    agent: Agent, inputs: TrainingInputs, trained: TrainedVector, previous: VectorInfo
 ) -> VectorInfo:
-    """Return the metadata that the agent sends to the aggregator before it uploads the vector `sha256`.
+    """Return the metadata that the agent sends to the aggregator before it uploads a first vector.
 
     `previous` is the metadata of the agent's vector from before this training; empty if there is none.
     """
     base = inputs.base
+    sha256, images, training = trained
     # An unchanged vector keeps its sequence number. If the state folder has lost the vector's metadata, take the number
     # from the aggregator's copy.
     is_only_at_aggregator = not previous.sha256 and inputs.policy.last_vector.sha256 == sha256
@@ -252,6 +277,7 @@ def _build_announcement(
         sequence=earlier.sequence if is_unchanged else last_sequence + 1,
         sample_count=sample_count,
         class_counts=class_counts,
+        training=training,
     )
 
 
@@ -269,12 +295,14 @@ def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:
     Return None if the aggregator rejects it because it already has a newer vector of this hospital.
     """
     uploads = agent.metrics.uploads
-    mark = erasure_mark(agent.state.ledger, info.base_digest)
+    ledger = agent.state.ledger
+    info = copy(info)  # vector.json must not get the next two fields, since it outlasts their reasons
+    info.sent_before = any((entry.what, entry.sha256) == (EntryKind.VECTOR, info.sha256) for entry in ledger.entries())
     # To erase a patient, the hospital must withdraw its vectors up to the sequence number `mark`. A later vector that
     # was trained from the base model (generation 0) replaces them, so its `erases_through` asks for a model without
-    # them. Set that field on a copy of `info`, since vector.json outlasts the erasure.
+    # them.
+    mark = erasure_mark(ledger, info.base_digest)
     if not info.generation and 0 < mark < info.sequence:
-        info = copy(info)
         info.erases_through = mark
     with progress("upload") as on_progress:
         try:
@@ -283,7 +311,7 @@ def deliver(agent: Agent, info: VectorInfo, path: Path) -> Delivery | None:
             uploads.labels(type(error).__name__).inc()
             if not isinstance(error, Replaced):
                 raise
-            if agent.state.ledger.last_sequence(info.base_digest) > info.sequence:
+            if ledger.last_sequence(info.base_digest) > info.sequence:
                 logger.info("not sent: this agent has since sent a top-up in its place")
             else:
                 logger.warning("not sent: %s", error)
@@ -370,7 +398,7 @@ def load_images(agent: Agent, inputs: TrainingInputs, splits: Sequence[str]) -> 
     else:
         with progress("comparing images") as on_progress:
             remarks = check_decoded_images(
-                all_for_testing(images) if agent.settings.privacy.as_guest else images,  # a guest does not train
+                images,
                 [*decoded.values()],
                 inputs.base.input,
                 max_unusable=max_corrupt,

@@ -25,12 +25,7 @@ from agent.transport.erasure_request import is_listed
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.data import ImageDataset, WarningNote
 from datavector.errors import DataError, DiskFull
-from datavector.training.disk_usage import (
-    ACTIVATION_CACHE_FILE,
-    RESULT_FILE,
-    activation_cache_bytes,
-    estimate_state_bytes,
-)
+from datavector.training.disk_usage import estimate_state_bytes
 from datavector.utils.console import format_count
 from datavector.wire.v1.exchange_pb2 import NextUpdate, PolicyInfo, VectorInfo
 
@@ -160,7 +155,7 @@ def take_current_images(
         summary += f" {REMOVED_IMAGES}"
     waiting = len(review.current) - len(listed)
     summary += _describe_waiting(waiting, base, _describe_update(policy.next_update))
-    can_train = settings.privacy.as_guest or images.can_train(settings.privacy.min_class_size)
+    can_train = images.can_train(settings.privacy.min_class_size)
     inputs = TrainingInputs(policy, base, images, has_waiting_images=bool(waiting), can_train=can_train)
     return ImageChoice(inputs, summary, new_roster=listed)
 
@@ -194,10 +189,6 @@ def _split_and_check(
     data = settings.require_data()
     state = StateFolder(settings.state)
     unit = base.classes.unit
-    if settings.privacy.as_guest:
-        _require_disk_space(state, base, listed)
-        patients = format_count(len({record.group for record in listed}), "patient")
-        return listed, _with_notes(f"{format_count(len(listed), unit)} of {patients}.", listed)
     if not (is_evaluation_only(settings) or state.has_trained):
         state.test_split_marker.write_text(
             str(choose_test_fraction(listed, data, base.recipe, state)), encoding="utf-8"
@@ -231,22 +222,12 @@ def _with_notes(text: str, images: ImageDataset) -> str:
 
 
 def _training_cache_bytes(settings: AgentSettings, base: BaseModelFolder, image_count: int) -> int:
-    """Estimate the bytes of disk space that a training needs besides the decoded images.
-
-    This covers the cached activations of frozen layers. If several processes train, it also covers the copy of the
-    training inputs that they share.
-    """
+    """Estimate the size of the copy of the images that several training processes share."""
     from datavector.training.device import choose_device, count_processes  # imports torch, which takes seconds
 
     training = settings.training
-    folder = StateFolder(settings.state).training
-    size = 0
-    if training.enabled and count_processes(training, choose_device(training.device)) > 1:
-        size += activation_cache_bytes(base, image_count) or estimate_state_bytes(0, image_count, base.input.size)
-    if not (folder / RESULT_FILE).is_file():
-        already_cached = sum(file.stat().st_size for file in folder.glob(ACTIVATION_CACHE_FILE.format("*")))
-        size += max(0, activation_cache_bytes(base, image_count) - already_cached)
-    return size
+    is_shared = training.enabled and count_processes(training, choose_device(training.device)) > 1
+    return estimate_state_bytes(0, image_count, base.input.size) if is_shared else 0
 
 
 def _require_disk_space(state: StateFolder, base: BaseModelFolder, images: ImageDataset, extra_bytes: int = 0) -> None:

@@ -13,16 +13,14 @@ from typing import TypeVar
 from agent.data.splits import is_evaluation_only
 from agent.identity import require_same_hospital
 from agent.runtime import policy_name
-from agent.settings import AgentSettings, PrivacySettings
+from agent.settings import AgentSettings
 from agent.state_folder import AGENT, UNCLAIMED_FILES, StateFolder
 from agent.training.base_models import load_or_fetch_base
 from agent.training.time_window import is_within_hours
 from agent.transport.client import Client
 from agent.transport.connection import require_hospital
-from agent.transport.disclosure_ledger import EntryKind, Ledger
-from agent.transport.privacy_budget import PrivacyBudget, last_guest_decision, spent_mu
+from agent.transport.disclosure_ledger import Ledger
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.artifacts.local_layers import describe_head_disclosure
 from datavector.data.notes import Note, summary_of
 from datavector.errors import (
     BaseModelError,
@@ -34,7 +32,6 @@ from datavector.errors import (
     UsageError,
     WrongHospital,
 )
-from datavector.head.differential_privacy import auroc_from_mu
 from datavector.pki.certificate import days_until, read_credentials
 from datavector.release.card_fields import HOSPITAL_FIELDS, read_about
 from datavector.training.disk_usage import RETRAINING_COPIES, estimate_state_bytes
@@ -212,55 +209,6 @@ def check_consent(ledger: Ledger, base_digest: str) -> str:
     return f"granted; vectors were sent of generation {', '.join(map(str, generations))}"
 
 
-def was_guest(ledger: Ledger, policy: PolicyInfo) -> bool:
-    """Whether the hospital has used differential privacy mode, and has not left it with `datavector rejoin`.
-
-    The last entry in the agent's log (`ledger`) that begins or ends this mode decides. There may be none, for example
-    if the log was lost. Then return whether the aggregator lists differentially private uploads from this hospital
-    (`policy.looks`).
-    """
-    decision = last_guest_decision(ledger.entries())
-    if decision is not None:
-        return decision.what == EntryKind.GUARANTEE
-    return bool(policy.looks)
-
-
-def check_guarantee(settings: PrivacySettings, ledger: Ledger, policy: PolicyInfo) -> str:
-    """Check that the hospital's differential privacy guarantee still holds, and return a line on the remaining budget.
-
-    First add to `ledger` any queries (uploads of noisy statistics) that only the aggregator remembers. Then fail if:
-
-    - The budget, `privacy.dp_max_auroc`, is no longer set.
-    - The hospital has sent a vector and has not withdrawn it. Vectors have no noise.
-    - The queries so far exceed the budget.
-    """
-    ledger.record_missing_queries((query.base_digest, query.sha256, query.noise) for query in policy.looks)
-    if not settings.as_guest:
-        raise UsageError(
-            "this hospital is a guest (differential privacy mode), but privacy.dp_max_auroc is now unset: continuing "
-            "would upload its data vector without noise",
-            remedy="set privacy.dp_max_auroc again; or, to upload vectors from now on, run `datavector rejoin`",
-        )
-    base_digests = {base_digest for base_digest, _ in ledger.vectors()}
-    if any(ledger.announcements(base_digest) for base_digest in base_digests):
-        raise UsageError(
-            "this hospital's vector is at the aggregator, and privacy.dp_max_auroc would not cover it",
-            remedy="withdraw it first: run `datavector withdraw`, then `datavector rejoin`; or leave the setting out",
-        )
-    entries = ledger.entries()
-    budget = PrivacyBudget(settings.dp_max_auroc, settings.dp_max_queries)
-    spent_auroc = auroc_from_mu(spent_mu(entries))
-    if spent_auroc > budget.auroc + 1e-6:  # tolerates rounding error
-        raise UsageError(
-            f"privacy.dp_max_auroc is {budget.auroc:g}, but earlier DP queries already allow {spent_auroc:.3f}",
-            remedy="a spent privacy budget cannot be recovered: set privacy.dp_max_auroc higher, or stop the agent",
-        )
-    detail = f"AUROC {budget.auroc:g}, {budget.format_remaining(entries)}"
-    if policy.last_sequence and not any(entry.what in (EntryKind.ANNOUNCEMENT, EntryKind.VECTOR) for entry in entries):
-        detail += "; it does not cover vectors that the aggregator had, and that this ledger does not know"
-    return detail
-
-
 def check_datasheet(settings: AgentSettings) -> str:
     """Check that the dataset description (setting `datasheet`) is readable, and name its missing fields."""
     filled_fields = read_about(settings.datasheet).stated() if settings.datasheet else {}
@@ -321,7 +269,7 @@ def check_aggregator(settings: AgentSettings, client: Client) -> tuple[PolicyInf
     if settings.base is not None and policy.base_digest != settings.base:
         raise BaseModelError(
             f"policy {policy.name} merges base {policy.base_digest}, but {settings.base} is pinned here",
-            remedy="ask the aggregator's team which is right, then change base",
+            remedy="ask the aggregator's team to confirm that digest, as after `base upgrade`, and then set base to it",
         )
     if not policy.base_digest:
         raise BaseModelError(
@@ -344,6 +292,6 @@ def check_base_model(settings: AgentSettings, client: Client, policy: PolicyInfo
         detail += f"; warning: {base.origin.licence_warning}"
     if base.origin.source:
         detail += f"; weights of {base.origin}"
-    if not (settings.privacy.as_guest or is_evaluation_only(settings)):
-        detail += f"; {describe_head_disclosure(base)}"
+    if not is_evaluation_only(settings):
+        detail += "; retired" if base.is_retired else f"; vectors get {100 * base.recipe.noise:g}% noise"
     return base, detail

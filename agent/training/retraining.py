@@ -18,6 +18,7 @@ from pathlib import Path
 from agent.consent.guard import ConsentGuard
 from agent.consent.restarts import reset_restarts
 from agent.consent.roster import TRAINING_SPLITS
+from agent.evaluation.distance import require_near_base
 from agent.runtime import Agent
 from agent.state_folder import StateFolder
 from agent.training.finetune import TrainingInputs, deliver, train_and_subtract
@@ -61,11 +62,6 @@ def retrain(
     # The folder's name is a hash, so that no text from the aggregator becomes a path.
     folder = agent.state.retrainings / hashlib.sha256(start.name.encode()).hexdigest()[:16]
     delete_retraining_files(agent, keep=folder)
-    # A retraining often starts from the model that was just evaluated, so reuse that download. If it is the wrong
-    # model, `_build_and_send` notices from the checksum, and downloads the right one.
-    if agent.state.evaluation_weights.is_file():
-        folder.mkdir(parents=True, exist_ok=True)
-        agent.state.evaluation_weights.replace(folder / START_WEIGHTS_FILE)
     settings = agent.settings.training
     origin = describe_start(start)
     # `generation` is the training round, and is 0 for a retraining from the base model. Treat 0 as 1, so that
@@ -92,21 +88,20 @@ def _build_and_send(
     agent: Agent, inputs: TrainingInputs, start: RetrainingRequest, announced: VectorInfo, folder: Path
 ) -> None:
     """Fetch and check the starting weights, if any, then fine-tune in `folder` and upload the vector."""
-    from agent.evaluation.evaluator import require_near_base
-
     files = StateFolder(folder)
     if start.version:
         weights = folder / START_WEIGHTS_FILE
         agent.client.fetch(start.weights, weights, weights_of=start.version)
-        require_near_base(inputs.base, agent.state.vector, weights, agent.settings.privacy.max_update_norm_ratio)
+        max_ratio = agent.settings.privacy.max_update_norm_ratio
+        require_near_base(inputs.base, agent.state.tuned_weights, weights, max_ratio, merges=start.generation)
         inputs = replace(inputs, base=inputs.base.starting_from(weights))
     # After a patient is erased, the hospital withdraws its vectors, and may get the same request again. Add the number
     # of erasures to the seed, so that the new vector differs from the withdrawn one.
     seed = retraining_seed(agent.settings.training.seed, start.name) + len(read_erasures(agent.state.ledger))
-    _, sha256 = train_and_subtract(agent, inputs, files, seed)
+    trained = train_and_subtract(agent, inputs, files, seed)
     info = VectorInfo(
         base_digest=inputs.base.digest,
-        sha256=sha256,
+        sha256=trained.sha256,
         size=files.vector.stat().st_size,
         sequence=1 + start.last_sequence,
         sample_count=announced.sample_count,
@@ -114,6 +109,7 @@ def _build_and_send(
         start=start.version,
         generation=start.generation,
         top_up_of=0 if start.version else announced.sequence,
+        training=trained.training,
     )
     deliver(agent, info, files.vector)
 

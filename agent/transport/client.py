@@ -90,7 +90,6 @@ class Client(Connection):
         policy: str = "",
         held: Iterable[str] = (),
         *,
-        as_guest: bool = False,
         trains: bool = True,
         repeats_withdrawals: bool = False,
         limits: AgentLimits | None = None,
@@ -103,7 +102,6 @@ class Client(Connection):
         Args:
             policy: empty for the only policy.
             held: versions of which this hospital has a model. The reply names the revoked ones.
-            as_guest: this hospital only answers differentially private queries, so ask for one of those.
             trains: whether this hospital accepts requests to retrain.
             repeats_withdrawals: the caller repeats withdrawals that the reply lacks, and so confirms a restored store.
             limits: what the agent declines.
@@ -114,7 +112,6 @@ class Client(Connection):
         request = PollRequest(
             policy=policy,
             held=held,
-            guest=as_guest,
             only_looks=not trains,
             repeats_withdrawals=repeats_withdrawals,
             limits=limits,

@@ -3,9 +3,10 @@
 A "sending" entry is on disk before the first byte goes out, and a "sent" entry follows once the aggregator has
 confirmed receipt. If the agent dies in between, the first entry remains.
 
-The ledger also holds consent: after a withdrawal, nothing but withdrawals may be sent until a rejoin.
+The ledger also holds consent: after a withdrawal, nothing but withdrawals may be sent until a rejoin. The same holds
+for a former *guest*, a hospital that sent only differentially private statistics, which versions up to 0.22 allowed.
 
-Vectors and DP reports that have not been withdrawn are "active". `base` is the digest of a base model; in a decision,
+Vectors that have not been withdrawn are "active". `base` is the digest of a base model; in a decision,
 "" stands for all base models.
 """
 
@@ -37,7 +38,7 @@ class EntryKind(StrEnum):
     REJOIN = "rejoin"
     GUARANTEE = "guarantee"  # a guest's privacy budget
     EVALUATION = "visit"
-    RECOVERED_QUERY = "visit, by the site"  # a DP query that was missing here, and that the aggregator reported
+    RECOVERED_QUERY = "visit, by the site"  # a guest's report that only the aggregator remembered
     ANNOUNCEMENT = "announcement"  # of a vector
     VECTOR = "vector"
     WITHDRAWAL_REPLAY = "withdrawal, again"
@@ -50,6 +51,8 @@ class EntryKind(StrEnum):
 
 DECISIONS: Final = (EntryKind.WITHDRAWAL, EntryKind.AGGREGATOR_WITHDRAWAL, EntryKind.REJOIN)
 WITHDRAWALS: Final = (EntryKind.WITHDRAWAL, EntryKind.WITHDRAWAL_REPLAY, EntryKind.WITHDRAWAL_PREVIEW)
+FORMER_GUEST = "this hospital was a guest, a mode that no longer exists, so it uploads nothing"
+FORMER_GUEST_REMEDY = "to send vectors and results, which have no formal privacy guarantee, run `datavector rejoin`"
 
 
 @dataclass(frozen=True)
@@ -81,6 +84,10 @@ class Entry:
     base: str = ""
     version: str = ""
     payload: Mapping[str, Any] | None = None
+
+    @property
+    def is_guest_report(self) -> bool:
+        return self.what in (EntryKind.EVALUATION, EntryKind.RECOVERED_QUERY) and "guest" in (self.payload or ())
 
     def to_json(self) -> str:
         """Serialise the entry as it is stored."""
@@ -173,8 +180,11 @@ class Ledger:
         """Check that the hospital consents to sending data for the base model with the digest `base`.
 
         Raises:
-            AlreadyWithdrawn: the hospital has withdrawn from this base model, or from all, and has not rejoined since.
+            AlreadyWithdrawn: the hospital has withdrawn from this base model or from all, or was a guest, and has not
+                rejoined since.
         """
+        if self.is_former_guest():
+            raise AlreadyWithdrawn(FORMER_GUEST, remedy=FORMER_GUEST_REMEDY)
         withdrawal = self.active_withdrawal(base)
         if withdrawal is None:
             return
@@ -184,6 +194,16 @@ class Ledger:
             f"{event} on {withdrawal.time}, so nothing leaves any more",
             remedy="to take part again run `datavector rejoin`, then train with another seed or other images",
         )
+
+    def is_former_guest(self) -> bool:
+        """Whether the hospital was a guest, and has neither rejoined for all base models nor sent a vector since."""
+        for entry in reversed(self.entries()):
+            has_rejoined = entry.what == EntryKind.REJOIN and not entry.base
+            if has_rejoined or (entry.what, entry.state) == (EntryKind.VECTOR, "sending"):
+                return False
+            if entry.what == EntryKind.GUARANTEE or entry.is_guest_report:
+                return True
+        return False
 
     def active_withdrawal(self, base: str) -> Entry | None:
         """Return the withdrawal in force for a base model, if any. Cheap while the file is unchanged.
@@ -209,13 +229,14 @@ class Ledger:
         return in_force
 
     def active_vectors(self) -> set[tuple[str, str]]:
-        """Return base digest and SHA-256 of every vector and DP report that was sent and not withdrawn."""
+        """Return base digest and SHA-256 of each of the `vectors` that is not withdrawn."""
         return set(self.vectors()) - set(self.vectors(withdrawn=True))
 
     def vectors(self, *, withdrawn: bool = False) -> list[tuple[str, str]]:
-        """Return base digest and SHA-256 of every vector and DP report that may have reached the aggregator.
+        """Return base digest and SHA-256 of every vector that may have reached the aggregator.
 
-        Uploads count too, since the payload of their announcement may be missing.
+        Uploads count too, since the payload of their announcement may be missing. So do a guest's reports, which are
+        withdrawn in the same way.
 
         Args:
             withdrawn: return only those that were withdrawn since.
@@ -226,7 +247,7 @@ class Ledger:
         for entry in self.entries():
             if entry.what == EntryKind.ANNOUNCEMENT and entry.payload:
                 sent[entry.base, entry.payload["sha256"]] = None
-            elif (entry.what == EntryKind.VECTOR and entry.sha256) or noise_scales([entry]):
+            elif (entry.what == EntryKind.VECTOR and entry.sha256) or entry.is_guest_report:
                 sent[entry.base, entry.sha256] = None
             elif entry.what == EntryKind.WITHDRAWAL:
                 withdrawn_since |= {vector: None for vector in sent if entry.base in ("", vector[0])}
@@ -298,20 +319,6 @@ class Ledger:
         """
         self.append(Entry(timestamp(), "decided", what, 0, "", "nobody", base, payload=payload))
 
-    def record_missing_queries(self, queries: Iterable[tuple[str, str, int]]) -> None:
-        """Record the DP queries that the aggregator reports and this ledger lacks, as after the loss of the ledger.
-
-        Args:
-            queries: base digest, SHA-256 of the report, and noise scale of each query.
-        """
-        recorded = noise_scales(self.entries())
-        for base, sha256, noise in queries:
-            if sha256 not in recorded and noise > 0:
-                payload = {"guest": {"noise": noise}}
-                self.append(
-                    Entry(timestamp(), "decided", EntryKind.RECOVERED_QUERY, 0, sha256, "nobody", base, payload=payload)
-                )
-
     def record_aggregator_withdrawals(self, vectors: Iterable[tuple[str, str]]) -> list[str]:
         """Record which of this hospital's vectors the aggregator has withdrawn.
 
@@ -365,19 +372,6 @@ class Disclosure:
     def update(self, *, bytes: int, sha256: str) -> None:
         """Set the size and digest that the closing entry will record."""
         self.entry = replace(self.entry, bytes=bytes, sha256=sha256)
-
-
-def noise_scales(entries: Iterable[Entry]) -> dict[str, int]:
-    """Map the SHA-256 of each DP report among `entries` to its noise scale."""
-    scales = {}
-    for entry in entries:
-        if (
-            entry.what in (EntryKind.EVALUATION, EntryKind.RECOVERED_QUERY)
-            and entry.payload
-            and entry.payload.get("guest")
-        ):
-            scales[entry.sha256] = int(entry.payload["guest"]["noise"])
-    return scales
 
 
 def read_ledger(path: Path) -> list[Entry]:

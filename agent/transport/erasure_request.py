@@ -21,7 +21,7 @@ class ErasureRequest(BaseModel):
 
     Attributes:
         patients: the IDs' keyed digests, as in `PatientRecord`.
-        vectors: the listed vectors and DP reports, each as its base model's digest and its SHA-256.
+        vectors: the listed vectors, each as its base model's digest and its SHA-256.
         results: the versions whose evaluation results are listed.
         sequences: by base model, the highest sequence number of a listed vector.
         models: the personalised models that may hold the patients.

@@ -98,7 +98,7 @@ class OfflineClient(Client):
             logger.warning("%s", failure)
 
     def unary(self, method: str, request: Any, _reply_type: type[Result]) -> Result:
-        """Return the stored reply to a read-only query. Spool any other call, and return a provisional reply."""
+        """Return the stored reply to a read-only query. Spool any other call, and return an empty reply."""
         logger.debug("offline call %s", method)
         if method in QUERIES:
             if getattr(request, "newest", False):

@@ -7,7 +7,6 @@ revocation or a rejection stops a server. The rest is advice.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from enum import Enum, auto
 from typing import NamedTuple
 
 from datavector.evaluation.paired import PairedGain
@@ -40,28 +39,16 @@ class Verdict(NamedTuple):
 REVOKED = Verdict("bad", "Serve nothing, as this release is revoked", "Stop using it and its personalised model.")
 
 
-class ReleaseStatus(Enum):
-    """What is known of the release behind a report, apart from its results."""
-
-    REVOKED = auto()
-    PROVISIONAL = auto()
-    FINAL = auto()
-
-
-def advise(overview: Overview, status: ReleaseStatus, *, critical: str = "", is_independent: bool = True) -> Verdict:
+def advise(overview: Overview, *, critical: str = "", is_independent: bool = True) -> Verdict:
     """Say which model to serve. Even the best may miss many patients, so the box is never green.
 
     Args:
         critical: the class that must not be overlooked; "" if there is none, or it is not known.
     """
-    # 1. Some releases must not be served in any form.
-    if status is ReleaseStatus.REVOKED:
-        return REVOKED
+    # 1. A rejected release must not be served in any form.
     if contradiction := overview.held_out.contradiction:
         title = f"Serve nothing, as here {contradiction}"
         return Verdict("bad", title, "Check that no labels are swapped.")
-    if status is ReleaseStatus.PROVISIONAL:
-        return Verdict("warn", "Serve nothing yet, as this release is provisional", "Wait for the final release.")
     # 2. A model is advised only on evidence.
     faults = {name: " and ".join(_faults(overview, name, critical)) for name in overview.models if name != OWN_MODEL}
     model, title = _choose_model(overview, faults)

@@ -27,9 +27,9 @@ RunEnsemble = Callable[[Ensemble, NDArray[np.uint8], Sequence[Output]], dict[Out
 
 
 class OwnModel(NamedTuple):
-    """A hospital's first vector: its file, its SHA-256, and its announced images by class."""
+    """A hospital's own model: the file of its weights, and its first vector's SHA-256 and announced images by class."""
 
-    vector: Path
+    weights: Path
     sha256: str
     class_counts: Sequence[int]
 
@@ -72,7 +72,7 @@ def fit_personalised_model(
     """
     description = read_description(release)
     classes = base.classes
-    ensemble = Ensemble(release, base, own_model.vector if own_model else None, local_options(base).block)
+    ensemble = Ensemble(release, base, own_model.weights if own_model else None, local_options(base).block)
     outputs = run(ensemble, test.images.numpy(), ensemble.outputs)
     detector, source, distances = _fit_detector(ensemble, training, test, outputs.get(Output.FEATURES), run)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import cast
 
 from datavector.evaluation.patient_ids import PatientIds
-from datavector.personalisation.advice import ReleaseStatus, advise
+from datavector.personalisation.advice import advise
 from datavector.personalisation.choice import METHOD_VERSION, ScoreSource, find_unchecked_classes
 from datavector.personalisation.cross_validation import FOLDS, CrossValidation
 from datavector.personalisation.fitting import PersonalisedModel
@@ -18,7 +18,7 @@ from datavector.release import CARD_FILE, DESCRIPTION_FILE, LABELS_FILE, REPORT_
 from datavector.release.checksums import write_checksums
 from datavector.release.formats import FIRST_READER, RELEASE_FORMAT, with_released_keys
 from datavector.release.formatting import model_warning
-from datavector.release.lineage import critical_class, read_description
+from datavector.release.lineage import critical_class, is_interim, read_description
 from datavector.release.personalised import log_factors, personalised_version
 from datavector.release.pooled_results import evaluate_reference_set
 from datavector.release.schema import ClassResults, ReleaseInfo
@@ -89,10 +89,10 @@ def _write_pages(folder: Path, model: PersonalisedModel, description: ReleaseInf
         "model": model,
         "validation": validation,
         "overview": overview,
-        "verdict": advise(overview, ReleaseStatus.FINAL, critical=critical_class(description)),
+        "verdict": advise(overview, critical=critical_class(description)),
         "unchecked": format_list(unchecked, len(unchecked)) if model.detector else "",
         "noun": PatientIds.from_ids(test.patients).noun(test.classes.unit),
-        "warning": model_warning(description.get("untrained", ()), is_provisional=False),
+        "warning": model_warning(description.get("untrained", ()), is_interim=is_interim(description)),
         "folds": FOLDS,
     }
     for name, template in ((CARD_FILE, "card.md"), (REPORT_FILE, "report.html")):

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from datavector.wire.names import PollResponse
-from datavector.wire.v1.exchange_pb2 import FileInfo, Frame, Network, NextUpdate, Notice, SentVector
+from datavector.wire.v1.exchange_pb2 import FileInfo, Network, NextUpdate, Notice, SentVector
 
 
 def start_label(version: str, replaced_sequence: int) -> str:
@@ -58,17 +58,16 @@ class RetrainingRequest:
 class PollReply:
     """What the aggregator asks of a hospital, and what it has revoked or withdrawn.
 
-    Nothing is validated here: `projection`, `ood_detector` and `clipping_frame` stay encoded, because their shapes
-    depend on the base model, and a hospital that cannot decode them must still learn of revocations.
+    Nothing is validated here: `ood_detector` stays encoded, because its shape depends on the base model, and a
+    hospital that cannot decode it must still learn of revocations.
 
     Attributes:
         version: the release to evaluate; empty if there is no new one.
         base_digest: the base model of that release.
         weights: the file of its weights.
-        projection: the matrix for the feature statistics, as row-major float32; empty if none are requested.
+        generation: that of the release, which has had one merge more.
         ood_detector: the release's out-of-distribution detector, for `OodDetector.unpack`; empty if it has none.
         ood_block: the block whose features that detector reads; 0 for the head's inputs.
-        clipping_frame: for `from_frame_message`; None unless the aggregator sends a DP query.
         retraining: None if no retraining is requested.
         awaits_cohort: the hospital's vector enters a model only after other hospitals have sent new ones.
         revoked: the revoked or unknown versions among those that the poll named.
@@ -80,16 +79,15 @@ class PollReply:
         next_update: whether new images are wanted now.
         notices: the hospital's work that is not used.
         evaluated: the versions of which the aggregator has the hospital's evaluation results.
-        is_provisional, untrained: the release's limits, for `model_warning`.
+        untrained: the classes that the release never predicts.
     """
 
     version: str
     base_digest: str
     weights: FileInfo
-    projection: bytes
+    generation: int
     ood_detector: bytes
     ood_block: int
-    clipping_frame: Frame | None
     retraining: RetrainingRequest | None
     awaits_cohort: bool
     revoked: tuple[str, ...]
@@ -100,13 +98,7 @@ class PollReply:
     next_update: NextUpdate
     notices: tuple[Notice, ...]
     evaluated: frozenset[str]
-    is_provisional: bool
     untrained: frozenset[str]
-
-    @property
-    def retrains_from_release(self) -> bool:
-        """Whether the hospital is asked to retrain from the release that it is to evaluate."""
-        return bool(self.version) and self.retraining is not None and self.retraining.version == self.version
 
     @classmethod
     def from_message(cls, message: PollResponse) -> PollReply:
@@ -114,10 +106,9 @@ class PollReply:
             version=message.version,
             base_digest=message.base_digest,
             weights=message.weights,
-            projection=message.directions,
+            generation=message.generation,
             ood_detector=message.block_detector.detector or message.familiar,
             ood_block=message.block_detector.block,
-            clipping_frame=message.frame if message.HasField("frame") else None,
             retraining=_retraining_request(message),
             awaits_cohort=message.alone,
             revoked=tuple(message.revoked),
@@ -128,7 +119,6 @@ class PollReply:
             next_update=message.next_update,
             notices=tuple(message.notices),
             evaluated=frozenset(message.evaluated),
-            is_provisional=message.provisional,
             untrained=frozenset(message.untrained),
         )
 

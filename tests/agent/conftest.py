@@ -13,12 +13,10 @@ from agent.settings import AgentSettings, Data, Tls
 from agent.transport.client import Client
 from agent.transport.upload import upload
 from aggregator.resources.version import ModelVersion
-from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModelFolder, is_batchnorm_statistic
-from datavector.artifacts.safetensors_io import FLOAT, write_tensors
+from datavector.artifacts.base_model import BASE_GRAPH_FILE, BaseModelFolder
+from datavector.artifacts.safetensors_io import write_tensors
 from datavector.artifacts.vector import open_vector, write_vector
-from datavector.backbones.factory import build_model, export_tensors
 from datavector.data import DecodedImages, ImageRecord
-from datavector.training.inference import recompute_batchnorm_statistics
 from datavector.utils.log import FORMATTER
 from datavector.wire.names import PollResponse
 from tests.datavector.training.samples import CLASSES, colour_base, noisy_colours
@@ -66,16 +64,20 @@ def train_set() -> DecodedImages:
 
 
 @pytest.fixture(scope="session")
-def vector(base: BaseModelFolder, train_set: DecodedImages, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A vector like a trained one: every weight has changed, and the BatchNorm statistics are the training set's."""
-    network = build_model(base)
-    recompute_batchnorm_statistics(network, base, train_set.images)
-    tuned = {
-        name: tensor if is_batchnorm_statistic(name) else np.float32(1.01) * tensor
-        for name, tensor in export_tensors(network).items()
-    }
-    path = tmp_path_factory.mktemp("vector") / "vector.safetensors"
-    write_vector(path, base, tuned)
+def tuned(base: BaseModelFolder, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Weights like trained ones: all have changed a little."""
+    path = tmp_path_factory.mktemp("tuned") / "tuned.safetensors"
+    with base.open() as pretrained:
+        names = base.trainable_layout.by_name
+        write_tensors(path, base.trainable_layout, (np.float32(1.01) * pretrained.read(name) for name in names))
+    return path
+
+
+@pytest.fixture(scope="session")
+def vector(base: BaseModelFolder, tuned: Path) -> Path:
+    path = tuned.with_name("vector.safetensors")
+    with base.open_weights(tuned) as file:
+        write_vector(path, base, {name: file.read(name) for name in file.layout.by_name}, bytes(32))
     return path
 
 
@@ -88,26 +90,22 @@ class AggregatorWithVector:
     base: BaseModelFolder
     vector: Path
 
-    def release(self, *, weights: float = 1, statistics: float = 1, dimensions: int = 2) -> PollResponse:
-        """Publish north's vector, scaled by `weights` and BatchNorm `statistics`, as a version, and poll."""
+    def release(self, *, weights: float = 1) -> PollResponse:
+        """Publish north's vector, scaled by `weights`, as a version, and poll."""
         store = self.receiver.store
         (stored,) = self.receiver.records.vectors()
         entry = {"dataVector": stored.name, "hospital": "north", "digest": stored.spec.artifact.digest}
         spec = {
             "policyRef": self.base.name, "baseModelRef": self.base.digest, "method": {}, "body": BACKBONE_ID,
-            "inputs": [{**entry, "sampleCount": 26, "toldCount": 26}], "inputsHash": "0" * 64,
+            "inputs": [{**entry, "sampleCount": 26}], "inputsHash": "0" * 64,
         }  # fmt: skip
-        version = {"metadata": {"name": VERSION}, "spec": spec, "status": {"phase": "Ready"}}
+        version = {"metadata": {"name": VERSION}, "spec": spec, "status": {"phase": "Ready", "last": True}}
         self.receiver.registry.add(ModelVersion.parse(version))
         self.receiver.publish()
         with self.base.open() as pretrained, open_vector(self.vector, self.base) as difference:
-            tensors = []
-            for tensor in self.base.layout.tensors:
-                scale = np.float32(statistics if is_batchnorm_statistic(tensor.name) else weights)
-                tensors.append(pretrained.read(tensor.name) + scale * difference.read(tensor.name))
-        write_tensors(store.weights(VERSION), self.base.layout, tensors)
-        basis = np.linalg.qr(np.random.default_rng(0).normal(size=(self.base.features, max(dimensions, 1))))[0].T
-        store.save_projection(BACKBONE_ID, basis[:dimensions].astype(FLOAT))
+            layout = self.base.trainable_layout
+            tensors = [pretrained.read(name) + np.float32(weights) * difference.read(name) for name in layout.by_name]
+        write_tensors(store.weights(VERSION), layout, tensors)
         return self.client.poll()
 
 

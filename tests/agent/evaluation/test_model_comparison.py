@@ -19,13 +19,12 @@ from agent.evaluation.baselines import run_baselines
 from agent.evaluation.comparison_tables import table_paths, write_tables
 from agent.evaluation.model_comparison import Comparison
 from agent.evaluation.prevalence_adjusted import BASE, describe_gain
-from datavector.artifacts.vector import write_vector
-from datavector.artifacts.weights_files import write_local_weights
-from datavector.backbones.factory import build_model, export_tensors, load_weights
+from datavector.backbones.factory import build_model, load_weights
 from datavector.inference.prevalence import Prevalence
 from datavector.labels import multilabel_classes
 from datavector.personalisation.overview import OWN_MODEL, RELEASE
 from datavector.training.inference import run_inference
+from datavector.training.trainer import write_weights
 from tests.datavector.release.pages.page_checks import text_of
 from tests.datavector.training.samples import CLASSES, noisy_colours
 
@@ -239,18 +238,17 @@ def test_multilabel_comparison_scores_each_finding_separately(tmp_path: Path):
     assert 'cx="nan"' not in (tmp_path / "page.html").read_text(encoding="utf-8")
 
 
-def test_baselines_run_local_and_base_model(base, vector, tmp_path):
-    logits = run_baselines(base, vector, IMAGES.images, (), tmp_path, "cpu")
+def test_baselines_run_local_and_base_model(base, tuned, tmp_path):
+    logits = run_baselines(base, tuned, IMAGES.images, (), tmp_path, "cpu")
     assert list(logits) == [OWN_MODEL, BASE]
     network = build_model(base)
-    write_local_weights(tmp_path / "own", base, vector)
-    load_weights(network, base, tmp_path / "own")
+    load_weights(network, base, tuned)
     np.testing.assert_allclose(logits[OWN_MODEL], run_inference(network, base, IMAGES.images).logits, rtol=1e-5)
     assert list(run_baselines(base, None, IMAGES.images, (), tmp_path, "cpu")) == [BASE]
 
 
-def test_baselines_run_again_only_for_other_images_or_another_vector(base, vector, tmp_path):
-    copied = Path(shutil.copy(vector, tmp_path))
+def test_baselines_run_again_only_for_other_images_or_another_own_model(base, tuned, tmp_path):
+    copied = Path(shutil.copy(tuned, tmp_path))
 
     def run(images):
         logits = run_baselines(base, copied, images, (), tmp_path / "cache", "cpu")
@@ -262,7 +260,7 @@ def test_baselines_run_again_only_for_other_images_or_another_vector(base, vecto
     with patch("agent.evaluation.baselines.build_model", side_effect=AssertionError):
         np.testing.assert_equal(run(IMAGES.images), first)
     assert not np.array_equal(run(255 - IMAGES.images)[OWN_MODEL], first[OWN_MODEL])
-    write_vector(copied, base, export_tensors(build_model(base)))
+    write_weights(copied, base, build_model(base))
     untrained = run(255 - IMAGES.images)
     np.testing.assert_array_equal(untrained[OWN_MODEL], untrained[BASE])
 

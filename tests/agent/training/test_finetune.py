@@ -106,7 +106,7 @@ def test_restart_gives_same_vector_after_any_state_file_is_corrupted(base, recor
     inputs = make_inputs(base, records[1:])
     first = build_first_vector(agent, inputs)
     files = [path for path in settings.state.rglob("*") if path.is_file()]
-    assert len(files) == 9
+    assert len(files) == 11
     for file in files:
         for damage in damages(file):
             assert build_first_vector(agent, inputs) == first, damage

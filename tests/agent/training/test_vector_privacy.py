@@ -1,7 +1,8 @@
-"""What a vector leaves out: the hospital's own head, and suppressed classes."""
+"""A vector's noise, and what stays at the hospital: the noise's secret, the own model, and suppressed classes."""
 
 from __future__ import annotations
 
+import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,31 +13,24 @@ from PIL import Image
 from agent.metrics import Metrics
 from agent.runtime import Agent
 from agent.settings import Training
+from agent.state_folder import BACKUP_FILES
 from agent.training.finetune import TrainingInputs, build_first_vector
 from agent.transport.disclosure_ledger import EntryKind
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.artifacts.local_layers import local_layers_path
 from datavector.artifacts.vector import open_vector
-from datavector.artifacts.weights_files import write_local_weights
+from datavector.artifacts.vector_noise import noise_scales
 from datavector.data import ImageDataset, ImageRecord
-from datavector.training.train import TUNED_WEIGHTS_FILE
 from datavector.wire.v1.exchange_pb2 import PolicyInfo, VectorInfo
+from datavector.wire.v1.exchange_pb2 import Training as TrainingUsed
 from tests.agent.conftest import make_agent_settings
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.datavector.training.samples import CLASSES, noisy_colours
 
 
 @pytest.fixture
-def without_reference(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> BaseModelFolder:
+def base(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> BaseModelFolder:
     register_tiny_dinov2(monkeypatch)
-    return small_base(tmp_path / "base", CLASSES)
-
-
-@pytest.fixture
-def with_reference(without_reference: BaseModelFolder, tmp_path: Path) -> BaseModelFolder:
-    """A base model as an agent has it: with the summary of the reference set, but without its images."""
-    summary = {"images": {"dark": 10, "red": 10, "bright": 0}}
-    return without_reference.with_weights(tmp_path / "warm", {}, reference_summary=summary)
+    return small_base(tmp_path / "base", CLASSES, measured_noise=0.08)
 
 
 def train_hospital(
@@ -57,77 +51,73 @@ def train_hospital(
     return agent, build_first_vector(agent, TrainingInputs(PolicyInfo(), base, ImageDataset(records, base.classes)))
 
 
-def uploads_placeholder(agent: Agent, base: BaseModelFolder) -> bool:
-    """Whether the vector's head is the placeholder: the base model's head, scaled by 0.25 to a trained head's norm."""
-    with base.open() as pretrained, open_vector(agent.state.vector, base) as vector:
-        base_head = pretrained.read(f"{base.head}.weight")
-        head = base_head + vector.read(f"{base.head}.weight")
-    # The reference set lacks the third class, whose logit must vary for an older aggregator to release the model.
-    return np.allclose(head, 0.25 * np.stack([base_head[0], base_head[1], 0.1 * base_head[0]]), atol=1e-6)
-
-
-def assert_local_model_is_the_trained_one(agent: Agent, base: BaseModelFolder, folder: Path) -> None:
-    write_local_weights(folder / "local", base, agent.state.vector)
-    with (
-        base.open_weights(folder / "local") as local,
-        base.open_weights(agent.state.training / TUNED_WEIGHTS_FILE) as tuned,
-    ):
-        for spec in base.trainable_layout.tensors:
-            np.testing.assert_allclose(local.read(spec.name), tuned.read(spec.name), atol=1e-6)
-
-
-def test_head_and_last_block_stay_local_with_reference_set(with_reference, tmp_path):
-    agent, _ = train_hospital(tmp_path, with_reference)
-    with open_vector(agent.state.vector, with_reference) as vector:
-        changed = {spec.name for spec in vector.layout.tensors if vector.read(spec.name).any()}
-    blocks = {name.split(".")[2] for name in changed - set(with_reference.head_tensors)}
-    assert blocks == {"encoder_layer_0", "encoder_layer_1"}  # of three, and without the final norm
-    assert uploads_placeholder(agent, with_reference)
-    assert local_layers_path(agent.state.vector).stat().st_mode & 0o777 == 0o600
-    assert_local_model_is_the_trained_one(agent, with_reference, tmp_path)
-
-
-def test_head_is_uploaded_without_reference_set(without_reference, tmp_path):
-    agent, _ = train_hospital(tmp_path, without_reference)
-    assert not uploads_placeholder(agent, without_reference)
-    assert_local_model_is_the_trained_one(agent, without_reference, tmp_path)
-
-
-def test_vector_uploaded_by_older_agent_is_reused_unchanged(with_reference, tmp_path, monkeypatch):
-    train_hospital(tmp_path, with_reference, bright_seed=1)  # leaves the head of another training behind
-    with monkeypatch.context() as older_agent:
-        older_agent.setattr(BaseModelFolder, "has_local_layers", False)
-        agent, first = train_hospital(tmp_path, with_reference)
-    with agent.state.ledger.sending(EntryKind.VECTOR, to="aggregator", base=first.base_digest, sha256=first.sha256):
+def record_as_sent(agent: Agent, vector: VectorInfo) -> None:
+    with agent.state.ledger.sending(EntryKind.VECTOR, to="aggregator", base=vector.base_digest, sha256=vector.sha256):
         pass
-    assert train_hospital(tmp_path, with_reference)[1] == first
-    assert_local_model_is_the_trained_one(agent, with_reference, tmp_path)
 
 
-def test_unsent_vector_of_older_agent_gets_placeholder_head(with_reference, tmp_path, monkeypatch):
-    with monkeypatch.context() as older_agent:
-        older_agent.setattr(BaseModelFolder, "has_local_layers", False)
-        train_hospital(tmp_path, with_reference)
-    agent, _ = train_hospital(tmp_path, with_reference)
-    assert uploads_placeholder(agent, with_reference)
+def test_vector_has_the_recipes_noise_and_no_head_and_announces_its_training(base, tmp_path):
+    agent, info = train_hospital(tmp_path, base)
+    scales = noise_scales(base)
+    with base.open() as start, base.open_weights(agent.state.tuned_weights) as tuned:
+        deltas = {name: tuned.read(name) - start.read(name) for name in tuned.layout.by_name}
+    with open_vector(agent.state.vector, base) as vector:
+        noise = {name: vector.read(name) - delta for name, delta in deltas.items()}
+        assert not any(vector.read(name).any() for name in base.head_tensors)
+    assert {name for name in noise if noise[name].any()} == scales.keys()
+    assert np.concatenate([noise[name].ravel() / scales[name] for name in scales]).std() == pytest.approx(1, abs=0.03)
+    assert info.training == TrainingUsed(epochs=1, steps=1, learning_rate=base.recipe.learning_rate, noise=0.08)
+
+
+def test_own_model_has_the_trained_weights_and_a_head_of_its_own(base, tmp_path):
+    agent, info = train_hospital(tmp_path, base)
+    path = agent.state.find_own_model(base, info)
+    with base.open_weights(path) as own, base.open_weights(agent.state.tuned_weights) as tuned:
+        changed = {name for name in own.layout.by_name if not np.array_equal(own.read(name), tuned.read(name))}
+    assert changed == {*base.head_tensors}
+    assert path.stat().st_mode & 0o777 == 0o600
+    agent, info = train_hospital(tmp_path, base, bright_seed=1)
+    assert [*agent.state.training.glob("own-*")] == [agent.state.find_own_model(base, info)] != [path]
+
+
+def test_hospitals_with_equal_images_and_settings_have_other_noise(base, tmp_path):
+    (north, first), (south, second) = (train_hospital(tmp_path / name, base) for name in ("north", "south"))
+    assert north.state.tuned_weights.read_bytes() == south.state.tuned_weights.read_bytes()
+    assert first.sha256 != second.sha256
+
+
+def test_backup_gives_the_same_vector_again(base, tmp_path):
+    agent, first = train_hospital(tmp_path, base)
+    record_as_sent(agent, first)
+    for path in agent.state.root.iterdir():
+        if path.name not in BACKUP_FILES:
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+    assert train_hospital(tmp_path, base)[1].sha256 == first.sha256
+
+
+def test_sent_weights_never_get_other_noise_after_the_secret_is_lost(base, tmp_path):
+    agent, first = train_hospital(tmp_path, base)
+    record_as_sent(agent, first)
+    weights = agent.state.tuned_weights.read_bytes()
+    agent.state.identity.unlink()
+    second = train_hospital(tmp_path, base)[1]
+    assert agent.state.tuned_weights.read_bytes() != weights
+    assert train_hospital(tmp_path, base)[1] == second
 
 
 @pytest.mark.parametrize(("patients", "is_suppressed"), [(4, True), (5, False)])
-def test_images_of_suppressed_class_do_not_change_vector(without_reference, tmp_path, capsys, patients, is_suppressed):
-    first, second = (
-        train_hospital(tmp_path / str(seed), without_reference, bright_seed=seed, bright_patients=patients)[1]
-        for seed in (1, 2)
-    )
+def test_images_of_suppressed_class_do_not_change_vector(base, tmp_path, capsys, patients, is_suppressed):
+    first, second = (train_hospital(tmp_path, base, bright_seed=seed, bright_patients=patients)[1] for seed in (1, 2))
     assert (first.class_counts[2] == 0) == is_suppressed
     assert (first.sha256 == second.sha256) == is_suppressed
     assert ("not training on bright" in capsys.readouterr().out) == is_suppressed
 
 
-def test_restart_rewrites_an_unchanged_vector_only_to_make_it_private(with_reference, tmp_path):
-    vector = train_hospital(tmp_path, with_reference)[0].state.vector
+def test_restart_rewrites_an_unchanged_vector_only_to_make_it_private(base, tmp_path):
+    vector = train_hospital(tmp_path, base)[0].state.vector
     inode = vector.stat().st_ino
-    train_hospital(tmp_path, with_reference)
+    train_hospital(tmp_path, base)
     assert vector.stat().st_ino == inode
     vector.chmod(0o660)
-    train_hospital(tmp_path, with_reference)
+    train_hospital(tmp_path, base)
     assert vector.stat().st_mode & 0o777 == 0o600

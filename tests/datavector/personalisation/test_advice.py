@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from datavector.labels import Classes, multilabel_classes
-from datavector.personalisation.advice import NOT_INDEPENDENT, OTHER_IMAGES, PREVIEW, TURN_OFF, ReleaseStatus, advise
+from datavector.personalisation.advice import NOT_INDEPENDENT, OTHER_IMAGES, PREVIEW, TURN_OFF, advise
 from datavector.personalisation.choice import HeldOut
 from datavector.personalisation.overview import PERSONALISED, RELEASE, Overview, Predictions
 
@@ -18,7 +18,6 @@ GUESSES = 8 * np.eye(3)[SAMPLES // 3 % 3]
 SWAPPED = 8 * np.eye(3)[[1, 0, 2]][LABELS]
 MISSES_B = 8 * np.eye(3)[np.where(LABELS == 1, 2 * (SAMPLES % 2), LABELS)]  # half look like a, and half like c
 NOBODY = SAMPLES < 0
-REVOKED, PROVISIONAL, FINAL = ReleaseStatus
 SERVE = "Serve the personalised model."
 SERVE_BUT = "Serve the personalised model, but do not rely on results for"
 NOT_YET = "Do not serve yet, as the release"
@@ -55,145 +54,115 @@ def compare_findings(abstained):
 
 TWENTY = SAMPLES[LABELS < 2][:20]  # ten of a, and ten of b
 RULES = {
-    "good model": (compare(30, 10, 10), FINAL, SERVE),
-    "revoked release": (
-        compare(30, 10, 10),
-        REVOKED,
-        "Serve nothing, as this release is revoked. Stop using it and its personalised model.",
-    ),
-    "revocation comes first": (compare(None, SWAPPED, None), REVOKED, "Serve nothing, as this release is revoked. ..."),
+    "good model": (compare(30, 10, 10), SERVE),
     "swapped labels": (
         compare(0, SWAPPED, None),
-        PROVISIONAL,
         "Serve nothing, as here the model does clearly worse than chance on a, b. Check that no labels are swapped.",
     ),
-    "provisional release": (compare(30, GUESSES, None), PROVISIONAL, "Serve nothing yet, as this release is prov..."),
-    "release at chance": (compare(None, GUESSES, None), FINAL, f"{NOT_YET} is not clearly better than chance."),
+    "release at chance": (compare(None, GUESSES, None), f"{NOT_YET} is not clearly better than chance."),
     "only the own model is good": (
         compare(0, GUESSES, GUESSES),
-        FINAL,
         f"{NOT_YET} is not clearly better than chance, and the personalised model is not clearly better than chance.",
     ),
     "only the personalised model is good": (
         compare(30, GUESSES, 10),
-        FINAL,
         f"{SERVE} Do not serve the release, which is not clearly better than chance.",
     ),
     "personalised model at chance": (
         compare(30, 10, GUESSES),
-        FINAL,
         f"Serve the release, as the personalised model is not clearly better than chance. {TURN_OFF}",
     ),
     "8 patients of three classes": (
         compare(None, 0, None, samples=SAMPLES[:8]),
-        FINAL,
         "Do not serve yet, as the test patients are too few. "
         "An AUROC needs 5 patients with a class and 5 without it. "
         f"Missing for a: 2 with it, and 0 without it. {OTHER_IMAGES}",
     ),
     "9 patients, and a refused class": (
         compare(None, 0, None, samples=SAMPLES[LABELS < 2][:9], release_abstains=LABELS == 0),
-        FINAL,
         "Do not serve yet, as the test patients are too few, and the release refuses 5 of 5 patients with a. ...",
     ),
     "20 patients of two classes": (
         compare(None, 0, 0, samples=TWENTY),
-        FINAL,
         f"{SERVE_BUT} c. The test patients are too few to judge c.",
     ),
     "class at chance": (
         compare(None, MISSES_B, MISSES_B),
-        FINAL,
         f"{SERVE_BUT} b. The personalised model is not clearly better than chance for b.",
     ),
     "class at chance that the own model lacks": (
         compare(MISSES_B, MISSES_B, MISSES_B, is_trained=np.array([True, False, True])),
-        FINAL,
         f"{SERVE_BUT} b. ...",
     ),
     "20 patients and a fair model": (
         compare(None, 12, None, samples=TWENTY),
-        FINAL,
         f"{NOT_YET} is not clearly better than chance. "
         f"At this AUROC, the evidence would need about ... more patients. {OTHER_IMAGES}",
     ),
     "class that the own model lacks": (
         compare(30, 0, 0, is_trained=np.array([True, False, True])),
-        FINAL,
         SERVE,
     ),
     "class that the personalised model refuses": (
         compare(30, 10, 10, abstained=first_of(1, 16)),
-        FINAL,
         f"Serve the release, as the personalised model refuses 16 of 30 patients with b. {TURN_OFF}",
     ),
     "class that the release refuses": (
         compare(None, 10, None, release_abstains=LABELS == 2),
-        FINAL,
         f"{NOT_YET} refuses 30 of 30 patients with c.",
     ),
     "the better model refuses a class": (
         compare(None, 0, 20, release_abstains=LABELS == 2, abstained=NOBODY),
-        FINAL,
         f"{SERVE} Do not serve the release, which refuses 30 of 30 patients with c.",
     ),
-    "half of a class is refused": (compare(30, 10, 10, abstained=first_of(1, 15)), FINAL, SERVE),
+    "half of a class is refused": (compare(30, 10, 10, abstained=first_of(1, 15)), SERVE),
     "five with a finding are refused": (
         compare_findings(SAMPLES < 5),
-        FINAL,
         f"{NOT_YET} refuses 5 of 6 patients with nodule.",
     ),
     "four with a finding are refused": (
         compare_findings(SAMPLES < 4),
-        FINAL,
         "Serve the release, as no personalised model can be judged on these patients....",
     ),
     "most without a finding are refused": (
         compare_findings((SAMPLES > 6) & ((SAMPLES % 2 == 0) | (SAMPLES > 70))),
-        FINAL,
         "Serve the release...it refuses most of these images.",
     ),
     "two of each patient's three images are refused": (
         compare(None, 0, None, patients=[f"p{sample % 30}" for sample in SAMPLES], release_abstains=first_of(0, 20)),
-        FINAL,
         f"{NOT_YET} refuses 7 of 10 patients with a.",
     ),
-    "slightly worse personalised model": (compare(30, 10, 11), FINAL, SERVE),
+    "slightly worse personalised model": (compare(30, 10, 11), SERVE),
     "clearly worse personalised model": (
         compare(40, 0, 20),
-        FINAL,
         f"Serve the release, as the personalised model is clearly worse. {TURN_OFF}",
     ),
-    "better own model": (compare(0, 20, 20), FINAL, f"{SERVE} But it clearly loses to your own model in accuracy..."),
-    "similar own model": (compare(9, 20, 10), FINAL, f"{SERVE} But the test patients are too few to tell whether..."),
+    "better own model": (compare(0, 20, 20), f"{SERVE} But it clearly loses to your own model in accuracy..."),
+    "similar own model": (compare(9, 20, 10), f"{SERVE} But the test patients are too few to tell whether..."),
     "no detector": (
         compare(30, 10, 10, release_abstains=None),
-        FINAL,
         f"{SERVE} But it makes no decisions, for lack...",
     ),
     "no thresholds": (
         compare(30, 10, 10, release_thresholds={"a": {}}),
-        FINAL,
         f"{SERVE} But it makes no decisions until...",
     ),
-    "only the release lacks a detector": (compare(30, 10, 10, release_abstains=None, abstained=NOBODY), FINAL, SERVE),
+    "only the release lacks a detector": (compare(30, 10, 10, release_abstains=None, abstained=NOBODY), SERVE),
     "preview of a release without a detector": (
         compare(30, 10, 10, release_abstains=None, release_thresholds={"a": {}}, is_preview=True),
-        FINAL,
         f"{SERVE} {PREVIEW}",
     ),
     "preview of a release that refuses a class": (
         compare(30, 10, 10, release_abstains=LABELS == 0, is_preview=True),
-        FINAL,
         f"{NOT_YET} refuses 30 of 30 patients with a. {PREVIEW}",
     ),
 }
 
 
-@pytest.mark.parametrize(("overview", "status", "expected"), RULES.values(), ids=RULES)
-def test_verdict_follows_its_rules(overview, status, expected):
+@pytest.mark.parametrize(("overview", "expected"), RULES.values(), ids=RULES)
+def test_verdict_follows_its_rules(overview, expected):
     """The whole text is compared; three dots stand for any text."""
-    verdict = str(advise(overview, status)).replace("\n", " ")
+    verdict = str(advise(overview)).replace("\n", " ")
     assert re.fullmatch(re.escape(expected).replace(re.escape("..."), ".*"), verdict), verdict
 
 
@@ -207,21 +176,21 @@ def test_verdict_follows_its_rules(overview, status, expected):
     ],
 )
 def test_model_without_evidence_for_the_critical_class_is_not_advised(overview, critical, title):
-    assert advise(overview, FINAL, critical=critical).title == title
+    assert advise(overview, critical=critical).title == title
 
 
 def test_advice_on_images_that_may_have_been_trained_on_says_so():
-    assert advise(compare(30, 10, 10), FINAL, is_independent=False)[::2] == ("warn", NOT_INDEPENDENT)
+    assert advise(compare(30, 10, 10), is_independent=False)[::2] == ("warn", NOT_INDEPENDENT)
 
 
 def test_estimated_number_of_missing_patients_gives_the_evidence():
     few = compare(None, 12, None, samples=TWENTY).held_out
-    missing = int(re.search(r"about (\d+) more", advise(compare(None, 12, None, samples=TWENTY), FINAL).text)[1])
+    missing = int(re.search(r"about (\d+) more", advise(compare(None, 12, None, samples=TWENTY)).text)[1])
     repeated = np.resize(np.arange(20), 20 * math.ceil(1 + missing / 20))
     more = HeldOut(
         few.classes, few.labels[repeated], [""] * len(repeated), few.release_logits[repeated], None, NOBODY[:3]
     )
-    assert advise(Overview.of(more, {RELEASE: Predictions(more.release_logits)}), FINAL).title.startswith("Serve the")
+    assert advise(Overview.of(more, {RELEASE: Predictions(more.release_logits)})).title.startswith("Serve the")
 
 
 def test_table_of_a_preview_says_nothing_of_its_detector():

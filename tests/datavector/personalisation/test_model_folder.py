@@ -13,9 +13,7 @@ import datavector
 from agent.evaluation.evaluate import run_release
 from agent.releases.personalised_model import install_model
 from agent.state_folder import StateFolder
-from datavector.artifacts.local_layers import withhold_local_layers
 from datavector.artifacts.safetensors_io import write_tensors
-from datavector.artifacts.vector import write_vector
 from datavector.backbones.factory import build_model, export_tensors
 from datavector.commands.main import command_line
 from datavector.data import ImageDataset, ImageRecord
@@ -83,9 +81,8 @@ class Hospital:
         self.release_logits = self._run(network)
         results = PatientEvaluation(evaluate_logits(self.test.labels, self.release_logits))
         update_evaluation(self.release, {"north": results}, frozenset())
-        tuned = withhold_local_layers(folder / "vector", base, perturb(network, base))
-        sha256 = write_vector(folder / "vector", base, tuned)
-        self.own_model = OwnModel(folder / "vector", sha256, [9, 9, 9, 0])
+        write_tensors(folder / "own", layout, map(perturb(network, base).get, layout.by_name))
+        self.own_model = OwnModel(folder / "own", "0" * 64, [9, 9, 9, 0])
         self.own_logits = self._run(network)
         self.state = StateFolder(folder / "state")
         create_agent_signer(self.state.signer_certificate, self.state.signer_key)
@@ -111,14 +108,14 @@ def folder(hospital):
     return hospital.install(hospital.fit())
 
 
-@pytest.mark.parametrize("kind", ["multiclass", "multilabel", "cases", "dinov2", "frozen"])
+@pytest.mark.parametrize("kind", ["multiclass", "multilabel", "cases", "dinov2"])
 def test_served_model_gives_the_scores_thresholds_and_refusals_that_were_fitted(tmp_path, monkeypatch, capfd, kind):
     register_tiny_dinov2(monkeypatch)
     monkeypatch.setattr("datavector.personalisation.choice.TOLERATED_ABSTENTIONS", 4)  # a class has only 12 patients
     if kind in KINDS:
         hospital = Hospital(tmp_path, base_of(tmp_path / "base", tiny(), classes=KINDS[kind]), tiny())
     else:
-        base = small_base(tmp_path / "base", CLASSES, blocks=1 if kind == "frozen" else None)
+        base = small_base(tmp_path / "base", CLASSES)
         hospital = Hospital(tmp_path, base, build_model(base))
     model = hospital.fit()
     assert model.choice.scores is (ScoreSource.CASE_LEVEL if kind == "cases" else ScoreSource.MEAN)
