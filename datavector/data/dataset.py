@@ -18,7 +18,6 @@ from datavector.data.decode import read_images
 from datavector.data.index.case_grouping import find_case
 from datavector.data.index.dicom_headers import clear_header_cache
 from datavector.data.index.loader import read_records
-from datavector.data.index.strict_manifest import read_strict_manifest
 from datavector.data.input_errors import DecodeFailure
 from datavector.data.input_warning import InputWarning, warn_of_unreadable
 from datavector.data.notes import Note
@@ -80,8 +79,7 @@ class ImageDataset:
         """
         notes = list[str]()
         consent = list[str]()
-        read = read_strict_manifest if options.strict else read_records
-        records = read(source, options, notes.append, consent.append)
+        records = read_records(source, options, notes.append, consent.append)
         return cls(records, options.classes, source, notes, consent=consent[0])
 
     @classmethod

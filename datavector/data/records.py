@@ -19,9 +19,6 @@ from datavector.utils.names import may_show_label, resembles
 
 MANIFEST_EXTENSIONS: Final = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls", ".xlsb", ".ods")  # some only to refuse
 SERIES_FILTER_KEY: Final = "SeriesDescription"  # in `ManifestOptions.select`: selects the DICOM series of each case
-AMBIGUOUS_PATIENT_SUFFIX: Final = (
-    "?"  # in the output of `check --write-manifest`: this patient ID may stand for several people
-)
 OTHER_LABELS_KEY: Final = "*"  # in `ManifestOptions.labels`: every label that is neither a class nor mapped
 MANIFEST_FILE: Final = "manifest.csv"
 SPLIT_ALIASES: Final = {
@@ -151,8 +148,6 @@ class ManifestOptions:
         annotated_findings: multi-label only: the findings that were annotated on every image, for manifests that list
             only the present ones. By default, every finding that the manifest lists for any image.
         subgroup_columns: the columns that define subgroups; by default those for sex, age and device.
-        strict: read each row independently of all others, as patient-level differential privacy requires
-            (`datavector.data.index.strict_manifest`).
         encoding: the codec of a manifest that is a text file.
         ignore_columns, ignore_sheets: those that the hospital has declared irrelevant. They are not read.
         digest_files: a `KnownFiles.digest_files` that remembers, so that the search for copies reads no file twice.
@@ -167,7 +162,6 @@ class ManifestOptions:
     blank: CellMeaning = ""
     annotated_findings: Sequence[str] = ()
     subgroup_columns: Sequence[str] = ()
-    strict: bool = False
     select: Mapping[str, str] = field(default_factory=dict)
     consent: Mapping[str, str] = field(default_factory=dict)
     encoding: str = "utf-8"

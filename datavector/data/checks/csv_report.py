@@ -25,7 +25,7 @@ from datavector.data.index.loader import manifest_path
 from datavector.data.index.patient_ids import find_owners
 from datavector.data.io.dicom import DicomInfo
 from datavector.data.io.formats import RASTER_EXTENSIONS, extension
-from datavector.data.records import AMBIGUOUS_PATIENT_SUFFIX, MANIFEST_EXTENSIONS, MANIFEST_FILE, ImageRecord, ImageRef
+from datavector.data.records import MANIFEST_EXTENSIONS, MANIFEST_FILE, ImageRecord, ImageRef
 from datavector.errors import UsageError
 from datavector.labels import UNNAMED_CLASSES, Classes
 from datavector.utils.csv_text import write_table
@@ -145,11 +145,8 @@ def _unlabelled_cases(source: Path, classes: Classes) -> list[ImageRecord]:
 
 
 def _patient_cell(record: ImageRecord, ambiguous_patients: Set[str]) -> str:
-    """Return the patient ID, with a question mark if it may stand for several people.
-
-    The strict manifest reader, which differential privacy requires, rejects such IDs until the user has corrected them.
-    """
-    return f"{record.group}{AMBIGUOUS_PATIENT_SUFFIX}" if record.group in ambiguous_patients else record.group
+    """Return the patient ID, with a question mark if it may stand for several people."""
+    return f"{record.group}?" if record.group in ambiguous_patients else record.group
 
 
 def _collect_remarks(result: CheckResult) -> Mapping[ImageRef, list[str]]:

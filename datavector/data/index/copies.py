@@ -30,7 +30,7 @@ def exclude_copies(
     """Return the records without the copies. Their owners' other images stay, also within a case.
 
     Raises:
-        DataError: nothing is left; or the manifest is a guest's, in which no patient may influence another.
+        DataError: nothing is left.
     """
     copies = _find_copies(records, refusals.objectors.files, options)
     if not copies:
@@ -43,7 +43,7 @@ def exclude_copies(
     pairs = sorted({(refusals.listing_rows[file], objection) for (file, _), objection in copies.items()})
     rows = format_rows([f"row {row} (objection in row {objection})" for row, objection in pairs])
     problem = f"{format_count(len(copies), 'image has', 'images have')} the same pixels as an objector's: {rows}"
-    if options.strict or not kept:
+    if not kept:
         raise DataError(f"{path}: {problem}", remedy="give those rows the objector's ID, or remove them")
     warning = CopyWarning(
         f"{problem}. Such copies are excluded, but not their owners' other images. If that is one person, give both "

@@ -71,7 +71,6 @@ def list_left_out(source: Path, options: ManifestOptions, used: Set[Path], copie
         "data.labels leaves out its label": "" in options.labels.values(),
         "none of its findings is known": options.classes.is_multilabel,
         "it is not among the images that are chosen for its case": options.classes.is_case_level,
-        "it is marked as test, which a guest does not use": options.strict,
     }
     default = ", or ".join(cause for cause, applies in causes.items() if applies) or "no row gives it a usable label"
     if not is_image_folder(source):

@@ -125,11 +125,9 @@ def requested_series(options: ManifestOptions, header: Sequence[str] = ()) -> st
 
 
 def _selects_series(column: str, options: ManifestOptions, header: Sequence[str]) -> bool:
-    """A case's series is found in DICOM headers, unless a column has it. A guest's always is."""
+    """A case's series is found in DICOM headers, unless a column has it."""
     if not options.classes.is_case_level:
         return False
-    if options.strict:
-        return column == SERIES_FILTER_KEY
     name = normalize_name(column)
     return name == normalize_name(SERIES_FILTER_KEY) and name not in map(normalize_name, header)
 

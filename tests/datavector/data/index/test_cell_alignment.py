@@ -6,7 +6,6 @@ from datavector.data import ImageDataset, ManifestOptions
 from datavector.errors import UnreadableData
 from datavector.labels import Classes
 from tests.datavector.data.index.manifests import create_manifest
-from tests.datavector.data.index.test_refusals import also_for_guests
 
 
 @pytest.fixture
@@ -20,7 +19,6 @@ def read(tmp_path):
     return read
 
 
-@also_for_guests
 @pytest.mark.parametrize(
     "text",
     [
@@ -31,12 +29,11 @@ def read(tmp_path):
         "file;patient;label a.png;P1;y b.png;P2;x;;remark c.png;P3;x",
     ],
 )
-def test_surplus_cell_is_an_error(read, text, strict):
+def test_surplus_cell_is_an_error(read, text):
     with pytest.raises(UnreadableData, match="row 3: there are more cells"):
-        read(text, strict=strict)
+        read(text)
 
 
-@also_for_guests
 @pytest.mark.parametrize(
     "text",
     [
@@ -48,20 +45,18 @@ def test_surplus_cell_is_an_error(read, text, strict):
         'file,patient,report,label a.png,P1,"one two,three,four",x b.png,P2,,x',
     ],
 )
-def test_untidy_table_is_read(read, text, strict):
-    assert read(text, strict=strict) == 2
+def test_untidy_table_is_read(read, text):
+    assert read(text) == 2
 
 
-@also_for_guests
 @pytest.mark.parametrize("delimiter", ",;\t")
 @pytest.mark.parametrize("between", ["", "c.png,x,P1,,no ", "c.png,x\r"])
-def test_stray_quotes_that_join_rows_are_an_error(read, delimiter, between, strict):
+def test_stray_quotes_that_join_rows_are_an_error(read, delimiter, between):
     text = f'file,label,patient,size,ok a.png,x,P1,,yes b.png,y,P2,"3,yes {between}d.png,x,P3,4",yes'
     with pytest.raises(UnreadableData, match="has joined several rows"):
-        read(text.replace(",", delimiter), consent={"ok": "yes"}, strict=strict)
+        read(text.replace(",", delimiter), consent={"ok": "yes"})
 
 
-@also_for_guests
 @pytest.mark.parametrize(
     ("rows", "yes"),
     [
@@ -72,17 +67,16 @@ def test_stray_quotes_that_join_rows_are_an_error(read, delimiter, between, stri
     ],
     ids=["list of another shape", "no patient", "cut short", "others have the cell"],
 )
-def test_short_row_that_may_hide_an_objection_is_an_error(read, rows, yes, strict):
+def test_short_row_that_may_hide_an_objection_is_an_error(read, rows, yes):
     with pytest.raises(UnreadableData, match=r"rows? 4.*: there are fewer cells"):
-        read(f"file,label,patient,answer {rows}", consent={"answer": yes}, strict=strict)
+        read(f"file,label,patient,answer {rows}", consent={"answer": yes})
 
 
-@also_for_guests
 @pytest.mark.parametrize(
     ("rows", "yes"), [("a.png,x,0 b.png,y,1 c.png,x,2,yes", ""), ("a.png,x,P1,yes b.png,y,P2,yes c.png,x,P3", "yes")]
 )
-def test_empty_cells_may_be_omitted_at_the_end_of_rows(read, rows, yes, strict):
-    assert read(f"file,label,patient,answer {rows}", consent={"answer": yes}, strict=strict) == 2
+def test_empty_cells_may_be_omitted_at_the_end_of_rows(read, rows, yes):
+    assert read(f"file,label,patient,answer {rows}", consent={"answer": yes}) == 2
 
 
 def test_short_row_is_not_negative_for_the_findings_that_it_lacks(read):

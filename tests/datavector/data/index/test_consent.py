@@ -16,7 +16,7 @@ from datavector.errors import DataError
 from datavector.labels import Classes
 from datavector.utils import names
 from tests.datavector.data.index.manifests import create_manifest
-from tests.datavector.data.index.test_refusals import CASES, HEADER, also_for_guests, warnings
+from tests.datavector.data.index.test_refusals import CASES, HEADER, warnings
 from tests.files.dicom import write_dicom
 
 BYSTANDERS = [f"other{number}" for number in range(10)]
@@ -50,39 +50,34 @@ def kept(dataset):
     return "".join(name for name in stems if name not in BYSTANDERS)
 
 
-@also_for_guests
 @pytest.mark.parametrize(
     ("accepted", "refused"), [("P-1", "p 1"), ("0012", "12.0"), ("12", "\uff11\uff12"), ("0", "00"), ("é", "e\u0301")]
 )
 @pytest.mark.parametrize("file", ["b.png", "gone.png", "a.png", ""])
-def test_objection_excludes_the_patient_in_any_spelling(read, accepted, refused, file, strict):
-    dataset = read(f"a.png,x,{accepted},yes", f"{file},x,{refused},pending", "c.png,x,P2,Yes", strict=strict)
+def test_objection_excludes_the_patient_in_any_spelling(read, accepted, refused, file):
+    dataset = read(f"a.png,x,{accepted},yes", f"{file},x,{refused},pending", "c.png,x,P2,Yes")
     assert (kept(dataset), warnings(dataset)) == ("c", [])
 
 
-@also_for_guests
 @pytest.mark.parametrize(
     ("accepted", "refused", "another"), [("P-006", "p 6", "P-060"), ("P.6", "P06", "Q6"), ("1-11", "1-011", "11-01")]
 )
-def test_objection_ignores_the_leading_zeros_of_each_number_in_an_id(read, accepted, refused, another, strict):
+def test_objection_ignores_the_leading_zeros_of_each_number_in_an_id(read, accepted, refused, another):
     rows = f"a.png,x,{accepted},yes", f"gone.png,x,{accepted},yes", f",,{refused},no", f"c.png,x,{another},yes"
-    assert kept(read(*rows, strict=strict)) == "c"
+    assert kept(read(*rows)) == "c"
 
 
-@also_for_guests
 @pytest.mark.parametrize("column", ["reader", "SeriesDescription", "Einwilligung"])
-def test_name_of_the_consent_column_makes_no_difference(read, column, strict):
+def test_name_of_the_consent_column_makes_no_difference(read, column):
     options = {"header": f"file,label,patient,{column}", "consent": {column: "yes"}, "classes": CASES}
-    assert kept(read("a.png,x,P1,yes", "b.png,x,P1,no", strict=strict, **options)) == ""
+    assert kept(read("a.png,x,P1,yes", "b.png,x,P1,no", **options)) == ""
 
 
-@also_for_guests
-def test_objection_counts_in_a_second_spelling_of_the_column(read, strict):
+def test_objection_counts_in_a_second_spelling_of_the_column(read):
     options = {"header": f"{HEADER},Consent", "others": "{0}.png,y,{0},yes,yes"}
-    assert kept(read("a.png,x,P1,yes,no", strict=strict, **options)) == ""
+    assert kept(read("a.png,x,P1,yes,no", **options)) == ""
 
 
-@also_for_guests
 @pytest.mark.parametrize(
     ("rows", "expected"),
     [
@@ -95,15 +90,14 @@ def test_objection_counts_in_a_second_spelling_of_the_column(read, strict):
         (",,1-11,yes a.png,x,11-1,", ""),
     ],
 )
-def test_empty_cell_inherits_only_the_yes_of_its_patients_own_row(read, rows, expected, strict):
-    assert kept(read(*rows.split(), strict=strict)) == expected
+def test_empty_cell_inherits_only_the_yes_of_its_patients_own_row(read, rows, expected):
+    assert kept(read(*rows.split())) == expected
 
 
-@also_for_guests
-def test_empty_cell_may_mean_yes_and_an_objectors_files_may_be_gone(read, strict):
+def test_empty_cell_may_mean_yes_and_an_objectors_files_may_be_gone(read):
     rows = "a.png,x,P1,", "gone.png,x,P1,", ",,P1,2026-01-02", "c.png,x,P2,", ",,P2,"
     options = {"header": "file,label,patient,withdrawn", "others": "{0}.png,y,{0},", "consent": {"withdrawn": ""}}
-    assert kept(read(*rows, strict=strict, **options)) == "c"
+    assert kept(read(*rows, **options)) == "c"
 
 
 def test_row_with_a_label_passes_no_yes_on(read):
@@ -159,21 +153,18 @@ def test_objectors_are_found_by_their_lesions(read):
 
 @pytest.mark.usefixtures("dicom_files")
 @pytest.mark.parametrize("objection", [",,", "gone.dcm,x,", "damaged.dcm,x,", "b.png,x,1.2E+05"])
-@also_for_guests
-def test_objection_of_an_unknown_patient_is_an_error(read, tmp_path, objection, strict):
+def test_objection_of_an_unknown_patient_is_an_error(read, tmp_path, objection):
     (tmp_path / "damaged.dcm").touch()
-    patient = "P1" if strict else ""
     with pytest.raises(DataError, match=r"row 2: .*patient"):
-        read(f"{objection},no", f"d/a/a.dcm,x,{patient},yes", f"d/c/c.dcm,x,{patient},yes", strict=strict)
+        read(f"{objection},no", "d/a/a.dcm,x,,yes", "d/c/c.dcm,x,,yes")
 
 
-@also_for_guests
-def test_objection_that_takes_over_a_fifth_is_an_error_unless_all_its_rows_refuse(read, strict):
+def test_objection_that_takes_over_a_fifth_is_an_error_unless_all_its_rows_refuse(read):
     rows = [f"{name}.png,x,unknown,yes" for name in "abc"]
     with pytest.raises(DataError, match=r"row 5: .* over a fifth"):
-        read(*rows, "gone.png,x,unknown,no", strict=strict)
-    assert kept(read(*rows[:2], "gone.png,x,unknown,no", strict=strict)) == ""
-    assert kept(read(*(row.replace("yes", "no") for row in rows), strict=strict)) == ""
+        read(*rows, "gone.png,x,unknown,no")
+    assert kept(read(*rows[:2], "gone.png,x,unknown,no")) == ""
+    assert kept(read(*(row.replace("yes", "no") for row in rows))) == ""
 
 
 def test_images_need_no_ids_until_a_patient_objects(read):
@@ -198,16 +189,14 @@ def test_objection_that_may_miss_an_image_is_an_error(read, rows, problem):
         read(*rows.split())
 
 
-@also_for_guests
-def test_line_on_consent_lists_the_unused_columns(read, strict):
-    line = read(header=f"{HEADER},research,view", select={"view": ""}, strict=strict).consent
+def test_line_on_consent_lists_the_unused_columns(read):
+    line = read(header=f"{HEADER},research,view", select={"view": ""}).consent
     assert line.endswith("\nUnused columns: 'research'.")
 
 
-@also_for_guests
-def test_consent_without_its_column_is_an_error(read, strict):
+def test_consent_without_its_column_is_an_error(read):
     with pytest.raises(DataError, match="research"):
-        read(consent={"research": ""}, strict=strict)
+        read(consent={"research": ""})
 
 
 def test_consent_without_a_manifest_is_an_error(write_image, tmp_path):
@@ -243,10 +232,9 @@ def test_refusal_without_a_file_that_matches_nobody_is_named(read):
 # --- The report
 
 
-@also_for_guests
-def test_report_counts_each_value_and_its_summary_quotes_none(read, strict):
+def test_report_counts_each_value_and_its_summary_quotes_none(read):
     rows = "a.png,x,P1,Y", "b.png,x,P2,no", "c.png,x,P3,", ",,P4,Yes", "patient1/a.png,x,P4,", ",,P5,no"
-    dataset = read(*rows, strict=strict)
+    dataset = read(*rows)
     assert dataset.consent.splitlines() == [
         "Consent is read for each patient, by the column 'patient': it is given if 'consent' is 'yes'.",
         "'consent' is read as consent in 11 rows ('yes': 10, 'Yes': 1), as the consent of the patient's own row in "
@@ -309,7 +297,6 @@ def test_report_counts_the_images_without_a_patient_apart(read):
     ("header", "others", "objection", "options"),
     [
         ("file,patient", "{0}.png,{0}", ",{}", {}),
-        ("file,patient", "{0}.png,{0}", ",{}", {"strict": True}),
         ("file,patient", "d/{0}/{0}.dcm,", ",{}", {}),
         ("patient", "{0}", "{}", {}),
         ("patient", "{0}", "{}", {"classes": CASES}),
@@ -329,7 +316,6 @@ def test_ten_objections_without_any_match_cause_a_warning(read, header, others, 
     assert "12 objections, of which 2 match an image" in dataset.consent
 
 
-@also_for_guests
 @pytest.mark.parametrize(
     "column",
     [
@@ -337,8 +323,8 @@ def test_ten_objections_without_any_match_cause_a_warning(read, header, others, 
         *("WITHDRAWNFLAG", "withdrawal_date", "date_of_withdrawal", "refusal_date", "patient_refused", "revoked_at"),
     ],
 )
-def test_unread_column_beside_a_configured_one_is_an_error_unless_ignored(read, column, strict):
-    options = {"header": f"{HEADER},{column},consent_date,withdrawal_time", "strict": strict}
+def test_unread_column_beside_a_configured_one_is_an_error_unless_ignored(read, column):
+    options = {"header": f"{HEADER},{column},consent_date,withdrawal_time"}
     with pytest.raises(UnreadConsent, match=f"no setting reads {column!r} as consent.*data.consent.*ignore_columns"):
         read("a.png,x,P1,yes", **options)
     assert kept(read("a.png,x,P1,yes", ignore_columns=[column.upper()], **options)) == "a"
@@ -350,24 +336,21 @@ def test_selected_column_that_speaks_of_consent_is_to_be_renamed(read):
     assert len(read("a.png,x,P1,yes,3", header=f"{HEADER},form_version", select={"form_version": "3"})) == 1
 
 
-@also_for_guests
 @pytest.mark.parametrize("answer", ["yes", "no", ""])
 @pytest.mark.parametrize("select", [{}, {"consent": "yes|no|"}])
-def test_unread_column_is_an_error_whatever_its_values(read, answer, select, strict):
+def test_unread_column_is_an_error_whatever_its_values(read, answer, select):
     with pytest.raises(UnreadConsent):
-        read(others=f"{{0}}.png,y,{{0}},{answer}", consent={}, select=select, strict=strict)
+        read(others=f"{{0}}.png,y,{{0}},{answer}", consent={}, select=select)
 
 
-@also_for_guests
-def test_column_for_consent_cannot_be_ignored_too(read, strict):
+def test_column_for_consent_cannot_be_ignored_too(read):
     with pytest.raises(DataError, match=r"data\.consent reads the column 'consent', which is declared irrelevant"):
-        read(ignore_columns=["Consent"], strict=strict)
+        read(ignore_columns=["Consent"])
 
 
-@also_for_guests
 @pytest.mark.parametrize("row", [",,,yes", ",x,,", "NA,NA,NA,yes", ",#N/A,,#N/A"])
-def test_row_without_file_and_patient_is_no_data(read, row, strict):
-    assert kept(read("a.png,x,P1,yes", row, strict=strict)) == "a"
+def test_row_without_file_and_patient_is_no_data(read, row):
+    assert kept(read("a.png,x,P1,yes", row)) == "a"
 
 
 @pytest.mark.parametrize("row", ["#REF!,x,,yes,", ",x,#N/A,yes,", ",x,,yes,S1", ",,,no,"])
@@ -443,12 +426,6 @@ def test_image_of_more_than_five_patients_has_no_copies(read, tmp_path, sharing,
     for name in BYSTANDERS[sharing:6]:
         shutil.copy(tmp_path / "d/c.dcm", tmp_path / f"d/{name}.dcm")
     assert len(read(",,other0,no", others="d/{0}.dcm,y,{0},yes")) == left
-
-
-@pytest.mark.usefixtures("copies")
-def test_guests_copy_under_another_id_is_an_error(read):
-    with pytest.raises(DataError, match=r"same pixels .* row 3 \(objection in row 2\)"):
-        read("d/a.dcm,x,P1,no", "d/b.dcm,x,P2,yes", strict=True)
 
 
 @pytest.mark.usefixtures("copies")

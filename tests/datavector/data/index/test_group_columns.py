@@ -11,7 +11,6 @@ import pytest
 
 from datavector.data import ImageRecord, ManifestOptions
 from datavector.data.index.loader import read_records
-from datavector.data.index.strict_manifest import read_strict_manifest
 from datavector.labels import Classes
 from tests.datavector.data.conftest import WriteSeries
 from tests.files.dicom import write_dicom
@@ -131,11 +130,6 @@ def test_study_column_with_exam_type_does_not_merge_dicom_studies(
     )
     assert [len(case.image_refs) for case in cases] == [3] * 6
     assert "StudyInstanceUID" in notes
-
-
-def test_strict_manifest_does_not_merge_dicom_studies_by_exam_type(tmp_path: Path, write_series: WriteSeries) -> None:
-    write_and_read(tmp_path, "file,label,patient,study", write_two_evaluations(write_series, "MR Head"))
-    assert len(read_strict_manifest(tmp_path / "table.csv", CASES, lambda _: None)) == 6
 
 
 def test_study_column_with_identifier_merges_dicom_studies_with_note(tmp_path: Path, write_series: WriteSeries) -> None:

@@ -50,7 +50,6 @@ def test_common_csv_encodings_and_separators_are_read(tmp_path: Path, encoding: 
     assert [(record.path.name, record.group) for record in records] == [("Müller.png", "Müller"), ("b.png", "Ångström")]
 
 
-@pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize(
     ("saved", "named", "line"),
@@ -62,10 +61,10 @@ def test_common_csv_encodings_and_separators_are_read(tmp_path: Path, encoding: 
         ("utf-16", "cp1252", 1),
     ],
 )
-def test_error_for_another_encoding_names_the_line_and_both_remedies(tmp_path, saved, named, line, newline, strict):
+def test_error_for_another_encoding_names_the_line_and_both_remedies(tmp_path, saved, named, line, newline):
     text = newline.join(["file,label,patient", "a.png,x,Meier", "b.png,y,Müller"])
     path = create_manifest(tmp_path, text, "a.png", "b.png", encoding=saved)
-    options = ManifestOptions(classes=Classes(("x", "y")), encoding=named, strict=strict)
+    options = ManifestOptions(classes=Classes(("x", "y")), encoding=named)
     with pytest.raises(UnreadableData, match=rf"manifest.csv: line {line} is not .*CSV UTF-8 or .xlsx.*data.encoding"):
         ImageDataset.read(path, options)
 

@@ -16,7 +16,6 @@ CASES = Classes(("x", "y"), max_images=9)
 DEFAULTS = {"classes": Classes(("x", "y")), "consent": {"consent": "yes"}}
 HEADER = "file,label,patient,consent"
 ACCEPTED = ("p/a.png,x,P1,yes", "q/c.png,y,P2,yes")
-also_for_guests = pytest.mark.parametrize("strict", [False, True])
 
 
 @pytest.fixture
@@ -47,24 +46,22 @@ def warnings(dataset):
     return [note for note in dataset.notes if isinstance(note, WarningNote)]
 
 
-@also_for_guests
 @pytest.mark.parametrize(
     "name",
     ["p/a.png", "P\\A.PNG", "./p/a", "q/../p/a.png", "{}/p/a.png", "D:\\e\\p\\a.png", "a.png", "link/a.png", "p/", ""],
 )
-def test_refusal_wins_in_any_spelling(read, tmp_path, name, strict):
+def test_refusal_wins_in_any_spelling(read, tmp_path, name):
     (tmp_path / "link").symlink_to("p")
-    dataset = read(HEADER, *ACCEPTED, f"{name.format(tmp_path)},,P1,", strict=strict)
+    dataset = read(HEADER, *ACCEPTED, f"{name.format(tmp_path)},,P1,")
     assert kept(dataset) == "c"
     (warning,) = warnings(dataset)
     assert "row 4 overrides row 2" in warning
     assert "P1" not in warning
 
 
-@also_for_guests
 @pytest.mark.parametrize("name", ["p/b.png", "gone/a.png", "rows.csv", "", "a", "/", "n" * 300 + "/a.png"])
-def test_invalid_or_unrelated_refusal_changes_nothing(read, name, strict):
-    dataset = read(HEADER, *ACCEPTED, f"{name},nonsense,,", strict=strict)
+def test_invalid_or_unrelated_refusal_changes_nothing(read, name):
+    dataset = read(HEADER, *ACCEPTED, f"{name},nonsense,,")
     assert kept(dataset) == "a c"
     assert not warnings(dataset)
 
@@ -90,13 +87,12 @@ def test_ambiguous_name_excludes_every_match(read, write_image):
     assert kept(read(HEADER, *ACCEPTED, "p/a.jpg,x,P1,yes", "p/a,x,P1,")) == "c"
 
 
-@also_for_guests
 @pytest.mark.parametrize(
     ("accepted", "refused", "expected"), [(1, 2, "a1 c"), (1, 1, "c"), (1, "", "c"), ("", 2, "c"), (1, "two", "c")]
 )
-def test_only_different_frames_do_not_conflict(read, accepted, refused, expected, strict):
+def test_only_different_frames_do_not_conflict(read, accepted, refused, expected):
     rows = f"p/a.png,x,P1,,{refused}", f"p/a.png,x,P1,yes,{accepted}", "q/c.png,y,P2,yes,"
-    assert kept(read(f"{HEADER},frame", *rows, strict=strict)) == expected
+    assert kept(read(f"{HEADER},frame", *rows)) == expected
 
 
 @pytest.mark.usefixtures("studies")
@@ -145,9 +141,8 @@ def test_only_a_study_in_the_folder_limits_its_refusal(read, accepted, study, ex
     assert kept(read(f"{HEADER},study", *rows, classes=CASES)) == expected
 
 
-@also_for_guests
-def test_case_keeps_its_other_images(read, strict):
-    assert kept(read(HEADER, "p,x,P1,yes", "p/a.png,x,P1,", classes=CASES, strict=strict)) == "b"
+def test_case_keeps_its_other_images(read):
+    assert kept(read(HEADER, "p,x,P1,yes", "p/a.png,x,P1,", classes=CASES)) == "b"
 
 
 @pytest.mark.usefixtures("studies")
@@ -156,12 +151,11 @@ def test_files_of_refused_paths_are_not_opened(read, monkeypatch):
     assert kept(read(HEADER, *ACCEPTED, "d,x,P3,", "d/1.dcm,x,P3,", classes=CASES)) == "a c"
 
 
-@also_for_guests
 @pytest.mark.parametrize(("column", "columns"), [("reader", {}), ("rad_id", {}), ("Arzt", {"reader": "Arzt"})])
-def test_selected_reader_chooses_a_row_but_hides_no_refusal(read, column, columns, strict):
+def test_selected_reader_chooses_a_row_but_hides_no_refusal(read, column, columns):
     rows = "p/a.png,x,P1,yes,R1", "p/a.png,y,P1,,R2", "q/c.png,x|no y,P2,yes,R1", "q/c.png,y,P2,yes,R2"
     options = {"select": {column: "R1"}, "classes": multilabel_classes(("x", "y"))}
-    (record,) = read(f"{HEADER},{column}", *rows, columns=columns, strict=strict, **options)
+    (record,) = read(f"{HEADER},{column}", *rows, columns=columns, **options)
     assert (record.path.stem, record.label) == ("c", "x|no y")
 
 
@@ -176,17 +170,6 @@ def test_warning_is_bounded(read):
     assert len(warning) < 400
 
 
-@also_for_guests
-def test_excluding_every_image_is_an_error_that_names_the_rows(read, strict):
+def test_excluding_every_image_is_an_error_that_names_the_rows(read):
     with pytest.raises(DataError, match=r"no image left.*row 3 overrides row 2"):
-        read(HEADER, ACCEPTED[0], ".,x,P1,", strict=strict)
-
-
-@pytest.mark.parametrize("refusal", ["p/a.png,x,P2,", "p,x,P3,", "p/a.png,x,,"])
-def test_guest_refuses_a_conflict_between_patients(read, refusal):
-    with pytest.raises(DataError, match=r"row 4 fails.*row 2 lists"):
-        read(HEADER, *ACCEPTED, refusal, strict=True)
-
-
-def test_missing_file_of_a_guest_is_not_taken_for_that_of_another_patient(read):
-    assert kept(read(HEADER, *ACCEPTED, "a.png,x,P3,", strict=True)) == "a c"
+        read(HEADER, ACCEPTED[0], ".,x,P1,")

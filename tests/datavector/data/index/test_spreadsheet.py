@@ -13,7 +13,7 @@ from xml.sax.saxutils import escape
 import numpy as np
 import pytest
 
-from datavector.data import ImageDataset, ManifestOptions
+from datavector.data import ManifestOptions
 from datavector.data.index.loader import read_records
 from datavector.errors import DataError, UnreadableData
 from datavector.labels import Classes
@@ -328,11 +328,6 @@ def test_error_in_a_date_that_chooses_among_a_folders_studies_names_its_cell(pat
         write_dicom(path.parent / f"d/{day}.dcm", np.zeros((8, 8), np.uint8), StudyDate=f"2026010{day}", Modality="DX")
     with pytest.raises(UnreadableData, match="column 'date' has an error value"):
         read_records(write_workbook(path, [["file", "label", "date"], ["d", "x", ERROR_VALUE]]))
-
-
-def test_guest_refuses_a_workbook_that_is_named_as_csv(path: Path) -> None:
-    with pytest.raises(DataError, match="needs a CSV manifest"):
-        ImageDataset.read(write_xlsx(path.with_suffix(".csv"), ROWS), replace(ALLOWS_EMPTY, strict=True))
 
 
 def test_stored_empty_result_is_empty(path: Path) -> None:

@@ -88,10 +88,9 @@ def test_different_labels_stay_different(labels):
     assert len({*map(normalize_label, labels)}) == len(labels)
 
 
-@pytest.mark.parametrize("strict", [False, True])
-def test_agent_and_guest_match_numbers_with_classes(write, strict):
+def test_numbers_are_matched_with_classes(write):
     path = write(table(label=["0.0", "0,5", "01"], patient=ROWS))
-    images = ImageDataset.read(path, ManifestOptions(classes=Classes(["0", "0.5", "1"]), strict=strict))
+    images = ImageDataset.read(path, ManifestOptions(classes=Classes(["0", "0.5", "1"])))
     assert {image.label for image in images} == {"0", "0.5", "1"}
 
 
