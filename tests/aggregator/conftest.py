@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -14,7 +14,7 @@ import pytest
 from aggregator.resources.common import Artifact, Metadata, utc_now
 from aggregator.resources.vector import DataVector, VectorSpec, VectorStatus
 from aggregator.store.files import Store
-from datavector.artifacts.base_model import BaseModelFolder, is_batchnorm_statistic
+from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.vector import write_vector
 from devcluster.client import Cluster
 from tests.cluster.aggregation import Namespace, RunningOperator, record
@@ -26,18 +26,23 @@ Deliver = Callable[..., DataVector]
 def deliver(tmp_path: Path) -> Deliver:
     """Return a function that stores a hospital's vector as the receiver does: `deliver(store, base, "north")`.
 
-    The vector is a small perturbation, seeded by hospital and sequence. `far` is added to its BatchNorm statistics.
+    The vector is a small perturbation, seeded by hospital and sequence. `tuned` replaces some of its tensors.
     """
 
     def store_vector(
-        store: Store, base: BaseModelFolder, hospital: str, *, sequence: int = 1, images: int = 100, far: float = 0
+        store: Store,
+        base: BaseModelFolder,
+        hospital: str,
+        *,
+        sequence: int = 1,
+        images: int = 100,
+        tuned: Mapping[str, np.ndarray] | None = None,
     ) -> DataVector:
         rng = np.random.default_rng([sequence, *hospital.encode()])
         with base.open() as weights:
-            tuned = {spec.name: _perturb(weights.read(spec.name), rng) for spec in base.layout.tensors}
-        tuned |= {name: values + np.float32(far) for name, values in tuned.items() if is_batchnorm_statistic(name)}
+            perturbed = {spec.name: _perturb(weights.read(spec.name), rng) for spec in base.layout.tensors}
         path = tmp_path / "vector"
-        sha256 = write_vector(path, base, tuned)
+        sha256 = write_vector(path, base, {**perturbed, **(tuned or {})}, hospital.encode())
         blob = store.blob(hospital, sha256)
         blob.parent.mkdir(parents=True, exist_ok=True)
         shutil.move(path, blob)  # the store may be on another file system
