@@ -1,8 +1,7 @@
 """Protobuf conversion of a hospital's evaluation report (`EvaluationReport`).
 
-A report holds evaluation results on held-out patients, and feature statistics of the training images: per-class sums
-and the second moment of the backbone's features, projected to fewer dimensions. Incoming messages are untrusted: they
-must be internally consistent and match the base model's classes.
+A report holds evaluation results on held-out patients. Incoming messages are untrusted: they must be internally
+consistent and match the base model's classes.
 
 The protobuf field names cannot change. They mean:
 
@@ -18,7 +17,6 @@ The protobuf field names cannot change. They mean:
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -39,7 +37,6 @@ from datavector.evaluation.patient_counts import (
 )
 from datavector.evaluation.patient_ids import PatientIds
 from datavector.evaluation.roc import ScoreHistograms
-from datavector.head.ridge import FeatureStatistics
 from datavector.labels import Classes
 from datavector.release import card_fields
 from datavector.wire.names import EvaluationReport
@@ -47,7 +44,6 @@ from datavector.wire.v1 import exchange_pb2
 
 MAX_IMAGES = 10**9  # per hospital
 MAX_SUBGROUP_NAME_CHARS = 80  # each for the attribute and its value
-MAX_STATISTIC_MAGNITUDE = 1e30  # far above what real features give, yet small enough that pooled sums stay finite
 _PATIENT_ID_CODES = {
     PatientIds.UNKNOWN: exchange_pb2.PATIENT_IDS_UNKNOWN,
     PatientIds.NONE: exchange_pb2.PATIENT_IDS_NONE,
@@ -229,60 +225,3 @@ def _require_consistent(is_consistent: bool | np.bool_) -> None:
             "the evaluation results do not match this base model's classes, or do not add up",
             remedy="use a matching version, and start the agent again",
         )
-
-
-def to_statistics_message(sums: FeatureStatistics) -> exchange_pb2.FeatureSums:
-    return exchange_pb2.FeatureSums(
-        counts=sums.counts.astype(np.int64).tolist(),
-        sums=sums.sums.ravel().tolist(),
-        second=sums.second.ravel().tolist(),
-    )
-
-
-def from_statistics_message(
-    message: exchange_pb2.FeatureSums, max_dimensions: int, announced_counts: Sequence[int]
-) -> FeatureStatistics:
-    """Parse and validate feature statistics.
-
-    Args:
-        max_dimensions: the number of the projection's rows. The statistics may be in fewer, the leading ones.
-        announced_counts: training images per class, as the hospital reported them with its weight delta. The statistics
-            may not cover more.
-
-    Raises:
-        ProtocolError: the shapes are wrong, or no set of images could have these statistics.
-    """
-    num_classes = len(announced_counts)
-    dimensions = min(max(math.isqrt(len(message.second)), 1), max_dimensions)
-    expected_lengths = (num_classes, num_classes * dimensions, dimensions * dimensions)
-    if (len(message.counts), len(message.sums), len(message.second)) != expected_lengths:
-        raise _invalid_statistics_error("have other classes or projection dimensions than requested")
-    if any(count > limit for count, limit in zip(message.counts, announced_counts, strict=True)):
-        raise _invalid_statistics_error("cover more images than were announced with its vector")
-    counts = np.array(message.counts, dtype=np.float64)
-    sums = np.array(message.sums, dtype=np.float64).reshape(num_classes, dimensions)
-    second_moment = np.array(message.second, dtype=np.float64).reshape(dimensions, dimensions)
-    # A NaN fails any comparison.
-    if not all((np.abs(values) <= MAX_STATISTIC_MAGNITUDE).all() for values in (sums, second_moment)):
-        raise _invalid_statistics_error("are not finite, or implausibly large")
-    if sums[counts == 0].any() or not _is_realizable(counts, sums, second_moment):
-        raise _invalid_statistics_error("cannot come from any images")
-    return FeatureStatistics(counts, sums, (second_moment + second_moment.T) / 2)
-
-
-def _is_realizable(counts: NDArray[np.float64], sums: NDArray[np.float64], second_moment: NDArray[np.float64]) -> bool:
-    """Return whether the second moment is symmetric, and the implied within-class scatter positive semidefinite."""
-    # Relative to the largest entry, to allow for rounding error.
-    tolerance = 1e-6 * max(float(np.abs(second_moment).max(initial=0)), 1e-30)
-    if not np.allclose(second_moment, second_moment.T, rtol=0, atol=tolerance):
-        return False
-    weighted_means = sums / np.sqrt(np.maximum(counts, 1))[:, None]
-    within_class_scatter = (second_moment + second_moment.T) / 2 - weighted_means.T @ weighted_means
-    return bool(np.linalg.eigvalsh(within_class_scatter).min(initial=0) >= -tolerance)
-
-
-def _invalid_statistics_error(problem: str) -> ProtocolError:
-    return ProtocolError(
-        f"the feature statistics of this hospital {problem}",
-        remedy="use a matching version; if the images changed, retrain",
-    )

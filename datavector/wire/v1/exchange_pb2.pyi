@@ -65,14 +65,13 @@ class DescribeReply(_message.Message):
     def __init__(self, hospital: _Optional[str] = ..., policies: _Optional[_Iterable[_Union[PolicyInfo, _Mapping]]] = ...) -> None: ...
 
 class PolicyInfo(_message.Message):
-    __slots__ = ("name", "base_digest", "base_files", "waiting_for", "ready_version", "last_sequence", "looks", "next_update", "last_vector")
+    __slots__ = ("name", "base_digest", "base_files", "waiting_for", "ready_version", "last_sequence", "next_update", "last_vector")
     NAME_FIELD_NUMBER: _ClassVar[int]
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     BASE_FILES_FIELD_NUMBER: _ClassVar[int]
     WAITING_FOR_FIELD_NUMBER: _ClassVar[int]
     READY_VERSION_FIELD_NUMBER: _ClassVar[int]
     LAST_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
-    LOOKS_FIELD_NUMBER: _ClassVar[int]
     NEXT_UPDATE_FIELD_NUMBER: _ClassVar[int]
     LAST_VECTOR_FIELD_NUMBER: _ClassVar[int]
     name: str
@@ -81,10 +80,9 @@ class PolicyInfo(_message.Message):
     waiting_for: str
     ready_version: str
     last_sequence: int
-    looks: _containers.RepeatedCompositeFieldContainer[Look]
     next_update: NextUpdate
     last_vector: VectorInfo
-    def __init__(self, name: _Optional[str] = ..., base_digest: _Optional[str] = ..., base_files: _Optional[_Iterable[_Union[FileInfo, _Mapping]]] = ..., waiting_for: _Optional[str] = ..., ready_version: _Optional[str] = ..., last_sequence: _Optional[int] = ..., looks: _Optional[_Iterable[_Union[Look, _Mapping]]] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., last_vector: _Optional[_Union[VectorInfo, _Mapping]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., base_digest: _Optional[str] = ..., base_files: _Optional[_Iterable[_Union[FileInfo, _Mapping]]] = ..., waiting_for: _Optional[str] = ..., ready_version: _Optional[str] = ..., last_sequence: _Optional[int] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., last_vector: _Optional[_Union[VectorInfo, _Mapping]] = ...) -> None: ...
 
 class NextUpdate(_message.Message):
     __slots__ = ("number", "new_images_wait", "is_paced", "not_before")
@@ -227,22 +225,33 @@ class SentVector(_message.Message):
     def __init__(self, base_digest: _Optional[str] = ..., sha256: _Optional[str] = ...) -> None: ...
 
 class WithdrawReply(_message.Message):
-    __slots__ = ("vectors", "revoked_versions", "results", "withdraws_results")
+    __slots__ = ("vectors", "revoked_versions", "results", "withdraws_results", "lost_models")
     VECTORS_FIELD_NUMBER: _ClassVar[int]
     REVOKED_VERSIONS_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     WITHDRAWS_RESULTS_FIELD_NUMBER: _ClassVar[int]
+    LOST_MODELS_FIELD_NUMBER: _ClassVar[int]
     vectors: _containers.RepeatedScalarFieldContainer[str]
     revoked_versions: _containers.RepeatedScalarFieldContainer[str]
     results: _containers.RepeatedScalarFieldContainer[str]
     withdraws_results: bool
-    def __init__(self, vectors: _Optional[_Iterable[str]] = ..., revoked_versions: _Optional[_Iterable[str]] = ..., results: _Optional[_Iterable[str]] = ..., withdraws_results: bool = ...) -> None: ...
+    lost_models: _containers.RepeatedCompositeFieldContainer[LostModel]
+    def __init__(self, vectors: _Optional[_Iterable[str]] = ..., revoked_versions: _Optional[_Iterable[str]] = ..., results: _Optional[_Iterable[str]] = ..., withdraws_results: bool = ..., lost_models: _Optional[_Iterable[_Union[LostModel, _Mapping]]] = ...) -> None: ...
+
+class LostModel(_message.Message):
+    __slots__ = ("policy", "cohort_size", "lacks_top_ups")
+    POLICY_FIELD_NUMBER: _ClassVar[int]
+    COHORT_SIZE_FIELD_NUMBER: _ClassVar[int]
+    LACKS_TOP_UPS_FIELD_NUMBER: _ClassVar[int]
+    policy: str
+    cohort_size: int
+    lacks_top_ups: bool
+    def __init__(self, policy: _Optional[str] = ..., cohort_size: _Optional[int] = ..., lacks_top_ups: bool = ...) -> None: ...
 
 class BeginVisitRequest(_message.Message):
-    __slots__ = ("policy", "held", "guest", "only_looks", "repeats_withdrawals", "limits", "images_read_for", "corrected", "serves")
+    __slots__ = ("policy", "held", "only_looks", "repeats_withdrawals", "limits", "images_read_for", "corrected", "serves")
     POLICY_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
-    GUEST_FIELD_NUMBER: _ClassVar[int]
     ONLY_LOOKS_FIELD_NUMBER: _ClassVar[int]
     REPEATS_WITHDRAWALS_FIELD_NUMBER: _ClassVar[int]
     LIMITS_FIELD_NUMBER: _ClassVar[int]
@@ -251,14 +260,13 @@ class BeginVisitRequest(_message.Message):
     SERVES_FIELD_NUMBER: _ClassVar[int]
     policy: str
     held: _containers.RepeatedScalarFieldContainer[str]
-    guest: bool
     only_looks: bool
     repeats_withdrawals: bool
     limits: AgentLimits
     images_read_for: int
     corrected: _containers.RepeatedScalarFieldContainer[str]
     serves: str
-    def __init__(self, policy: _Optional[str] = ..., held: _Optional[_Iterable[str]] = ..., guest: bool = ..., only_looks: bool = ..., repeats_withdrawals: bool = ..., limits: _Optional[_Union[AgentLimits, _Mapping]] = ..., images_read_for: _Optional[int] = ..., corrected: _Optional[_Iterable[str]] = ..., serves: _Optional[str] = ...) -> None: ...
+    def __init__(self, policy: _Optional[str] = ..., held: _Optional[_Iterable[str]] = ..., only_looks: bool = ..., repeats_withdrawals: bool = ..., limits: _Optional[_Union[AgentLimits, _Mapping]] = ..., images_read_for: _Optional[int] = ..., corrected: _Optional[_Iterable[str]] = ..., serves: _Optional[str] = ...) -> None: ...
 
 class AgentLimits(_message.Message):
     __slots__ = ("retraining_refusal", "max_generation", "evaluation_refusal", "digest", "failure", "training_refusal")
@@ -277,24 +285,21 @@ class AgentLimits(_message.Message):
     def __init__(self, retraining_refusal: _Optional[str] = ..., max_generation: _Optional[int] = ..., evaluation_refusal: _Optional[str] = ..., digest: _Optional[str] = ..., failure: _Optional[str] = ..., training_refusal: _Optional[str] = ...) -> None: ...
 
 class BeginVisitReply(_message.Message):
-    __slots__ = ("version", "base_digest", "weights", "poll_seconds", "directions", "revoked", "network", "withdrawn", "anew", "frame", "familiar", "alone", "block_detector", "next_update", "notices", "evaluated", "provisional", "untrained", "needed", "awaits_withdrawals", "generation")
+    __slots__ = ("version", "base_digest", "weights", "poll_seconds", "revoked", "network", "withdrawn", "anew", "familiar", "alone", "block_detector", "next_update", "notices", "evaluated", "untrained", "needed", "awaits_withdrawals", "generation")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
     WEIGHTS_FIELD_NUMBER: _ClassVar[int]
     POLL_SECONDS_FIELD_NUMBER: _ClassVar[int]
-    DIRECTIONS_FIELD_NUMBER: _ClassVar[int]
     REVOKED_FIELD_NUMBER: _ClassVar[int]
     NETWORK_FIELD_NUMBER: _ClassVar[int]
     WITHDRAWN_FIELD_NUMBER: _ClassVar[int]
     ANEW_FIELD_NUMBER: _ClassVar[int]
-    FRAME_FIELD_NUMBER: _ClassVar[int]
     FAMILIAR_FIELD_NUMBER: _ClassVar[int]
     ALONE_FIELD_NUMBER: _ClassVar[int]
     BLOCK_DETECTOR_FIELD_NUMBER: _ClassVar[int]
     NEXT_UPDATE_FIELD_NUMBER: _ClassVar[int]
     NOTICES_FIELD_NUMBER: _ClassVar[int]
     EVALUATED_FIELD_NUMBER: _ClassVar[int]
-    PROVISIONAL_FIELD_NUMBER: _ClassVar[int]
     UNTRAINED_FIELD_NUMBER: _ClassVar[int]
     NEEDED_FIELD_NUMBER: _ClassVar[int]
     AWAITS_WITHDRAWALS_FIELD_NUMBER: _ClassVar[int]
@@ -303,24 +308,21 @@ class BeginVisitReply(_message.Message):
     base_digest: str
     weights: FileInfo
     poll_seconds: int
-    directions: bytes
     revoked: _containers.RepeatedScalarFieldContainer[str]
     network: Network
     withdrawn: Withdrawn
     anew: Network
-    frame: Frame
     familiar: bytes
     alone: bool
     block_detector: BlockDetector
     next_update: NextUpdate
     notices: _containers.RepeatedCompositeFieldContainer[Notice]
     evaluated: _containers.RepeatedScalarFieldContainer[str]
-    provisional: bool
     untrained: _containers.RepeatedScalarFieldContainer[str]
     needed: Needed
     awaits_withdrawals: bool
     generation: int
-    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., directions: _Optional[bytes] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., familiar: _Optional[bytes] = ..., alone: bool = ..., block_detector: _Optional[_Union[BlockDetector, _Mapping]] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., evaluated: _Optional[_Iterable[str]] = ..., provisional: bool = ..., untrained: _Optional[_Iterable[str]] = ..., needed: _Optional[_Union[Needed, _Mapping]] = ..., awaits_withdrawals: bool = ..., generation: _Optional[int] = ...) -> None: ...
+    def __init__(self, version: _Optional[str] = ..., base_digest: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., poll_seconds: _Optional[int] = ..., revoked: _Optional[_Iterable[str]] = ..., network: _Optional[_Union[Network, _Mapping]] = ..., withdrawn: _Optional[_Union[Withdrawn, _Mapping]] = ..., anew: _Optional[_Union[Network, _Mapping]] = ..., familiar: _Optional[bytes] = ..., alone: bool = ..., block_detector: _Optional[_Union[BlockDetector, _Mapping]] = ..., next_update: _Optional[_Union[NextUpdate, _Mapping]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., evaluated: _Optional[_Iterable[str]] = ..., untrained: _Optional[_Iterable[str]] = ..., needed: _Optional[_Union[Needed, _Mapping]] = ..., awaits_withdrawals: bool = ..., generation: _Optional[int] = ...) -> None: ...
 
 class Needed(_message.Message):
     __slots__ = ("vectors",)
@@ -334,11 +336,9 @@ class Notice(_message.Message):
         __slots__ = ()
         UNKNOWN: _ClassVar[Notice.Work]
         VECTOR: _ClassVar[Notice.Work]
-        STATISTICS: _ClassVar[Notice.Work]
         RESULTS: _ClassVar[Notice.Work]
     UNKNOWN: Notice.Work
     VECTOR: Notice.Work
-    STATISTICS: Notice.Work
     RESULTS: Notice.Work
     WORK_FIELD_NUMBER: _ClassVar[int]
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
@@ -355,24 +355,6 @@ class BlockDetector(_message.Message):
     detector: bytes
     block: int
     def __init__(self, detector: _Optional[bytes] = ..., block: _Optional[int] = ...) -> None: ...
-
-class Frame(_message.Message):
-    __slots__ = ("centre", "length")
-    CENTRE_FIELD_NUMBER: _ClassVar[int]
-    LENGTH_FIELD_NUMBER: _ClassVar[int]
-    centre: _containers.RepeatedScalarFieldContainer[float]
-    length: float
-    def __init__(self, centre: _Optional[_Iterable[float]] = ..., length: _Optional[float] = ...) -> None: ...
-
-class Look(_message.Message):
-    __slots__ = ("base_digest", "sha256", "noise")
-    BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
-    SHA256_FIELD_NUMBER: _ClassVar[int]
-    NOISE_FIELD_NUMBER: _ClassVar[int]
-    base_digest: str
-    sha256: str
-    noise: int
-    def __init__(self, base_digest: _Optional[str] = ..., sha256: _Optional[str] = ..., noise: _Optional[int] = ...) -> None: ...
 
 class Withdrawn(_message.Message):
     __slots__ = ("vectors",)
@@ -393,7 +375,7 @@ class Network(_message.Message):
     def __init__(self, version: _Optional[str] = ..., weights: _Optional[_Union[FileInfo, _Mapping]] = ..., generation: _Optional[int] = ..., last_sequence: _Optional[int] = ...) -> None: ...
 
 class VisitReport(_message.Message):
-    __slots__ = ("version", "validation", "sums", "refusal", "groups", "about", "touched", "patients", "guest", "patient_ids")
+    __slots__ = ("version", "validation", "refusal", "groups", "about", "touched", "patients", "patient_ids")
     class AboutEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -403,35 +385,21 @@ class VisitReport(_message.Message):
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     VERSION_FIELD_NUMBER: _ClassVar[int]
     VALIDATION_FIELD_NUMBER: _ClassVar[int]
-    SUMS_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     ABOUT_FIELD_NUMBER: _ClassVar[int]
     TOUCHED_FIELD_NUMBER: _ClassVar[int]
     PATIENTS_FIELD_NUMBER: _ClassVar[int]
-    GUEST_FIELD_NUMBER: _ClassVar[int]
     PATIENT_IDS_FIELD_NUMBER: _ClassVar[int]
     version: str
     validation: Counts
-    sums: FeatureSums
     refusal: str
     groups: _containers.RepeatedCompositeFieldContainer[Group]
     about: _containers.ScalarMap[str, str]
     touched: bool
     patients: Patients
-    guest: GuestSums
     patient_ids: PatientIds
-    def __init__(self, version: _Optional[str] = ..., validation: _Optional[_Union[Counts, _Mapping]] = ..., sums: _Optional[_Union[FeatureSums, _Mapping]] = ..., refusal: _Optional[str] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., about: _Optional[_Mapping[str, str]] = ..., touched: bool = ..., patients: _Optional[_Union[Patients, _Mapping]] = ..., guest: _Optional[_Union[GuestSums, _Mapping]] = ..., patient_ids: _Optional[_Union[PatientIds, str]] = ...) -> None: ...
-
-class GuestSums(_message.Message):
-    __slots__ = ("counts", "sums", "noise")
-    COUNTS_FIELD_NUMBER: _ClassVar[int]
-    SUMS_FIELD_NUMBER: _ClassVar[int]
-    NOISE_FIELD_NUMBER: _ClassVar[int]
-    counts: _containers.RepeatedScalarFieldContainer[int]
-    sums: _containers.RepeatedScalarFieldContainer[int]
-    noise: int
-    def __init__(self, counts: _Optional[_Iterable[int]] = ..., sums: _Optional[_Iterable[int]] = ..., noise: _Optional[int] = ...) -> None: ...
+    def __init__(self, version: _Optional[str] = ..., validation: _Optional[_Union[Counts, _Mapping]] = ..., refusal: _Optional[str] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., about: _Optional[_Mapping[str, str]] = ..., touched: bool = ..., patients: _Optional[_Union[Patients, _Mapping]] = ..., patient_ids: _Optional[_Union[PatientIds, str]] = ...) -> None: ...
 
 class Patients(_message.Message):
     __slots__ = ("taught", "held_out", "left_out", "evaluated")
@@ -490,16 +458,6 @@ class Group(_message.Message):
     value: str
     scores: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, trait: _Optional[str] = ..., value: _Optional[str] = ..., scores: _Optional[_Iterable[int]] = ...) -> None: ...
-
-class FeatureSums(_message.Message):
-    __slots__ = ("counts", "sums", "second")
-    COUNTS_FIELD_NUMBER: _ClassVar[int]
-    SUMS_FIELD_NUMBER: _ClassVar[int]
-    SECOND_FIELD_NUMBER: _ClassVar[int]
-    counts: _containers.RepeatedScalarFieldContainer[int]
-    sums: _containers.RepeatedScalarFieldContainer[float]
-    second: _containers.RepeatedScalarFieldContainer[float]
-    def __init__(self, counts: _Optional[_Iterable[int]] = ..., sums: _Optional[_Iterable[float]] = ..., second: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class VisitReply(_message.Message):
     __slots__ = ("said",)

@@ -145,14 +145,14 @@ class ExchangeServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def BeginVisit(self, request, context):
-        """Returns the newest Ready version for the caller to evaluate on its images; no version if it already has.
+        """Returns what is revoked, the training that the caller is asked for, and an update's last model to evaluate.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CompleteVisit(self, request, context):
-        """Submits the evaluation results and feature statistics (a few kilobytes), or the reason for declining.
+        """Submits the evaluation results (a few kilobytes), or the reason for declining.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
