@@ -37,7 +37,7 @@ def import_base(source: Path, store: Path) -> str:
     """
     _require_store(store)
     base = Store(store).import_base(source)
-    if not (base.path / BASE_GRAPH_FILE).is_file():
+    if not (base.is_retired or (base.path / BASE_GRAPH_FILE).is_file()):
         raise BaseModelError(
             f"{source} has no {BASE_GRAPH_FILE}, without which nothing can be released",
             remedy=f"run `datavector base graph {source}` on a machine with torch, and import it again",
