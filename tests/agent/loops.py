@@ -23,11 +23,10 @@ def contribute(agent, inputs):
     return vector
 
 
-def poll_releases(agent, inputs, vector, *, once, trains=True):
+def poll_releases(agent, inputs, vector, *, once):
     if not agent.state.roster.exists():
         draw_up_roster(agent, inputs)
     participant = Participant(agent, scans=not once)
-    participant.trains &= trains
     participant.take_part(inputs, vector)
     Loop(participant, once=once).run()
 

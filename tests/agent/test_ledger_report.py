@@ -13,7 +13,7 @@ from agent.transport.upload import upload
 from datavector.errors import UsageError
 from datavector.evaluation.roc import SCORE_BINS
 from datavector.wire.names import EvaluationReport
-from datavector.wire.v1.exchange_pb2 import Counts, FeatureSums
+from datavector.wire.v1.exchange_pb2 import Counts
 from tests.peers.serving import announce, write_random_vector
 
 
@@ -31,8 +31,7 @@ def state(receiver, small_base, connect, tmp_path):
     scores = np.zeros((2, 2, SCORE_BINS), dtype=int)
     scores[:, 0, 5], scores[:, 1, 80] = (2, 7), (7, 2)
     counts = Counts(labels=[0, 1], predictions=[0, 0], images=[7, 2], scores=scores.ravel().tolist(), refused=[0, 5])
-    sums = FeatureSums(counts=[30, 0], sums=[1.5, 2.5], second=[4.25])
-    report = EvaluationReport(version="small-1", validation=counts, sums=sums, about={"labels": "two readers"})
+    report = EvaluationReport(version="small-1", validation=counts, about={"labels": "two readers"})
     report.groups.add(trait="sex", value="female", scores=counts.scores)
     with client.ledger.sending(EntryKind.EVALUATION, to="site", base=small_base.digest, payload=MessageToDict(report)):
         pass
@@ -55,12 +54,10 @@ def test_listed_line_numbers_show_uploaded_content(state, small_base, capsys):
     evaluation = show("sending evaluation")
     assert "7  a -> a" in evaluation
     assert "2  b -> a" in evaluation
-    assert "few  b" in evaluation
     assert "5  b" in evaluation.partition("out of distribution")[2]
     assert evaluation.count("0       7  a, 0.966 to 0.973") == 2
     assert "Those of them whose sex is female, by their score for each class" in evaluation
     assert "Dataset description (labels): two readers" in evaluation
-    assert "4.25" in evaluation
     assert '"reason": "a trial"' in show("sending withdrawal")
 
 
@@ -75,7 +72,17 @@ def test_listed_line_numbers_show_uploaded_content(state, small_base, capsys):
         (EntryKind.ANNOUNCEMENT, None, "The content was not recorded"),
         (EntryKind.EVALUATION, {"version": "small-2", "ofANewerVersion": 7}, '"ofANewerVersion": 7'),
         (EntryKind.EVALUATION, {"validation": {"labels": [5], "predictions": [5], "images": ["7"]}}, '"images": [\n'),
-        (EntryKind.EVALUATION, {"sums": {"counts": [30]}}, "Another version of DataVector wrote this line"),
+        (
+            EntryKind.EVALUATION,
+            {"version": "small-2", "sums": {"counts": ["30"], "second": [4.25]}},
+            'The report on small-2.\nFeature statistics of the training images: {"counts": ["30"], "second": [4.25]}',
+        ),
+        (
+            EntryKind.ANNOUNCEMENT,
+            {"training": {"epochs": 4, "steps": 28, "learningRate": 5e-5, "noise": 0.08}},
+            "Training: 4 epochs, 28 steps, peak learning rate 5e-05, noise 8%.",
+        ),
+        (EntryKind.EVALUATION, {"guest": {"noise": "9"}}, 'statistics, with noise, in units of 2^-20: {"noise": "9"}'),
     ],
 )
 def test_entries_written_by_other_versions_are_printed(state, small_base, capsys, kind, payload, expected):

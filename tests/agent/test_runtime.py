@@ -13,10 +13,9 @@ from agent import withdrawal as consent
 from agent.settings import AgentSettings, Tls
 from agent.state_folder import AGENT, StateFolder
 from agent.training import preflight
-from agent.transport.privacy_budget import PrivacyBudget
+from agent.transport.disclosure_ledger import Entry, timestamp
 from datavector.errors import AlreadyWithdrawn, CertificateError, Interrupted, TryAgain, Unreachable, UsageError
 from datavector.utils.fs import claim_folder
-from datavector.wire.v1.exchange_pb2 import Look, PolicyInfo
 from tests.agent.conftest import DAMAGED_JSON, make_agent_settings
 
 DIGEST = f"sha256:{'a' * 64}"
@@ -135,24 +134,27 @@ def test_corrupt_cached_policy_is_ignored(tmp_path, content):
     assert runtime.last_policy(make_agent_settings(tmp_path)) is None
 
 
-@pytest.mark.parametrize("is_ledger_lost", [False, True])
-def test_only_rejoin_for_all_base_models_ends_guest_status(tmp_path, capsys, is_ledger_lost):
+@pytest.mark.parametrize(
+    ("kind", "payload"), [("guarantee", {"auroc": 0.7, "looks": 4}), ("visit, by the site", {"guest": {"noise": 9}})]
+)
+def test_former_guest_may_send_nothing_until_it_rejoins_for_all_base_models(tmp_path, capsys, kind, payload):
     state = StateFolder(tmp_path)
     claim_folder(state.root, AGENT)
-    if not is_ledger_lost:
-        PrivacyBudget(0.7, 4).record(state.ledger)
-    policy = PolicyInfo(base_digest=f"sha256:{'b' * 64}", looks=[Look()] if is_ledger_lost else [])
-    consent.rejoin(state, base_digest=DIGEST)
-    assert preflight.was_guest(state.ledger, policy)
-    assert is_ledger_lost or "stays a guest" in capsys.readouterr().out
+    state.ledger.decide(kind, payload=payload)
+    with pytest.raises(UsageError, match="for all base models"):
+        consent.rejoin(state, base_digest=DIGEST)
+    state.ledger.decide("rejoin", DIGEST)
+    for what in ("announcement", "vector", "visit"):
+        with pytest.raises(AlreadyWithdrawn, match="was a guest"), state.ledger.sending(what, to="", base=DIGEST):
+            pass
     consent.rejoin(state, base_digest="")
-    assert not preflight.was_guest(state.ledger, policy)
+    assert "no formal privacy guarantee" in capsys.readouterr().out
+    assert not state.ledger.is_former_guest()
 
 
 def test_former_guest_that_sent_a_vector_under_an_older_release_stays_a_member(tmp_path):
     ledger = StateFolder(tmp_path).ledger
-    PrivacyBudget(0.7, 4).record(ledger)
+    ledger.decide("guarantee", payload={"auroc": 0.7, "looks": 4})
     ledger.decide("rejoin", DIGEST)
-    with ledger.sending("vector", to="aggregator", base=DIGEST):
-        pass
-    assert not preflight.was_guest(ledger, PolicyInfo(base_digest=DIGEST, looks=[Look()]))
+    ledger.append(Entry(timestamp(), "sending", "vector", 1, "ab", "aggregator", DIGEST))
+    assert not ledger.is_former_guest()

@@ -62,7 +62,7 @@ class Archive:
         self.pending = []
         self.failing = []
         self.changes = self.additions = self.objections = 0
-        self.is_away = self.is_by_patient = self.is_guest = self.keeps_pseudonyms = False
+        self.is_away = self.is_by_patient = self.keeps_pseudonyms = False
         self._random = random
         self._is_dicom = is_dicom
         self._pseudonyms = {}
@@ -173,7 +173,6 @@ class Archive:
                 self.changes += len(copies)
                 for scan in copies:
                     scan.is_copy = True
-                    scan.answers = () if self.is_guest else scan.answers  # as the error of a guest's agent advises
 
     def exclude_and_renumber(self, scan):
         """Give the objector's file name to another patient, as an export that numbers its files does."""

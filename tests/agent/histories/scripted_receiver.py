@@ -5,9 +5,7 @@ import numpy as np
 from aggregator.receiver.service import Receiver
 from aggregator.resources.vector import last_sequence
 from aggregator.resources.version import ModelVersion
-from datavector.artifacts.safetensors_io import FLOAT, write_tensors
-from datavector.head.private_statistics import ClippingFrame
-from datavector.wire.guest_statistics import to_frame_message
+from datavector.artifacts.safetensors_io import write_tensors
 from datavector.wire.names import EvaluationReceipt, EvaluationReport
 from datavector.wire.poll_reply import version_of
 from datavector.wire.v1.exchange_pb2 import NextUpdate
@@ -19,7 +17,6 @@ class ScriptedReceiver(Receiver):
     Attributes:
         to_evaluate: a version's name, or None.
         to_train_from: the same; "" asks for a top-up.
-        backbones: a number for each version.
     """
 
     def begin(self, base):
@@ -27,24 +24,21 @@ class ScriptedReceiver(Receiver):
         self.update = NextUpdate(number=1)
         self.to_evaluate = None
         self.to_train_from = None
-        self.backbones = {}
         self.reports = []
         self._versions = {}
 
-    def publish(self, *, same_backbone=False) -> str:
+    def publish(self) -> str:
         name = f"small-{len(self._versions)}"
-        self.backbones[name] = max(self.backbones.values(), default=0) + (not same_backbone)
         entry = {"dataVector": "south-0", "hospital": "south", "digest": f"sha256:{64 * '0'}", "sampleCount": 1}
         spec = {"policyRef": "small", "baseModelRef": self.base.digest, "method": {}, "body": 64 * "b"}
-        spec |= {"inputs": [entry | {"toldCount": 1}], "inputsHash": 64 * "0"}
+        spec |= {"inputs": [entry], "inputsHash": 64 * "0"}
         self._versions[name] = ModelVersion.parse({"metadata": {"name": name}, "spec": spec})
         layout = self.base.trainable_layout
         with self.base.open() as file:
-            tensors = []
-            for tensor in layout.tensors:
-                shift = len(self._versions) if tensor.name in self.base.head_tensors else self.backbones[name]
-                tensors.append(file.read(tensor.name) + np.float32(1e-6 * shift))
-        write_tensors(self.store.weights(name), layout, tensors)
+            shift = np.float32(1e-6 * len(self._versions))
+            tensors = [file.read(tensor) + shift * (tensor not in self.base.head_tensors) for tensor in layout.by_name]
+        for path in (self.store.weights(name), self.store.start_weights(name)):
+            write_tensors(path, layout, tensors)
         return name
 
     def _require_ready(self, version_name):
@@ -62,9 +56,6 @@ class ScriptedReceiver(Receiver):
         reply.next_update.CopyFrom(self.update)
         if self.to_evaluate:
             await self._offer_weights(reply, self._versions[self.to_evaluate])
-            reply.directions = np.eye(2, self.base.features, dtype=FLOAT).tobytes()
-            if request.guest:
-                reply.frame.CopyFrom(to_frame_message(ClippingFrame(np.zeros(2), 5.0)))
         sequence = last_sequence(self.resources.vectors(), call.hospital, self.base.digest)
         if self.to_train_from is None or not sequence:
             return

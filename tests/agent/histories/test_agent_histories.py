@@ -30,7 +30,7 @@ from tests.agent.histories.scripted_receiver import ScriptedReceiver
 from tests.agent.histories.witness import Witness, wrap
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 
-MODES = ("running", "once", "offline", "guest", "watching", "evaluating")
+MODES = ("running", "once", "offline", "once", "watching", "evaluating")
 THEMES = ("patients", "images", "rolling")  # the first and the last add their own events
 EVENTS = 70
 MAX_OBJECTIONS = 7  # images; more could need data.allow_fewer_images
@@ -47,13 +47,12 @@ class History:
     def __init__(self, seed, serving, relay, authority, folder, monkeypatch):
         self.random = random.Random(seed)
         self.mode = MODES[seed % len(MODES)]
-        self.trains = self.mode not in ("guest", "evaluating")
+        self.trains = self.mode != "evaluating"
         self.theme = THEMES[seed // len(MODES) % len(THEMES)]
         has_manifest = self.theme == "patients" or not self.trains or self.random.random() < 0.6
         is_dicom = self.random.random() < 0.5 or (self.theme == "rolling" and not has_manifest)
         self.archive = Archive(folder / "images", self.random, has_manifest=has_manifest, is_dicom=is_dicom)
         self.archive.keeps_pseudonyms = self.theme == "rolling"
-        self.archive.is_guest = self.mode == "guest"
         self.reads_consent = self.theme == "patients" or (has_manifest and self.random.random() < 0.6)
         if self.reads_consent:
             self.archive.record_consent()
@@ -68,18 +67,17 @@ class History:
             state=folder / "state",
             tls={"certificate": authority / "north.crt", "key": authority / "north.key", "ca": authority / "ca.crt"},
             data={
-                "path": self.archive.manifest if self.mode == "guest" else self.archive.folder,
+                "path": self.archive.folder,
                 "consent": {"consent": "yes"} if self.reads_consent else {},
                 "select": {"view": "front"} if self.theme == "patients" else {},
                 "watch": self.mode == "watching",
             },
             training={"enabled": self.mode != "evaluating", "epochs": 2, "batch_size": 32, "device": "cpu"},
-            privacy={"max_update_norm_ratio": 1000, "min_class_size": 2}
-            | ({"dp_max_auroc": 0.9, "dp_max_queries": 50} if self.mode == "guest" else {}),
+            privacy={"max_update_norm_ratio": 1000, "min_class_size": 2},
         )
         for name in ("state", "stick"):
             (folder / name).mkdir()
-        self.witness = Witness(monkeypatch, self.archive, self.aggregator.backbones, self.happen, self._on_call)
+        self.witness = Witness(monkeypatch, self.archive, self.happen, self._on_call)
         self.inquiries = Inquiries(seed, self.archive, self.witness)
         for module in (io, builtins):
             wrap(monkeypatch, module, "open", self.archive.open)
@@ -165,11 +163,9 @@ class History:
 
     def _request(self):
         aggregator = self.aggregator
-        match self._choose("new backbone", "new head", "same version", "retraining", "top-up", "update"):
-            case "new backbone":
+        match self._choose("new version", "new version", "same version", "retraining", "top-up", "update"):
+            case "new version":
                 aggregator.to_evaluate = aggregator.publish()
-            case "new head":
-                aggregator.to_evaluate = aggregator.publish(same_backbone=True)
             case "same version":
                 aggregator.to_evaluate = aggregator.reports[-1].version if aggregator.reports else None
             case "retraining":
@@ -279,8 +275,8 @@ class History:
         return version
 
     def _has_contributed_to(self, version):
-        field = {"guest": "guest", "evaluating": "validation"}.get(self.mode, "sums")
-        has_reported = any(report.version == version and report.HasField(field) for report in self.aggregator.reports)
+        evaluated = {report.version for report in self.aggregator.reports if report.HasField("validation")}
+        has_reported = version in evaluated
         has_retrained = any(vector.spec.start == version for vector in self.aggregator.resources.vectors())
         return has_reported and has_retrained == self.trains
 

@@ -104,7 +104,7 @@ class ErasureHistory(History):
 
         self.clock = Clock
         for module in ("agent.erasures", "agent.patient.erase"):
-            monkeypatch.setattr(f"{module}.datetime", Clock)
+            monkeypatch.setattr(f"{module}.utc_now", lambda: Clock.now(UTC))
         monkeypatch.setattr("agent.patient.erase.WITHDRAW_RETRY_SECONDS", 0)
         monkeypatch.setattr("agent.transport.withdrawal_replay.MINUTE", 0)  # the agent's pauses take no time
         wrap(monkeypatch, Loop, "_poll_and_erase", self._contact)

@@ -35,7 +35,7 @@ from tests.files.graph_cache import write_graph_cached
 
 
 class ReleasingReceiver(ScriptedReceiver):
-    """Also serves the signed, final releases that the test chooses."""
+    """Also serves the signed releases that the test chooses."""
 
     def begin(self, base):
         super().begin(base)
@@ -45,11 +45,8 @@ class ReleasingReceiver(ScriptedReceiver):
         self.serve(self.publish())
 
     def serve(self, name):
-        head = {"kind": "hospitals", "hospitals": {"south": 80}, "images": 80, "note": ""}
         store = self.store
-        folder = write_release(
-            store.release(name), base=self.base, weights=store.weights(name), lineage=lineage(name, head=head)
-        )
+        folder = write_release(store.release(name), base=self.base, weights=store.weights(name), lineage=lineage(name))
         write_signature(folder, read_checksums(folder), certificate=store.signing.certificate, key=store.signing.key)
         self.served = name
 
@@ -164,7 +161,7 @@ def releasing_receiver(monkeypatch):
     monkeypatch.setattr(test_agent_histories, "ScriptedReceiver", ReleasingReceiver)
 
 
-SEEDS = [seed for seed in range(int(os.environ.get("HISTORIES", "6"))) if MODES[seed % len(MODES)] != "guest"]
+SEEDS = range(int(os.environ.get("HISTORIES", "6")))
 
 
 @pytest.mark.parametrize("seed", SEEDS)

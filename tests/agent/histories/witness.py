@@ -1,6 +1,6 @@
 """Watches what an agent reads and sends, by the pixels and the bytes, and asserts the promises about consent.
 
-- No work leaves that has read an excluded image, and no question is answered both before and after an exclusion.
+- No work leaves that has read an excluded image, and no version is evaluated both before and after an exclusion.
   Under `data.consent`, an image is excluded if any row of its patient refuses.
 - No work is discarded without a real exclusion or edit.
 - No trained patient is tested.
@@ -13,7 +13,7 @@ import datavector.training.train
 from agent.consent import guard
 from agent.consent.errors import WorkOutdated
 from agent.consent.roster_state import Untrained
-from agent.evaluation import evaluator, guest_evaluator
+from agent.evaluation import evaluator
 from agent.training import finetune
 from agent.transport import offline_spool
 from agent.transport.client import Client
@@ -36,15 +36,14 @@ class Witness:
         checked_patients: those whom a check has found in the data.
     """
 
-    def __init__(self, monkeypatch, archive, backbones, meanwhile, on_call):
+    def __init__(self, monkeypatch, archive, meanwhile, on_call):
         self.images_by_work = {}
         self.used = set()
         self.checked_patients = set()
         self._archive = archive
-        self._backbones = backbones
         self._meanwhile = meanwhile
         self._on_call = on_call
-        self._images_by_question = {}
+        self._images_by_version = {}
         self._read = self._tested = frozenset()
         self._tested_by_report = {}
         self._trained = set()
@@ -55,7 +54,6 @@ class Witness:
             (datavector.training.train, "train", self._train),
             (finetune, "write_vector", self._write_vector),
             (evaluator.ReleaseEvaluator, "evaluate", self._evaluate),
-            (guest_evaluator.GuestEvaluator, "evaluate", self._evaluate),
             (Client, "submit_evaluation", self._submit_evaluation),
             (guard, "erase_reports", self._discard),
             (guard, "discard_spooled_work", self._discard),
@@ -107,7 +105,7 @@ class Witness:
         return evaluate(*arguments)
 
     def _submit_evaluation(self, complete, client, report, base):
-        if self._read:  # otherwise it is a refusal, or a guest's earlier answer
+        if self._read:  # otherwise it is a refusal
             self.images_by_work[sha256_of(report)] = self._read
             self._tested_by_report[sha256_of(report)] = self._tested
         self._meanwhile()
@@ -190,12 +188,9 @@ class Witness:
             self.used |= images
             if message.HasField("validation"):
                 self._assert_independence(message)
-            backbone = self._backbones[message.version]
-            for field, subject in (("validation", message.version), ("sums", backbone), ("guest", backbone)):
-                if message.HasField(field):
-                    earlier = self._images_by_question.setdefault((field, subject), set())
-                    assert not self._excluded(earlier), f"{field} is sent before and after an exclusion"
-                    earlier |= images
+                earlier = self._images_by_version.setdefault(message.version, set())
+                assert not self._excluded(earlier), "results are sent before and after an exclusion"
+                earlier |= images
 
     def _assert_independence(self, report):
         tested = self._tested_by_report[sha256_of(report)]

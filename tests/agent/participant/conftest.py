@@ -179,7 +179,7 @@ def take_turns(receiver):
 
 @pytest.fixture
 def members(consenting, receiver, take_turns):
-    """North and south, which have both evaluated a final release."""
+    """North and south, which have both evaluated an update's last model."""
     (policy,) = receiver.registry.policies()
     base = receiver.store.base(policy.spec.base_model_ref)
     receiver.registry.set_policies([policy_for_base(base, generations={"most": 0})])

@@ -9,7 +9,6 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from unittest.mock import Mock
 
-import numpy as np
 import pytest
 from PIL import Image
 from typer.testing import CliRunner
@@ -24,17 +23,14 @@ from agent.participant import personalisation
 from agent.patient.answer import PatientLookup
 from agent.patient.erase import OTHER_PERSON, UNKNOWN_ID, Order, erase_patients
 from agent.runtime import Agent
-from agent.settings import PrivacySettings
 from agent.state_folder import AGENT, StateFolder
 from agent.training.retraining import retrain
 from agent.transport.client import Client
-from agent.transport.disclosure_ledger import Entry, EntryKind, Ledger, timestamp
+from agent.transport.disclosure_ledger import Entry, EntryKind, timestamp
 from agent.transport.erasure_request import ErasureRequest, earliest_deadline, read_erasures
-from agent.transport.privacy_budget import PrivacyBudget
 from agent.withdrawal import own_model_files, rejoin, withdraw
 from aggregator.resources.version import newest_served
 from aggregator.store.files import UNCONFIRMED_FOLDER
-from aggregator.store.private_statistics import GuestStore
 from datavector.commands.main import command_line
 from datavector.errors import (
     DataError,
@@ -46,7 +42,6 @@ from datavector.errors import (
     Unreachable,
     UsageError,
 )
-from datavector.head.private_statistics import ClippingFrame
 from datavector.utils.fs import claim_folder
 from datavector.wire.poll_reply import RetrainingRequest
 from datavector.wire.v1.exchange_pb2 import Network
@@ -67,12 +62,7 @@ def pass_days(monkeypatch):
     """A function that moves the clock by which deadlines are kept."""
 
     def move(days):
-        class Later(datetime):
-            @classmethod
-            def now(cls, zone):
-                return datetime.now(zone) + days * DAY
-
-        monkeypatch.setattr(erasures, "datetime", Later)
+        monkeypatch.setattr(erasures, "utc_now", lambda: datetime.now(UTC) + days * DAY)
 
     return move
 
@@ -750,39 +740,6 @@ def test_results_stay_in_the_replay_until_it_is_confirmed(evaluator):
         erase(evaluator, exclude(evaluator, "test"), days=0)
     ledger.append(next(entry for entry in ledger.entries() if "validation" in (entry.payload or ())))  # and it is lost
     assert evaluator.agent.client.replay_withdrawals().results == requests(evaluator)[0].results
-
-
-def test_guest_keeps_its_status_and_its_spent_budget_and_works_on(members, consenting, receiver, monkeypatch):
-    monkeypatch.setattr(Ledger, "recent", lambda *_: [])  # as if a day passed between queries
-    version = served(receiver)
-    directions = len(receiver.store.load_projection(version.spec.backbone_id))
-    guests = GuestStore(receiver.store.root)
-    guests.save_clipping(version.spec.backbone_id, ClippingFrame(np.zeros(directions), 5.0))  # two are too few for one
-    west = consenting("west")
-    west.configure(privacy=PrivacySettings(dp_max_auroc=0.9))
-    west.restart(path=west.folder / "manifest.csv")
-    west.run(2)
-    ledger = west.agent.state.ledger
-    budget = PrivacyBudget.from_ledger(ledger.entries())
-    remaining = budget.remaining_queries(ledger.entries())
-    assert (remaining, [*guests.guests(version.spec.backbone_id)]) == (budget.max_queries - 1, ["west"])
-    patient = exclude(west, "feature statistics")
-    with pytest.raises(UsageError, match="a guest"):
-        erase(west, patient)
-    erase(west, patient, days=0)
-    assert not guests.guests(version.spec.backbone_id)
-    west.run(2)
-    assert missing(west, patient) == ""
-    assert (PrivacyBudget.from_ledger(ledger.entries()), ledger.decisions()) == (budget, [])
-    assert budget.remaining_queries(ledger.entries()) == remaining
-
-    for hospital in members:
-        hospital.configure(training=hospital.agent.settings.training.model_copy(update={"seed": 1}))
-        hospital.run(1)
-    backbone = receiver.release().spec.backbone_id
-    guests.save_clipping(backbone, ClippingFrame(np.zeros(directions), 5.0))
-    west.run(2)
-    assert (budget.remaining_queries(ledger.entries()), [*guests.guests(backbone)]) == (remaining - 1, ["west"])
 
 
 def test_retraining_that_is_asked_for_again_gives_another_vector(north, receiver):

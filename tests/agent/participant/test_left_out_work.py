@@ -1,7 +1,6 @@
 """A hospital with swapped labels moves no threshold, is told, and can correct or withdraw its results."""
 
 import json
-import shutil
 from contextlib import suppress
 from datetime import timedelta
 from math import inf
@@ -14,8 +13,6 @@ from agent.evaluation.evaluate import evaluate
 from agent.participant.polling import poll_aggregator
 from agent.transport.withdrawal_replay import WithdrawalReplay
 from aggregator.control.planning.input_status import mark_quarantined
-from aggregator.pipeline.head_refit import MergedModel
-from aggregator.pipeline.screening import StatisticsRule
 from aggregator.resources.common import utc_now
 from aggregator.store.backup_layout import BACKUP_NAME_FORMAT, format_backup_time
 from aggregator.store.inbox import View
@@ -29,7 +26,7 @@ GATE = {"minHospitals": 2, "demands": [{"label": "melanoma", "measure": "auroc",
 
 
 class Consortium:
-    """North and south have sent statistics, and a final model is Ready. West only evaluates, with swapped labels."""
+    """North and south have sent vectors, and the last model is Ready. West only evaluates, with swapped labels."""
 
     def __init__(self, hospital, receiver, **spec):
         self.receiver = receiver
@@ -41,7 +38,7 @@ class Consortium:
         training = settings.training.model_copy(update={"enabled": False})
         self.west.agent.settings = settings.model_copy(update={"training": training})
         self.swap_labels()
-        self.connect(*2 * (self.north, self.south))
+        self.connect(self.north, self.south)
         self.name = receiver.release().name
 
     def connect(self, *hospitals):
@@ -194,27 +191,12 @@ def test_status_says_that_no_thresholds_are_left(hospital, receiver):
     assert f"{consortium.name} has no thresholds" in consortium.status
 
 
-def test_only_the_hospital_itself_is_told_of_its_statistics_and_its_quarantine(hospital, receiver, monkeypatch, caplog):
-    monkeypatch.setattr(MergedModel, "screen", lambda *_: {"south": "they are reversed"})
+def test_only_the_hospital_itself_is_told_of_its_quarantine(hospital, receiver, caplog):
     consortium = Consortium(hospital, receiver)
     (vector,) = (vector for vector in receiver.registry.vectors() if vector.spec.hospital == "north")
     receiver.registry.save(mark_quarantined(vector, "it is too long", utc_now()))
     receiver.publish()
-    for member, expected in ((consortium.north, [1, 0]), (consortium.south, [0, 1])):
+    for member, expected in ((consortium.north, 1), (consortium.south, 0)):
         poll_aggregator(member.agent, "")
-        assert [left_out(member, work) for work in ("vector", "statistics")] == expected
+        assert left_out(member, "vector") == expected
     assert "is in quarantine: it is too long; check" in caplog.text
-    assert "they are reversed; check" in caplog.text
-
-
-def test_rebuilt_version_keeps_the_rule_that_its_backbone_was_released_with(hospital, receiver, monkeypatch):
-    rules = []
-    monkeypatch.setattr(MergedModel, "screen", lambda model, *_: rules.append(model.rule) or {})
-    name = Consortium(hospital, receiver).name
-    for is_of_older_release in (False, True):
-        if is_of_older_release:
-            receiver.store.screening_marker(receiver.release().spec.backbone_id).unlink()
-            monkeypatch.setattr("datavector.merge.outliers._check_norm", lambda *_: "today's limit is stricter")
-        shutil.rmtree(receiver.store.release(name))
-        assert receiver.release().name == name
-    assert rules == [StatisticsRule.HARM, StatisticsRule.HARM, StatisticsRule.SEPARATION]

@@ -9,7 +9,6 @@ from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 import pytest
-from pydantic import ValidationError
 
 from agent.consent.guard import MODEL_IN_USE
 from agent.data.training_history import TrainingHistory
@@ -18,18 +17,19 @@ from agent.participant import personalisation
 from agent.releases.download import verify_download
 from agent.releases.fetch import fetch_release
 from agent.releases.personalised_folder import PersonalisedFolder
-from agent.settings import AgentSettings, Training
+from agent.settings import Training
 from agent.transport.disclosure_ledger import EntryKind
 from datavector.apps.demo.deployment import write_toml
 from datavector.errors import DataVectorError
 from datavector.pki.authority import issue_hospital
 from datavector.release import DESCRIPTION_FILE, REPORT_FILE
-from datavector.release.lineage import read_description
+from datavector.release.lineage import is_interim, read_description
 from datavector.release.personalised import is_personalised, release_of
 from datavector.utils.fs import write_json
 from tests.datavector.release.pages.page_checks import text_of
 from tests.integration.conftest import CLASSES, draw_images
 from tests.integration.processes import Process, until
+from tests.peers.serving import policy_for_base
 
 
 def folder_of(hospital):
@@ -200,11 +200,19 @@ def test_agents_page_the_models_report_and_evaluate_have_the_same_table(
     assert (preview.endswith("not known yet"), built.endswith("not known yet")) == (True, False)
 
 
-def test_release_itself_is_served_while_it_is_provisional(north, receiver, caplog):
-    release = receiver.release().name
+def test_personalised_model_is_marked_as_interim_only_while_its_release_is(consenting, receiver):
+    (base,) = receiver.store.bases()
+    receiver.registry.set_policies([policy_for_base(base, generations={"most": 0})])
+    north, south = consenting("north"), consenting("south")
     north.configure(personalised_model=True)
-    north.run_once()
-    assert (folder_of(north).served, "because it is provisional" in caplog.text) == (release, True)
+    marks = []
+    for _ in range(3):
+        north.run_once()
+        if is_personalised(folder_of(north).served):
+            marks.append(is_interim(read_description(folder_of(north).current)))
+        south.run_once()
+        receiver.reconcile() if marks else receiver.release()
+    assert marks == [True, False]
 
 
 def test_release_itself_returns_without_the_setting_without_independence_and_after_a_withdrawal(members, caplog):
@@ -242,9 +250,3 @@ def test_objection_during_a_fit_discards_it_and_a_revocation_prevents_the_switch
     monkeypatch.setattr(personalisation, "fit_personalised_model", fit_and_interfere)
     north.run_once()
     assert (fits[1], folder_of(north).served) == (fits[0][:-1], "")
-
-
-def test_guest_refuses_the_setting():
-    tls = dict.fromkeys(("certificate", "key", "ca"), ".")
-    with pytest.raises(ValidationError, match="turn personalised_model off"):
-        AgentSettings(aggregator="a:1", tls=tls, personalised_model=True, privacy={"dp_max_auroc": 0.7})

@@ -12,9 +12,8 @@ from agent.releases.fetch import fetch_release
 from agent.releases.page_header import ERASED
 from agent.releases.revocation import end_models
 from agent.releases.revoked_versions import is_revoked
-from agent.settings import PrivacySettings, Training
+from agent.settings import Training
 from agent.state_folder import AGENT, StateFolder
-from agent.training.finetune import load_images
 from agent.withdrawal import rejoin, withdraw
 from datavector.errors import AlreadyWithdrawn
 from datavector.personalisation.advice import PREVIEW, REVOKED
@@ -24,7 +23,6 @@ from tests.datavector.release.pages.page_checks import text_of
 ROLES = {
     "trainer": {},
     "evaluator": {"training": Training(enabled=False, device="cpu")},
-    "guest": {"privacy": PrivacySettings(dp_max_auroc=0.9)},
 }
 
 
@@ -114,11 +112,8 @@ def test_revocation_leaves_a_folder_empty_that_no_agent_has_claimed(tmp_path):
 def test_withdrawal_leaves_no_decoded_image_and_no_report(members, consenting, role):
     west = consenting("west")
     west.configure(**ROLES[role])
-    west.restart(path=west.folder / "manifest.csv")  # a guest needs that
     state = claim(west)
     west.run(1)
-    if role == "guest":  # this aggregator asks guests for nothing, so decode as for a query
-        load_images(west.agent, west._loop._participant.phase.inputs, ["train"])
 
     def copies():
         return {
@@ -126,7 +121,7 @@ def test_withdrawal_leaves_no_decoded_image_and_no_report(members, consenting, r
         }
 
     before = copies()
-    assert ({"images"} if role == "guest" else {"images", "baselines", "evaluation.html"}) <= before
+    assert {"images", "baselines", "evaluation.html"} <= before
     withdraw(west.agent.settings, base_digest=f"sha256:{64 * '0'}", reason="")
     assert copies() == before, "that was another base model"
 

@@ -53,11 +53,9 @@ def write_manifest(export, header, *rows):
     (export / "manifest.csv").write_text("\n".join([header, *rows, *map(cells, range(30))]))
 
 
-def start_agent(export, base, *, as_guest=False, **data):
+def start_agent(export, base, **data):
     settings = make_agent_settings(export.with_name("state"))
-    privacy = settings.privacy.model_copy(update={"dp_max_auroc": 0.9} if as_guest else {})
-    path = export / "manifest.csv" if as_guest else export
-    settings = settings.model_copy(update={"data": Data(path=path, **data), "privacy": privacy})
+    settings = settings.model_copy(update={"data": Data(path=export, **data)})
     shutil.copytree(base.path, StateFolder(settings.state).base(base.digest))
     adopt_images(Agent(settings, None, None), base, PolicyInfo(), scans=False)
     return settings
@@ -84,8 +82,6 @@ CASES = {  # the columns, the rows of P-007, the settings, and the beginning of 
                                   {"1": IN_USE, "2": "left out: no row gives it a usable label"}),
     "deleted file": ("file,patient,answer,label", ["P-007-1.dcm,P-007,yes", "gone.dcm,P-007,no"], CONSENT,
                      {"1": OBJECTION, "": OBJECTION}),
-    "guest": ("file,patient,answer,label", ["P-007-1.dcm,P-007,yes", "P-007-2.dcm,P-007,"],
-              {"as_guest": True, **CONSENT}, {"1": "in use for a guest's", "2": "left out: row 3 fails data.consent"}),
 }
 # fmt: on
 

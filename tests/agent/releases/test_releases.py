@@ -342,7 +342,6 @@ def evaluate_served(aggregator, connect, small_base, tmp_path):
     def evaluate():
         north = Hospital(connect(aggregator.address, "north"), small_base, tmp_path, seed=1)
         report = north.plausible_report(north.client.poll())
-        report.ClearField("sums")  # feature statistics would lead to a new version
         north.tell(report)
         aggregator.reconcile()
 

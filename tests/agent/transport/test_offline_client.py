@@ -322,19 +322,17 @@ def test_corrupt_spooled_withdrawal_does_not_withdraw_everything(
     assert consents(receiver) == [True]
 
 
-def test_replies_are_separate_per_policy_and_for_guests(south: OfflineHospital):
+def test_replies_are_separate_per_policy(south: OfflineHospital):
     south.sync()
     south.round_trip()
     south.round_trip()
     with south.open_client() as client:
         assert client.poll("small").poll_seconds
-        for call in (lambda: client.poll("large"), lambda: client.poll("small", as_guest=True)):
-            with pytest.raises(NotReady, match="has not answered that yet"):
-                call()
+        with pytest.raises(NotReady, match="has not answered that yet"):
+            client.poll("large")
     south.round_trip()
     with south.open_client() as client:
         assert client.poll("large").poll_seconds
-        assert client.poll("small", as_guest=True).poll_seconds
 
 
 def test_revocations_are_queried_for_all_held_releases_and_filtered_per_call(
