@@ -5,7 +5,7 @@ Tests: tests/agent/test_runtime.py, tests/integration/test_lifecycle.py.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 
 from agent.erasures import confirm_all
@@ -19,15 +19,12 @@ from agent.transport.disclosure_ledger import EntryKind
 from agent.uploads import describe_withdrawal, list_uploads
 from datavector.artifacts.base_model import DIGEST_PATTERN
 from datavector.errors import DataVectorError, DiskFull, Interrupted, UsageError, rebuild_error
-from datavector.utils.console import format_list, print_line
+from datavector.utils.console import format_count, format_list, print_line
 from datavector.utils.fs import claim_folder, is_empty_folder
 from datavector.wire.v1.exchange_pb2 import WithdrawReply
 
 WITHDRAW_RETRY_SECONDS = 300  # long enough for an aggregator restart, short enough for a waiting person
-COST_TO_OTHERS = (
-    "the other hospitals may have to train again, and until then all clients get an earlier or weaker model, or none; "
-    "see docs/withdrawal.md#what-a-withdrawal-costs"
-)
+COST_TO_OTHERS = "the other hospitals may have to train again; see docs/withdrawal.md#what-a-withdrawal-costs"
 
 
 def withdraw(
@@ -145,8 +142,16 @@ def _describe_consequences(settings: AgentSettings, base_digest: str) -> str:
         return f"what this revokes is not known now: {error.message}"
     vectors = _describe_uploads(reply) or "nothing is there"
     versions = ", ".join(reply.revoked_versions) or "no model"
-    cost = f"\n{COST_TO_OTHERS}" if reply.revoked_versions else ""
-    return f"this permanently withdraws: {vectors}\nand revokes: {versions}{cost}"
+    costs = [*describe_lost_models(reply), COST_TO_OTHERS] if reply.revoked_versions else []
+    return "\n".join([f"this permanently withdraws: {vectors}", f"and revokes: {versions}", *costs])
+
+
+def describe_lost_models(preview: WithdrawReply) -> Iterator[str]:
+    """Yield a line for each policy that a withdrawal would leave without a model."""
+    for lost in preview.lost_models:
+        hospitals = format_count(lost.cohort_size, "hospital has", "hospitals have")
+        shortage = "; too few accept top-ups, so it may stay without one" if lost.lacks_top_ups else ""
+        yield f"policy {lost.policy} will have no model until {hospitals} trained again{shortage}"
 
 
 def rejoin(state: StateFolder, *, base_digest: str) -> None:

@@ -22,13 +22,14 @@ from agent.state_folder import StateFolder
 from agent.transport.client import Client
 from agent.transport.erasure_request import ErasureRequest, unconfirmed_erasures
 from agent.uploads import list_uploads
-from agent.withdrawal import WITHDRAW_RETRY_SECONDS
+from agent.withdrawal import WITHDRAW_RETRY_SECONDS, describe_lost_models
 from datavector.artifacts.base_model import BaseModelFolder
 from datavector.artifacts.vector import vector_name
 from datavector.errors import DataError, DataVectorError, NotReady, Refused, UsageError
 from datavector.utils.clock import utc_now
 from datavector.utils.console import format_count, print_line
 from datavector.wire.poll_reply import PollReply
+from datavector.wire.v1.exchange_pb2 import WithdrawReply
 
 OTHER_PERSON = "--another-person"
 UNKNOWN_ID = "--accept-unknown-id"
@@ -166,14 +167,14 @@ def _describe_consequences(
     """Raise Refused if the ledger's list would leave an upload in force."""
     vectors = sorted({vector for request in requests for vector in request.vectors})
     results = {version for request in requests for version in request.results}
-    revoked: Sequence[str] = []
+    preview = WithdrawReply()
     served = []
     # Offline, a question takes another trip. Only a ledger that is known to have lost uploads is worth that.
     if not settings.offline_dir or Gap.LOST_UPLOADS in PatientRecord.read(state).gaps:
         with connect(settings, patience_seconds=0) as client:
             _require_same_uploads(client, settings, state)
             if vectors and not settings.offline_dir:
-                revoked = client.preview_erasure(vectors).revoked_versions
+                preview = client.preview_erasure(vectors)
                 for policy in client.describe().policies:
                     with suppress(NotReady):
                         served.append((client.describe_release(policy.name).version, policy.base_digest))
@@ -186,8 +187,10 @@ def _describe_consequences(
     deadline = max(request.deadline for request in requests)
     when = "now" if is_immediate else f"once a new model has replaced them, but by {deadline:%Y-%m-%d %H:%M}Z"
     yield f"This permanently withdraws, {when}: {', '.join(listed)}"
-    if revoked:
+    if revoked := preview.revoked_versions:
         yield f"That revokes: {', '.join(revoked)}"
+    if is_immediate:
+        yield from describe_lost_models(preview)
     if settings.offline_dir:
         yield "That revokes all models with them, and all hospitals lose the served one if it is among these."
     own_base = state.read_announcement().base_digest

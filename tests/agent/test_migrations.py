@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import sys
 import threading
@@ -30,6 +31,7 @@ from tests.released.recording import RECORDINGS, unpack
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 
 KILLED = 9
+ERASED = re.compile(r"local-heads/|frequencies\.json|vector\.local\.|post/calls/(Upload|BeginUpload|CompleteVisit)-")
 MARKER_FILE = f".datavector-{AGENT}"
 
 
@@ -96,13 +98,13 @@ def _tiny_network_and_no_pause(monkeypatch):
 
 
 @pytest.mark.parametrize("name", sorted(path.name.partition(".")[0] for path in RECORDINGS.glob("7a039ed*")))
-def test_migration_erases_only_local_heads_and_class_counts_wherever_it_is_killed(name, tmp_path):
+def test_migration_erases_only_heads_class_counts_and_spooled_work_wherever_it_is_killed(name, tmp_path):
     unpack(name, tmp_path)
     states = [StateFolder(folder) for folder in tmp_path.glob("*/state")]
     assert any((state.root / "local-heads").is_dir() for state in states)
     for state in states:
         before = contents(state)
-        kept = {file: before[file] for file in before if not file.startswith(("local-heads/", "frequencies.json"))}
+        kept = {file: before[file] for file in before if not ERASED.search(file)}
         for _ in run_after_each_kill(state, lambda state=state: start(state)):
             after = contents(state)
             assert json.loads(after[MARKER_FILE]) == MARKER

@@ -45,7 +45,7 @@ def test_objection_before_each_connection_costs_no_first_vector(consenting, rece
             receiver.reconcile()
         assert north.objectors.isdisjoint(file for files in trainings[earlier:] for file in files)
     served = newest_served(receiver.registry.versions())
-    assert (served.hospitals, served.spec.generation, served.has_final_head) == (("north", "south"), 1, True)
+    assert (served.hospitals, served.spec.generation, served.status.is_last) == (("north", "south"), 1, True)
     assert (north.first_vectors, south.first_vectors) == (1, 1)
 
     add_image(south)

@@ -78,10 +78,7 @@ def test_patient_is_followed_from_the_upload_to_the_withdrawal(members, capsys):
     file, patient = first_in(north, "train")
     trained = ask(north, patient).patient
     assert [image.status for image in trained.images] == ["in the training split, and trained on"]
-    assert {(upload.kind, *upload.uses) for upload in trained.uploads} == {
-        ("vector", Use.TRAINING),
-        ("evaluation", Use.STATISTICS),
-    }
+    assert {(upload.kind, *upload.uses) for upload in trained.uploads} == {("vector", Use.TRAINING)}
     tested = ask(north, first_in(north, "test")[1]).patient
     assert {(upload.kind, *upload.uses) for upload in tested.uploads} == {("evaluation", Use.TEST)}
     for finding in (trained, tested):
