@@ -11,14 +11,12 @@ import numpy as np
 import pytest
 import torch
 
-from datavector.artifacts.base_model import is_batchnorm_statistic
 from datavector.backbones.factory import build_model
 from datavector.base_creation.create_base import create_base
 from datavector.data import DecodedImages
 from datavector.errors import ArtifactError, GpuBusy, Interrupted
 from datavector.labels import Classes, multilabel_classes
 from datavector.training import trainer
-from datavector.training.activation_cache import compute_shared_activations
 from datavector.training.device import CPU, choose_device
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
@@ -31,7 +29,6 @@ NUM_IMAGES = 16
 FINDINGS = CLASSES[1:]
 KINDS = {
     "full": {},
-    "blocks": {"blocks": 2},
     "multi-label": {"classes": multilabel_classes(FINDINGS)},
     "case-level": {"classes": Classes(CLASSES, max_images=2)},
     "multi-label cases": {"classes": multilabel_classes(FINDINGS, max_images=2)},
@@ -43,7 +40,7 @@ KINDS = {
 
 def make_base(folder, kind="full"):
     options = {"architecture": ARCHITECTURE, "classes": CLASSES, "size": SIZE, **KINDS[kind]}
-    return create_base(folder / "base", weights="random", **options)
+    return create_base(folder / "base", weights="random", measured_noise=0, **options)
 
 
 def samples(base, count=NUM_IMAGES, seed=1) -> DecodedImages:
@@ -76,7 +73,7 @@ def stop_after_first_epoch():
 def vector_of(base, result):
     """The change of the backbone's parameters."""
     tensors = result.tensors(base)
-    names = [name for name in tensors if name not in base.head_tensors and not is_batchnorm_statistic(name)]
+    names = [name for name in tensors if name not in base.head_tensors]
     with base.open() as start:
         return np.concatenate([(tensors[name] - start.read(name)).ravel() for name in names])
 
@@ -109,15 +106,12 @@ def test_gpu_training_resumes_to_same_weights_and_approximates_cpu_training(gpu,
     )
 
 
-@pytest.mark.parametrize("kind", ["full", "blocks"])
-def test_training_step_has_no_host_device_synchronization(gpu, fine_tune, kind, tmp_path, monkeypatch):
+def test_training_step_has_no_host_device_synchronization(gpu, fine_tune, tmp_path, monkeypatch):
     monkeypatch.setattr(trainer, "LOSS_SCALE_CALIBRATION_STEPS", 1)
     if choose_device("auto").type != "cuda":
         pytest.skip("only CUDA copies asynchronously")
     syncs = []
-    fine_tune(
-        make_base(tmp_path, kind), count=64, settings={"epochs": 1}, on_step=lambda *_: syncs.append(gpu.syncs.copy())
-    )
+    fine_tune(make_base(tmp_path), count=64, settings={"epochs": 1}, on_step=lambda *_: syncs.append(gpu.syncs.copy()))
     assert syncs[-1] == syncs[-3]
 
 
@@ -146,10 +140,9 @@ def test_training_enables_determinism_and_restores_torch_settings(gpu, fine_tune
     torch.testing.assert_close(random_states(), states_before)
 
 
-@pytest.mark.parametrize("kind", ["full", "blocks"])
-def test_float32_trains_a_network_that_overflows_in_float16(gpu, fine_tune, kind, tmp_path):
-    base = make_base(tmp_path, kind)
-    trainable = (spec.name for spec in base.trainable_layout.tensors)  # frozen layers always run in float32
+def test_float32_trains_a_network_that_overflows_in_float16(gpu, fine_tune, tmp_path):
+    base = make_base(tmp_path)
+    trainable = (spec.name for spec in base.trainable_layout.tensors)
     name = next(name for name in trainable if name.endswith("mlp.0.weight")).removesuffix(".0.weight")
     with base.open() as file:
         scaled = {f"{name}.0.weight": 1e6 * file.read(f"{name}.0.weight")}
@@ -192,13 +185,12 @@ def test_gpu_checkpoint_is_discarded_on_cpu_with_warning(gpu, fine_tune, tmp_pat
     assert "training starts from the beginning" in caplog.text
 
 
-@pytest.mark.parametrize("kind", ["full", "blocks", "timm CNN"])
+@pytest.mark.parametrize("kind", ["full", "timm CNN"])
 def test_gpu_evaluation_runs_in_float32_and_matches_cpu(gpu, kind, tmp_path):
     base = make_base(tmp_path, kind)
 
     def logits(device):
-        inputs = compute_shared_activations(base, samples(base, 70).images, tmp_path, device)
-        return run_inference(build_model(base), base, inputs, device=device).logits
+        return run_inference(build_model(base), base, samples(base, 70).images, device=device).logits
 
     on_gpu = logits(choose_device("auto"))
     assert gpu.dtypes.keys() == {torch.float32}

@@ -59,7 +59,7 @@ def test_examples_in_python_api_docs_run(tmp_path: Path, monkeypatch: pytest.Mon
     Image.open("test/melanoma/00.png").save("image.jpg")
     for name in ("base", "north", "south"):
         torch.save(torch.nn.Linear(8, 3).state_dict(), f"{name}.pth")
-    text = page("docs/python.md", {"generations=0)": "generations=0, size=42, trainable_blocks=1, epochs=1)"})
+    text = page("docs/python.md", {"generations=0)": "generations=0, size=42, epochs=1)"})
 
     variables: dict[str, object] = {}
     for language, example in blocks(text):

@@ -16,13 +16,13 @@ from datavector.artifacts.base_model import (
     BaseModelFolder,
     Input,
     Origin,
+    find_head,
     is_batchnorm_statistic,
     save_base,
 )
-from datavector.artifacts.training_recipe import CNN_RECIPE, LAST_BLOCKS_RECIPE, Recipe, full_fine_tuning_recipe
+from datavector.artifacts.training_recipe import Recipe
 from datavector.errors import BaseModelError, UsageError
 from datavector.labels import Classes
-from datavector.release.graph.ood import OodOptions
 from datavector.utils.fs import canonical_json, sha256_file
 
 INPUT = Input(32, (0.5, 0.4, 0.3), (0.2, 0.2, 0.2))
@@ -37,7 +37,7 @@ def save_tiny_base(path: Path, **changes: object) -> BaseModelFolder:
     }
     arguments = {
         "name": "tiny", "architecture": "handmade", "classes": ("cat", "dog"), "input": INPUT, "head_seed": 7,
-        "pretrained": "", "tensors": tensors, "recipe": CNN_RECIPE,
+        "pretrained": "", "tensors": tensors,
     }  # fmt: skip
     return save_base(path, **{**arguments, **changes})
 
@@ -61,20 +61,20 @@ def test_base_model_save_load_round_trip(base):
     loaded = BaseModelFolder.load(base.path, digest=base.digest)
     assert loaded == base
     assert (loaded.name, loaded.classes, loaded.input, loaded.head_seed) == ("tiny", ("cat", "dog"), INPUT, 7)
-    assert loaded.batchnorm_layers == ("bn",)
+    assert not loaded.is_retired
     with loaded.open() as weights:
         assert weights.read("head.weight").tolist() == [[0, 1, 2], [3, 4, 5]]
 
 
-def test_legacy_base_without_training_fields_loads_with_default_recipe(base):
+def test_legacy_base_without_training_fields_is_retired_and_keeps_its_vector_layout(base):
     rewrite_description(base.path, format="datavector-base/3", origin=None, trained=None, recipe=None)
     legacy = BaseModelFolder.load(base.path)
-    assert (legacy.origin, legacy.trained, legacy.recipe) == (Origin(), (), CNN_RECIPE)
+    assert (legacy.origin, legacy.is_retired, legacy.recipe.noise) == (Origin(), True, 0)
     assert legacy.vector_layout.tensors == legacy.layout.tensors
 
 
 def test_partially_trainable_base_keeps_its_recipe(tmp_path):
-    recipe = replace(LAST_BLOCKS_RECIPE, epochs=4, learning_rate=1e-4)
+    recipe = Recipe(epochs=4, learning_rate=1e-4)
     base = save_tiny_base(tmp_path / "part", trained=("head",), recipe=recipe)
     assert (list(base.trainable_layout.by_name), base.recipe.epochs) == (["head.weight"], 4)
     changed = base.with_weights(tmp_path / "changed", {"head.weight": np.ones((2, 3), np.float32)})
@@ -232,7 +232,7 @@ def test_save_base_rejects_non_finite_weights(tmp_path, non_finite):
 
 def test_vector_layout_metadata_contains_base_digest(base):
     assert dict(base.vector_layout.metadata) == {"format": "datavector/1", "base": base.digest}
-    assert base.vector_layout.tensors == base.layout.tensors
+    assert list(base.vector_layout.by_name) == ["bn.weight", "head.weight"]
 
 
 def test_is_batchnorm_statistic_matches_only_running_mean_and_var():
@@ -242,11 +242,9 @@ def test_is_batchnorm_statistic_matches_only_running_mean_and_var():
     assert not is_batchnorm_statistic("running_mean.bias")
 
 
-@pytest.mark.parametrize(
-    "unknown", [{"label_smoothing": 0.1}, {"augmentation": {"blur": 1}}, {"mode": "lora"}], ids=str
-)
+@pytest.mark.parametrize("unknown", [{"label_smoothing": 0.1}, {"augmentation": {"blur": 1}}], ids=str)
 def test_unknown_recipe_field_error_advises_upgrade(tmp_path, unknown):
-    recipe = full_fine_tuning_recipe(any_orientation=False)
+    recipe = Recipe()
     base = save_tiny_base(tmp_path / "base", recipe=recipe)
     rewrite_description(base.path, recipe=asdict(recipe) | unknown)
     with pytest.raises(BaseModelError) as caught:
@@ -255,7 +253,9 @@ def test_unknown_recipe_field_error_advises_upgrade(tmp_path, unknown):
 
 
 def test_every_base_model_has_one_format_with_every_field(base, tmp_path):
-    other = save_tiny_base(tmp_path / "other", classes=Classes("ab", max_images=4), recipe=Recipe(), fast_bfloat16=True)
+    other = save_tiny_base(
+        tmp_path / "other", classes=Classes("ab", max_images=4), recipe=Recipe(), measured_noise=0.04
+    )
     descriptions = [json.loads((folder.path / "base.json").read_bytes()) for folder in (base, other)]
     assert descriptions[0].keys() == descriptions[1].keys()
     for description in descriptions:
@@ -264,9 +264,10 @@ def test_every_base_model_has_one_format_with_every_field(base, tmp_path):
         assert description["input"]["orient_dicom"] is True
 
 
-def test_gradient_clipping_does_not_change_the_training_mode(tmp_path):
-    recipe = replace(LAST_BLOCKS_RECIPE, max_gradient_norm=1.0)
-    base = save_tiny_base(tmp_path / "base", trained=("head",), recipe=recipe)
-    assert base.recipe == recipe
-    assert base.caches_activations
-    assert OodOptions.for_base(base, 40) == OodOptions()
+def test_head_is_found_among_inner_layers_of_its_size():
+    shapes = {
+        f"{layer}.{kind}": shape
+        for layer in ("blocks.0.fc", "head")
+        for kind, shape in (("weight", (4, 9)), ("bias", (4,)))
+    }
+    assert find_head(shapes | {"norm.weight": (4,), "norm.bias": (4,)}, 4) == "head"

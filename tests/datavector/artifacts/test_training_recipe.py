@@ -1,37 +1,17 @@
-"""Serialization and validation of the training recipe in base.json."""
+"""Serialization and validation of the training recipe in base.json, and the coordinator's options."""
 
 import json
 from dataclasses import asdict
 
 import pytest
 
-from datavector.artifacts.training_recipe import (
-    CNN_RECIPE,
-    LAST_BLOCKS_RECIPE,
-    RULES,
-    Mode,
-    Recipe,
-    full_fine_tuning_recipe,
-    timm_recipe,
-)
+from datavector.artifacts.training_recipe import Augmentation, Recipe
 from datavector.errors import UsageError
 
-FULL = full_fine_tuning_recipe(any_orientation=True)
 
-
-@pytest.mark.parametrize("recipe", [CNN_RECIPE, LAST_BLOCKS_RECIPE, FULL])
-def test_recipe_json_round_trip(recipe):
+def test_recipe_json_round_trip():
+    recipe = Recipe(noise=0.08, augmentation=Augmentation(degrees=180))
     assert Recipe.parse(json.loads(json.dumps(asdict(recipe)))) == recipe
-
-
-@pytest.mark.parametrize(("images", "dinov2_steps", "timm_steps"), [(48, 156, 150), (200, 204, 200), (2560, 1920, 800)])
-def test_default_training_lengths(images, dinov2_steps, timm_steps):
-    timm = timm_recipe(is_batchnorm_cnn=False, is_plain_vit=True, any_orientation=True)
-    assert (FULL.expected_steps(images), timm.expected_steps(images)) == (dinov2_steps, timm_steps)
-
-
-def test_every_mode_has_rules():
-    assert RULES.keys() == {*Mode}
 
 
 @pytest.mark.parametrize(
@@ -42,11 +22,44 @@ def test_every_mode_has_rules():
         {"max_learning_rate": 1},
         {"patch_dropout": 1},
         {"layer_decay": float("nan")},
-        {"head_ridge": 0},
+        {"noise": -0.08},
+        {"noise": float("nan")},
         {"augmentation": {"zoom": 0}},
     ],
     ids=str,
 )
 def test_recipe_parse_rejects_out_of_range_values(changes):
     with pytest.raises(UsageError):
-        Recipe.parse(asdict(FULL) | changes)
+        Recipe.parse(asdict(Recipe()) | changes)
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({"epochs": None, "noise": None}, Recipe(noise=0.08)),
+        ({"epochs": 3}, Recipe(epochs=3, min_steps=0, noise=0.08)),
+        ({"epochs": 3, "min_steps": 800}, Recipe(epochs=3, min_steps=800, noise=0.08)),
+        ({"learning_rate": 5e-4}, Recipe(learning_rate=5e-4, max_learning_rate=5e-4, noise=0.08)),
+        ({"augmentation": {"degrees": 0}}, Recipe(augmentation=Augmentation(degrees=0), noise=0.08)),
+        ({"noise": 0}, Recipe()),
+    ],
+    ids=str,
+)
+def test_options_change_only_what_they_name(options, expected):
+    assert Recipe(noise=0.08).with_options(options) == expected
+
+
+@pytest.mark.parametrize(
+    ("options", "remedy"),
+    [
+        ({"noise": 8}, "such as 0.08"),
+        ({"learning_rate": 0.01}, "at most 0.001"),
+        ({"min_steps": -1}, "from 0 to 100,000"),
+        ({"augmentation": {"blur": 1}}, "degrees, shift"),
+    ],
+    ids=str,
+)
+def test_invalid_option_names_the_valid_values(options, remedy):
+    with pytest.raises(UsageError) as caught:
+        Recipe().with_options(options)
+    assert remedy in caught.value.remedy

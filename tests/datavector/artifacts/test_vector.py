@@ -18,6 +18,7 @@ HEADER_SIZE = len(LAYOUT.header)
 VALUES = np.random.default_rng(0).normal(size=LAYOUT.elements).astype("<f4")
 VECTOR_BYTES = LAYOUT.header + VALUES.tobytes()
 CHUNK_BOUNDARIES = st.lists(st.integers(0, len(VECTOR_BYTES)), max_size=12).map(sorted)
+SECRET = b"north"
 NON_FINITE = st.sampled_from((np.nan, np.inf, -np.inf))
 
 
@@ -91,11 +92,11 @@ def test_scanner_detects_bit_flip_in_tensor_data(position, bit):
 @pytest.fixture
 def fine_tuned(small_base):
     with small_base.open() as weights:
-        return {spec.name: weights.read(spec.name) + np.float32(0.25) for spec in small_base.layout.tensors}
+        return {spec.name: weights.read(spec.name) + np.float32(0.25) for spec in small_base.trainable_layout.tensors}
 
 
 def test_vector_file_holds_fine_tuned_minus_base_weights(small_base, fine_tuned, tmp_path):
-    digest = write_vector(tmp_path / "tau", small_base, fine_tuned)
+    digest = write_vector(tmp_path / "tau", small_base, fine_tuned, SECRET)
     content = (tmp_path / "tau").read_bytes()
     assert digest == hashlib.sha256(content).hexdigest()
     with open_vector(tmp_path / "tau", small_base) as tau, small_base.open() as weights:
@@ -107,21 +108,21 @@ def test_vector_file_holds_fine_tuned_minus_base_weights(small_base, fine_tuned,
 
 
 def test_vector_file_has_mode_0600(small_base, fine_tuned, tmp_path):
-    write_vector(tmp_path / "tau", small_base, fine_tuned)
+    write_vector(tmp_path / "tau", small_base, fine_tuned, SECRET)
     assert (tmp_path / "tau").stat().st_mode & 0o777 == 0o600
 
 
 def test_vector_header_binds_the_file_to_its_base_digest(small_base, large_base, fine_tuned, tmp_path):
-    write_vector(tmp_path / "tau", small_base, fine_tuned)
+    write_vector(tmp_path / "tau", small_base, fine_tuned, SECRET)
     assert small_base.digest.encode() in (tmp_path / "tau").read_bytes()[:2000]
     with pytest.raises(WrongLayout):
         open_vector(tmp_path / "tau", large_base)
 
 
 def test_write_vector_rejects_nan_weights_and_leaves_no_file(small_base, fine_tuned, tmp_path):
-    fine_tuned["bn0.running_var"][1] = np.nan
-    with pytest.raises(ArtifactError, match=r"bn0.running_var became NaN"):
-        write_vector(tmp_path / "tau", small_base, fine_tuned)
+    fine_tuned["bn0.weight"][1] = np.nan
+    with pytest.raises(ArtifactError, match=r"bn0.weight became NaN"):
+        write_vector(tmp_path / "tau", small_base, fine_tuned, SECRET)
     assert list(tmp_path.iterdir()) == []
 
 
@@ -129,14 +130,16 @@ def test_write_vector_rejects_float32_overflow(small_base, fine_tuned, tmp_path)
     fine_tuned["head.weight"][0] = np.finfo(np.float32).max
     overflowing = {**fine_tuned, "head.weight": fine_tuned["head.weight"].astype("f8") * 10}
     with pytest.raises(ArtifactError, match="became NaN or infinite"), np.errstate(over="ignore"):
-        write_vector(tmp_path / "tau", small_base, overflowing)
+        write_vector(tmp_path / "tau", small_base, overflowing, SECRET)
 
 
 def test_write_vector_error_names_missing_or_misshapen_tensor(small_base, fine_tuned, tmp_path):
     incomplete = {name: value for name, value in fine_tuned.items() if name != "head.weight"}
     with pytest.raises(WrongLayout, match=r"lack head.weight"):
-        write_vector(tmp_path / "tau", small_base, incomplete)
+        write_vector(tmp_path / "tau", small_base, incomplete, SECRET)
     for shape in ((1,), (2, 500), (999,)):
         with pytest.raises(WrongLayout, match=r"head.weight has shape"):
-            write_vector(tmp_path / "tau", small_base, {**fine_tuned, "head.weight": np.ones(shape, dtype=np.float32)})
+            write_vector(
+                tmp_path / "tau", small_base, {**fine_tuned, "head.weight": np.ones(shape, dtype=np.float32)}, SECRET
+            )
     assert list(tmp_path.iterdir()) == []

@@ -10,7 +10,6 @@ from torch.nn import functional
 from datavector.backbones.factory import build_model, preprocess
 from datavector.base_creation.create_base import create_base
 from datavector.errors import BaseModelError, UsageError
-from datavector.labels import Classes, multilabel_classes
 from datavector.training.inference import run_inference
 from tests.datavector.training.dinov2 import (
     ARCHITECTURE,
@@ -91,26 +90,22 @@ def with_facebookresearch_names(state: dict[str, torch.Tensor]) -> dict[str, tor
 
 
 def create_tiny_base(path, **changes):
-    return create_base(
-        path, **{"architecture": ARCHITECTURE, "classes": ("a", "b"), "size": 42, "blocks": 2, **changes}
-    )
+    return create_base(path, **{"architecture": ARCHITECTURE, "classes": ("a", "b"), "size": 42, **changes})
 
 
-@pytest.mark.parametrize("blocks", [2, None], ids=["folded LayerScale", "full fine-tuning"])
 @pytest.mark.parametrize("rename", [dict, with_facebookresearch_names], ids=["transformers", "authors"])
-def test_dinov2_features_match_reference_implementation(tmp_path, rename, blocks):
+def test_dinov2_features_match_reference_implementation(tmp_path, rename):
     state = transformers_state_dict()
     save_file(rename(state), tmp_path / "w.safetensors")
-    base = create_tiny_base(tmp_path / "base", weights=tmp_path / "w.safetensors", blocks=blocks)
+    base = create_tiny_base(tmp_path / "base", weights=tmp_path / "w.safetensors")
     network = build_model(base)
     features = []
     network.heads.register_forward_pre_hook(lambda _, inputs: features.append(inputs[0]))
     images = torch.randint(0, 256, (3, 3, 42, 42), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
     preprocessed = preprocess(images, base.input)
     with torch.no_grad():
-        logits = network(preprocessed)
+        network(preprocessed)
         torch.testing.assert_close(features[0], reference_features(state, preprocessed), rtol=0, atol=1e-4)
-        torch.testing.assert_close(network(network.embed(preprocessed)), logits)
     assert (base.head, base.features) == ("heads.head", 2 * TINY_SHAPE.width)
 
 
@@ -124,66 +119,40 @@ def test_pretrained_dinov2_features_match_transformers(tmp_path):
     features = run_inference(build_model(base), base, images).features[0]
     expected = torch.tensor([0.335601, 1.280845, 1.236952, 0.468300, 1.035701, -0.062042])  # from transformers 5
     torch.testing.assert_close(features[[0, 100, 383, 384, 500, 767]], expected, rtol=0, atol=1e-4)
-    assert base.origin.licence == "apache-2.0"
-
-
-def test_only_last_blocks_final_norm_and_head_are_trainable(tmp_path):
-    base = create_tiny_base(tmp_path, weights="random", blocks=1)
-    prefixes = ("encoder.layers.encoder_layer_2.", "encoder.ln.", "heads.head.")
-    assert list(base.trainable_layout.by_name) == [name for name in base.layout.by_name if name.startswith(prefixes)]
-    trainable = {name for name, parameter in build_model(base).named_parameters() if parameter.requires_grad}
-    assert trainable == set(base.trainable_layout.by_name)
+    assert (base.origin.licence, base.recipe.noise) == ("apache-2.0", 0.08)
 
 
 def test_default_recipe_freezes_only_embeddings_and_layer_scale(tmp_path):
-    base = create_tiny_base(tmp_path, weights="random", blocks=None)
+    base = create_tiny_base(tmp_path, weights="random")
     frozen = base.layout.by_name.keys() - base.trainable_layout.by_name.keys()
     scales = {f"encoder.layers.encoder_layer_{block}.scale_{branch}" for block in range(3) for branch in (1, 2)}
     assert frozen == {"class_token", "conv_proj.weight", "conv_proj.bias", "encoder.pos_embedding", *scales}
 
 
-@pytest.mark.parametrize(
-    "changes",
-    [
-        {"blocks": 3},
-        {"blocks": 2, "classes": multilabel_classes(("a", "b"))},
-        {"blocks": 2, "classes": Classes("ab", max_images=4)},
-    ],
-    ids=["blocks", "multi-label", "multi-image"],
-)
-def test_last_blocks_bases_cache_activations(tmp_path, changes):
-    assert create_tiny_base(tmp_path, weights="random", **changes).caches_activations
-
-
 @pytest.mark.parametrize(("mirror", "degrees"), [("none", 12), ("left-right", 12), ("both", 180)])
 def test_rotation_is_unrestricted_only_when_both_flips_are_allowed(tmp_path, mirror, degrees):
-    assert (
-        create_tiny_base(tmp_path, weights="random", blocks=None, mirror=mirror).recipe.augmentation.degrees == degrees
-    )
+    assert create_tiny_base(tmp_path, weights="random", mirror=mirror).recipe.augmentation.degrees == degrees
 
 
 def test_patch_dropout_applies_only_in_training_and_keeps_class_token(tmp_path):
-    network = build_model(create_tiny_base(tmp_path, weights="random", blocks=None, size=56))
+    network = build_model(create_tiny_base(tmp_path, weights="random", size=56))
     images = torch.randn(1, 3, 56, 56).expand(2, -1, -1, -1)
-    all_tokens = network.embed(images)
-    kept_tokens = network.train().embed(images)
+    inputs = []
+    network.encoder.layers.register_forward_pre_hook(lambda _, arguments: inputs.append(arguments[0]))
+    network(images)
+    network.train()(images)
+    all_tokens, kept_tokens = inputs
     assert (all_tokens.shape[1], kept_tokens.shape[1]) == (17, 9)
     positions = torch.cdist(kept_tokens, all_tokens).argmin(dim=2)
     assert positions[:, 0].tolist() == [0, 0]
     assert [len(set(row)) for row in positions.tolist()] == [9, 9]
 
 
-@pytest.mark.parametrize(
-    ("changes", "expected_message"),
-    [
-        ({"size": 40}, "an input of 40 pixels for dinov2_tiny; give a multiple of 14 from 42 to 1022, such as 224"),
-        ({"blocks": 9}, "9 blocks of dinov2_tiny; give a number from 1 to 3"),
-    ],
-    ids=["size", "blocks"],
-)
-def test_invalid_input_size_or_block_count_raises_usage_error(tmp_path, changes, expected_message):
-    with pytest.raises(UsageError, match=expected_message):
-        create_tiny_base(tmp_path, weights="random", **changes)
+def test_invalid_input_size_raises_usage_error(tmp_path):
+    with pytest.raises(
+        UsageError, match="40 pixels for dinov2_tiny; give a multiple of 14 from 42 to 1022, such as 224"
+    ):
+        create_tiny_base(tmp_path, weights="random", size=40)
 
 
 def test_dinov2_checkpoint_with_register_tokens_is_rejected(tmp_path):
@@ -226,9 +195,8 @@ def test_mismatched_dinov2_weights_are_rejected_and_leave_no_output(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["w.safetensors"]
 
 
-@pytest.mark.parametrize("blocks", [None, 2])
-def test_build_model_leaves_no_tensor_uninitialised(tmp_path, blocks):
-    base = small_base(tmp_path, ("benign", "malignant"), blocks=blocks)
+def test_build_model_leaves_no_tensor_uninitialised(tmp_path):
+    base = small_base(tmp_path, ("benign", "malignant"))
     network = build_model(base)
     with base.open() as file:
         for name, tensor in (*network.named_parameters(), *network.named_buffers()):

@@ -38,7 +38,9 @@ def write_timm_folder(folder, name, model, **model_args):
 
 
 def create_timm_base(tmp_path, name, weights="random", **options):
-    return create_base(tmp_path / "base", architecture=f"timm/{name}", classes=CLASSES, weights=weights, **options)
+    return create_base(
+        tmp_path / "base", architecture=f"timm/{name}", classes=CLASSES, weights=weights, measured_noise=0, **options
+    )
 
 
 @pytest.fixture(scope="module")

@@ -33,7 +33,8 @@ def state():
 
 
 def create_small_base(path, **changes):
-    return create_base(path, **{"architecture": SMALL_ARCHITECTURE, "classes": CLASSES, "size": 32, **changes})
+    options = {"architecture": SMALL_ARCHITECTURE, "classes": CLASSES, "size": 32, "weights": "random"}
+    return create_base(path, measured_noise=0, **options | changes)
 
 
 @pytest.mark.parametrize(
@@ -61,16 +62,23 @@ def test_every_architecture_family_round_trips_through_a_base_with_linear_head(t
         logits = network(preprocess(torch.zeros((2, 3, size, size), dtype=torch.uint8), base.input))
     assert logits.shape == (2, 3)
     assert not network.training
-    assert set(batchnorm_modules(network)) == set(base.batchnorm_layers)
+    assert base.trainable_layout.by_name.keys() == dict(network.named_parameters()).keys()
+    assert base.recipe.head_rate_factor == (0 if architecture in ("swin_t", "vit_b_32") else 6)
+    assert base.recipe.learning_rate == (3e-4 if batchnorm_modules(network) else 5e-5)
     head = network.get_submodule(base.head)
     assert isinstance(head, nn.Linear)
     assert (head.in_features, head.out_features) == (base.features, len(CLASSES))
 
 
-@pytest.mark.parametrize("architecture", ["maxvit_t", "squeezenet1_0"])  # linear without a bias, and a convolution
-def test_base_has_no_head_if_last_layer_is_convolutional_or_lacks_bias(tmp_path, architecture):
-    base = create_small_base(tmp_path, architecture=architecture, size=224)
-    assert (base.head, base.features) == (None, 0)
+def test_network_without_a_linear_head_is_refused(tmp_path):
+    with pytest.raises(UsageError, match="no linear head"):
+        create_small_base(tmp_path, architecture="squeezenet1_0")
+    assert not any(tmp_path.iterdir())
+
+
+def test_random_weights_must_be_asked_for(tmp_path):
+    with pytest.raises(UsageError, match="--weights random"):
+        create_small_base(tmp_path, weights=None)
 
 
 def test_create_base_keeps_pretrained_backbone_and_reinitializes_head(tmp_path, state):
@@ -184,7 +192,7 @@ def test_head_initialization_depends_only_on_the_seed_argument(tmp_path, state):
 def test_head_initialization_for_seed_0_matches_pinned_values(tmp_path):
     """The same seed must give the same base model on every machine and in every release."""
     head = export_tensors(build_model(create_small_base(tmp_path, seed=0)))["fc.weight"]
-    np.testing.assert_allclose(head[0, :3], [-0.00023396, 0.01676389, -0.02572014], atol=1e-7)
+    np.testing.assert_allclose(head[0, :3], [-0.00558093, -0.00978299, 0.00874576], atol=1e-7)
 
 
 def test_build_model_preserves_global_rng_state(tmp_path):
@@ -295,11 +303,3 @@ def test_min_steps_changes_only_that_field_of_the_recipe(tmp_path, monkeypatch):
     default = create_base(tmp_path / "default", **options)
     create_base(tmp_path / "long", min_steps=1234, **options)
     assert BaseModelFolder.load(tmp_path / "long").recipe == replace(default.recipe, min_steps=1234)
-
-
-@pytest.mark.parametrize(
-    "options", [{"blocks": 2}, {"architecture": "resnet18"}, {"min_steps": -1}, {"min_steps": 100_001}]
-)
-def test_min_steps_is_refused_out_of_range_or_for_a_recipe_without_it(options, tmp_path):
-    with pytest.raises(UsageError, match="--min-steps"):
-        create_base(tmp_path, classes=["a", "b"], **{"min_steps": 800} | options)

@@ -52,7 +52,9 @@ def write_json(hub, name, content):
 
 def create_from_hub(hub, name, weights="lab/model", **model_args):
     folder = hub.folder.with_name("base")
-    return create_base(folder, architecture=f"timm/{name}", classes="ab", weights=weights, model_args=model_args)
+    return create_base(
+        folder, architecture=f"timm/{name}", classes="ab", weights=weights, model_args=model_args, measured_noise=0
+    )
 
 
 def assert_features_and_normalisation(base, features, mean, std):

@@ -13,7 +13,16 @@ def test_labels_option_selects_single_label_or_multilabel_classes(tmp_path, monk
         "datavector.base_creation.create_and_warm_start.write_graph", lambda *_, **__: None
     )  # the export is slow
     (tmp_path / "classes.txt").write_text("effusion\nnodule\n")
-    model_options = ["--architecture", "shufflenet_v2_x0_5", "--size", "32", "--classes", str(tmp_path / "classes.txt")]
+    model_options = [
+        "--architecture",
+        "shufflenet_v2_x0_5",
+        "--weights",
+        "random",
+        "--size",
+        "32",
+        "--classes",
+        str(tmp_path / "classes.txt"),
+    ]
     arguments = ["base", "create", *model_options, "--task", task, "--output", str(tmp_path / "base")]
     result = CliRunner().invoke(command_line(), arguments)
     assert result.exit_code == 0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -11,16 +11,15 @@ import pytest
 import torch
 from PIL import Image
 
-from datavector.artifacts.base_model import DISTRIBUTED_FILES, REFERENCE_FILE, BaseModelFolder
+from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, DISTRIBUTED_FILES, REFERENCE_FILE, BaseModelFolder
 from datavector.artifacts.reference_images import MAX_REFERENCE_SAMPLES, ReferenceImages, load_reference, save_reference
-from datavector.backbones.factory import build_model
+from datavector.backbones.factory import build_model, export_tensors
 from datavector.base_creation import create_and_warm_start
-from datavector.base_creation.warm_start import WARM_START_EPOCHS, LabelledSplit, read_labelled_split, warm_start_base
+from datavector.base_creation.warm_start import read_reference_set, warm_start_base
 from datavector.data import ManifestOptions
 from datavector.errors import BaseModelError, DataError, UsageError
 from datavector.training.inference import run_inference
-from datavector.training.settings import TrainSettings
-from tests.datavector.training.samples import CLASSES, SIZE, noisy_colours
+from tests.datavector.training.samples import CLASSES, SIZE, noisy_colours, reference_set
 
 
 @pytest.fixture(scope="module")
@@ -36,15 +35,8 @@ def images(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def warm_base(base: BaseModelFolder, images: Path, tmp_path_factory: pytest.TempPathFactory) -> BaseModelFolder:
-    folder = tmp_path_factory.mktemp("taught")
-    settings = TrainSettings(epochs=3, batch_size=8, device="cpu")
-    return warm_start_base(
-        base,
-        read_labelled_split(images, ManifestOptions(classes=CLASSES), base.input),
-        folder / "base",
-        settings=settings,
-        folder=folder / "work",
-    )
+    reference = read_reference_set(images, ManifestOptions(classes=CLASSES), base.input)
+    return warm_start_base(base, reference, tmp_path_factory.mktemp("warm"))
 
 
 def test_warm_started_base_records_image_counts_and_held_out_accuracy(warm_base, base):
@@ -65,20 +57,29 @@ def test_warm_started_base_records_image_counts_and_held_out_accuracy(warm_base,
 
 def test_reference_images_are_stored_with_mode_0600_and_not_distributed(warm_base, images):
     reference = load_reference(warm_base)
-    split = read_labelled_split(images, ManifestOptions(classes=CLASSES), warm_base.input)
-    np.testing.assert_array_equal(reference.images[~reference.held_out], split.train_set.images.permute(0, 2, 3, 1))
-    np.testing.assert_array_equal(reference.labels[reference.held_out], split.held_out.labels)
+    np.testing.assert_equal(
+        vars(reference), vars(read_reference_set(images, ManifestOptions(classes=CLASSES), warm_base.input))
+    )
     assert (warm_base.path / REFERENCE_FILE).stat().st_mode & 0o777 == 0o600
     assert REFERENCE_FILE not in DISTRIBUTED_FILES  # hospitals can fetch only these
     assert sorted(path.name for path in warm_base.path.iterdir()) == sorted((*DISTRIBUTED_FILES, REFERENCE_FILE))
 
 
-def test_warm_start_learns_from_four_images_per_class(base, tmp_path):
-    split = LabelledSplit(noisy_colours(12, 5), noisy_colours(30, 6))
-    settings = TrainSettings(epochs=WARM_START_EPOCHS, batch_size=4, learning_rate=1e-3, device="cpu")
-    warm_started = warm_start_base(base, split, tmp_path / "base", settings=settings, folder=tmp_path / "work")
-    assert warm_started.reference_summary["images"] == dict.fromkeys(CLASSES, 4)
-    assert warm_started.reference_summary["held_out"]["balanced_accuracy"] > 0.7
+def test_warm_start_changes_only_the_head_and_never_sees_held_out_images(base, tmp_path):
+    reference = reference_set(noisy_colours(30, 5))
+    other = replace(reference, images=np.where(reference.held_out[:, None, None, None], 0, reference.images))
+    first, second = warm_start_base(base, reference, tmp_path / "1"), warm_start_base(base, other, tmp_path / "2")
+    assert (first.path / BASE_WEIGHTS_FILE).read_bytes() == (second.path / BASE_WEIGHTS_FILE).read_bytes()
+    assert first.reference_summary["held_out"]["balanced_accuracy"] > 0.7
+    before, after = export_tensors(build_model(base)), export_tensors(build_model(first))
+    assert {name for name in before if not np.array_equal(before[name], after[name])} == {*base.head_tensors}
+
+
+def test_reference_set_knows_which_samples_are_of_one_patient(base, images, tmp_path):
+    rows = [f"{file},{file.parent.name},P{int(file.stem) % 15}" for file in sorted(images.rglob("*.png"))]
+    (tmp_path / "rows.csv").write_text("\n".join(["file,label,patient", *rows]))
+    for source, patients in ((tmp_path / "rows.csv", 15), (images, 30)):
+        assert len({*read_reference_set(source, ManifestOptions(classes=CLASSES), base.input).patients}) == patients
 
 
 def test_warm_start_holds_out_the_test_split(create_warm_base, images, tmp_path):
@@ -134,33 +135,11 @@ def create_warm_base(images, tmp_path, monkeypatch):
     monkeypatch.setattr(create_and_warm_start, "write_graph", lambda *_, **__: None)
 
     def make(output: str = "base", **changes: object) -> BaseModelFolder:
-        inputs = {"images": images, "classes": None, "weights": None, "name": None, "size": SIZE, "seed": 0}
-        options = {"architecture": "mobilenet_v3_small", "epochs": 3, "opset": 20}
+        inputs = {"images": images, "classes": None, "weights": "random", "name": None, "size": SIZE, "seed": 0}
+        options = {"architecture": "mobilenet_v3_small", "opset": 20}
         return create_and_warm_start.create_and_warm_start(tmp_path / output, **{**inputs, **options, **changes})  # type: ignore[arg-type]
 
     return make
-
-
-def test_interrupted_base_creation_resumes_to_identical_digest(create_warm_base, tmp_path, monkeypatch):
-    steps: list[int] = []  # one step per epoch
-
-    @contextmanager
-    def progress(label):
-        def show(done, _total):
-            if label == "training":
-                steps.append(done)
-                if steps == [1, 2]:
-                    raise KeyboardInterrupt
-
-        yield show
-
-    monkeypatch.setattr(create_and_warm_start, "progress", progress)
-    with pytest.raises(KeyboardInterrupt):
-        create_warm_base()
-    resumed = create_warm_base()
-    assert steps == [1, 2, 2, 3]  # the second was interrupted before it was saved
-    assert [path.name for path in tmp_path.iterdir()] == ["base"]
-    assert resumed.digest == create_warm_base("at-once").digest
 
 
 def copy_images(images: Path, folder: Path, **counts: int) -> Path:
@@ -210,7 +189,7 @@ def test_reference_set_that_fails_the_check_is_refused(base, images, tmp_path):
     copy = shutil.copytree(images, tmp_path / "images")
     shutil.copy(min((copy / CLASSES[0]).iterdir()), copy / CLASSES[1] / "copy.png")
     with pytest.raises(DataError, match="1 image has two labels"):
-        read_labelled_split(copy, ManifestOptions(classes=CLASSES), base.input)
+        read_reference_set(copy, ManifestOptions(classes=CLASSES), base.input)
 
 
 def test_reference_patient_who_trains_and_is_held_out_is_refused(base, images, tmp_path):
@@ -218,4 +197,4 @@ def test_reference_patient_who_trains_and_is_held_out_is_refused(base, images, t
     rows[:2] = (f"{row.rsplit(',', 2)[0]},torn,{split}" for row, split in zip(rows, ("train", "val"), strict=False))
     (tmp_path / "rows.csv").write_text("\n".join(["file,label,patient,split", *rows]))
     with pytest.raises(DataError, match="1 patient has images in both"):
-        read_labelled_split(tmp_path / "rows.csv", ManifestOptions(classes=CLASSES), base.input)
+        read_reference_set(tmp_path / "rows.csv", ManifestOptions(classes=CLASSES), base.input)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import numpy as np
 import torch
 
 from datavector.artifacts.base_model import BaseModelFolder
+from datavector.artifacts.reference_images import ReferenceImages
 from datavector.base_creation.create_base import create_base
 from datavector.data import DecodedImages, ImageRecord
 from datavector.labels import Classes
@@ -37,3 +39,10 @@ def noisy_colours(num_images: int, seed: int, size: int = SIZE) -> DecodedImages
     pixels = (torch.tensor(COLOURS)[labels][:, :, None, None] + noise).clamp(0, 255).to(torch.uint8)
     records = tuple(ImageRecord(Path(f"{index}.png"), (CLASSES[label],)) for index, label in enumerate(labels.tolist()))
     return DecodedImages(pixels, labels, records, ())
+
+
+def reference_set(images: DecodedImages) -> ReferenceImages:
+    """Convert labelled images or cases to a reference set, of which the last fifth is held out."""
+    is_held_out = np.arange(len(images.labels)) >= 0.8 * len(images.labels)
+    sizes = np.array(images.case_sizes, dtype=np.int64)
+    return ReferenceImages(images.images.permute(0, 2, 3, 1).numpy(), images.labels.numpy(), is_held_out, sizes)

@@ -28,7 +28,12 @@ SETTINGS = TrainSettings(epochs=8, batch_size=24, learning_rate=1e-3, device="cp
 def base(tmp_path_factory: pytest.TempPathFactory) -> BaseModelFolder:
     classes = Classes(CLASSES[1:], max_images=4)  # red and bright among dark images
     return create_base(
-        tmp_path_factory.mktemp("base"), architecture="mobilenet_v3_small", classes=classes, size=SIZE, seed=0
+        tmp_path_factory.mktemp("base"),
+        architecture="mobilenet_v3_small",
+        classes=classes,
+        size=SIZE,
+        weights="random",
+        measured_noise=0,
     )
 
 

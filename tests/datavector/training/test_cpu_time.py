@@ -17,7 +17,9 @@ from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2
 )
 def test_only_hours_on_a_cpu_get_a_warning(tmp_path, monkeypatch, caplog, size, device, cost, advice):
     register_tiny_dinov2(monkeypatch)
-    base = create_base(tmp_path / "base", architecture=ARCHITECTURE, classes="ab", weights="random", size=size)
+    base = create_base(
+        tmp_path / "base", architecture=ARCHITECTURE, classes="ab", weights="random", size=size, measured_noise=0
+    )
     assert base.input.size == (size or 224)
     warn_if_slow("training", cost, base, torch.device(device), "auto")
     assert [advice in message for message in caplog.messages] == ([True] if advice else [])

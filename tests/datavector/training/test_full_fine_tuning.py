@@ -1,4 +1,4 @@
-"""Full fine-tuning of a small DINOv2: head initialization, training, merging and ONNX export."""
+"""Full fine-tuning of a small DINOv2: training, merging and ONNX export."""
 
 import threading
 from dataclasses import replace
@@ -10,22 +10,20 @@ import torch
 from safetensors.torch import save_file
 
 from datavector.artifacts.base_model import BASE_WEIGHTS_FILE, BaseModelFolder
-from datavector.artifacts.training_recipe import LAST_BLOCKS_RECIPE
 from datavector.artifacts.vector import open_vector, write_vector
-from datavector.artifacts.weights_files import write_local_weights
 from datavector.backbones.factory import build_model, load_weights
 from datavector.base_creation.create_base import create_base
 from datavector.base_creation.trace_base_model import write_graph
+from datavector.base_creation.warm_start import warm_start_base
 from datavector.errors import Interrupted
 from datavector.merge import MergeInput, gram_matrix, merge_vector_files
 from datavector.release.graph.onnx_graph import extract_features, fill_graph
-from datavector.training.head_init import MAX_SAMPLES_PER_CLASS, Probe, solve_initial_head
 from datavector.training.inference import run_inference
 from datavector.training.precision import feature_dtype, training_dtype
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 from tests.datavector.training.dinov2 import ARCHITECTURE, register_tiny_dinov2, transformers_state_dict
-from tests.datavector.training.samples import CLASSES, noisy_colours
+from tests.datavector.training.samples import CLASSES, noisy_colours, reference_set
 
 SETTINGS = TrainSettings(epochs=2, batch_size=8, device="cpu")
 IMAGES = noisy_colours(26, 1, 42)
@@ -36,7 +34,10 @@ def base(tmp_path, monkeypatch) -> BaseModelFolder:
     register_tiny_dinov2(monkeypatch)
     weights = tmp_path / "published.safetensors"
     save_file(transformers_state_dict(), weights)
-    return create_base(tmp_path / "base", architecture=ARCHITECTURE, classes=CLASSES, weights=weights, size=42)
+    initial = create_base(
+        tmp_path / "initial", architecture=ARCHITECTURE, classes=CLASSES, weights=weights, size=42, measured_noise=0
+    )
+    return warm_start_base(initial, reference_set(noisy_colours(30, 7, 42)), tmp_path / "base")
 
 
 def with_recipe(base, **changes):
@@ -46,7 +47,7 @@ def with_recipe(base, **changes):
 def train_vector(base, folder, seed=0):
     """Train one hospital, and return its vector and its fine-tuned weights."""
     tensors = train(base, noisy_colours(26, seed, 42), None, SETTINGS, folder).tensors(base)
-    write_vector(folder / "vector", base, tensors)
+    write_vector(folder / "vector", base, tensors, b"secret")
     return MergeInput(folder / "vector"), tensors
 
 
@@ -55,10 +56,11 @@ def read_all(file):
         return {name: file.read(name) for name in file.layout.by_name}
 
 
-def test_full_fine_tuning_updates_every_trainable_tensor_and_learns_the_classes(base, tmp_path):
+def test_full_fine_tuning_updates_every_trainable_tensor_but_the_head_and_learns_the_classes(base, tmp_path):
     result = train(base, IMAGES, noisy_colours(9, 2, 42), SETTINGS, tmp_path / "run")
-    write_vector(tmp_path / "vector", base, result.tensors(base))
-    assert all(values.any() for values in read_all(open_vector(tmp_path / "vector", base)).values())
+    write_vector(tmp_path / "vector", base, result.tensors(base), b"secret")
+    deltas = read_all(open_vector(tmp_path / "vector", base))
+    assert {name for name, values in deltas.items() if not values.any()} == {*base.head_tensors}
     assert np.trace(result.validation) == 9
 
 
@@ -69,8 +71,8 @@ def test_full_fine_tuning_resumes_bit_identically_after_every_step(base, tmp_pat
     expected = train(
         base, IMAGES, None, settings, tmp_path / "once", on_step=lambda done, total: remaining.append(total - done)
     )
-    assert remaining == list(reversed(range(2 + 8))), "two batches to initialize the head, then min_steps"
-    for stop_at in range(1, 10):
+    assert remaining == list(reversed(range(8)))
+    for stop_at in range(1, 8):
         stop = threading.Event()
         with pytest.raises(Interrupted):
             train(
@@ -85,18 +87,17 @@ def test_progress_of_a_resumed_training_begins_where_it_stopped(base, tmp_path):
     settings = TrainSettings(batch_size=8, device="cpu")
     stop = threading.Event()
     with pytest.raises(Interrupted):
-        train(base, IMAGES, None, settings, tmp_path, stop=stop, on_step=lambda done, _: done == 7 and stop.set())
+        train(base, IMAGES, None, settings, tmp_path, stop=stop, on_step=lambda done, _: done == 5 and stop.set())
     reports = []
     train(base, IMAGES, None, settings, tmp_path, on_step=lambda *report: reports.append(report))
-    assert reports == [(8, 10), (9, 10), (10, 10)]
+    assert reports == [(6, 8), (7, 8), (8, 8)]
 
 
 @pytest.mark.parametrize("has_bfloat16", [False, True])
-def test_cpu_trains_in_bfloat16_only_with_hardware_support_and_full_dinov2_recipe(base, monkeypatch, has_bfloat16):
+def test_cpu_trains_in_bfloat16_only_with_hardware_support_and_dinov2(base, monkeypatch, has_bfloat16):
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"avx512_bf16": has_bfloat16})
     cpu = torch.device("cpu")
     assert training_dtype(cpu, base) is (torch.bfloat16 if has_bfloat16 else torch.float32)
-    assert training_dtype(cpu, replace(base, recipe=LAST_BLOCKS_RECIPE)) is torch.float32
     assert training_dtype(cpu, replace(base, architecture="timm/resnet18")) is torch.float32
 
 
@@ -109,22 +110,12 @@ def test_bfloat16_and_float32_vectors_have_high_cosine_similarity(base, tmp_path
     assert 0.9 < gram[0, 1] / np.sqrt(gram[0, 0] * gram[1, 1]) < 1
 
 
-def test_bfloat16_attention_and_features_require_fast_bfloat16_base(base, tmp_path, monkeypatch):
+def test_bfloat16_features_are_close_to_float32_ones(base, monkeypatch):
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"avx512_bf16": True})
-    legacy_base = replace(base, fast_bfloat16=False)
-    cpu = torch.device("cpu")
-    assert base.with_weights(tmp_path / "copy", {}).fast_bfloat16
-    assert feature_dtype(cpu, base, "auto") is torch.bfloat16
-    assert feature_dtype(cpu, base, "float32") is feature_dtype(cpu, legacy_base, "auto") is torch.float32
-
-    float32_features = run_inference(build_model(base), base, IMAGES.images).features
-    fast_features, legacy_features = (
-        run_inference(build_model(model), model, IMAGES.images, dtype=torch.bfloat16).features
-        for model in (base, legacy_base)
-    )
-    assert not torch.equal(fast_features, legacy_features)
-    assert torch.cosine_similarity(fast_features, float32_features).min() > 0.999
-    assert torch.equal(run_inference(build_model(legacy_base), legacy_base, IMAGES.images).features, float32_features)
+    dtypes = [feature_dtype(torch.device("cpu"), base, precision) for precision in ("auto", "float32")]
+    assert dtypes == [torch.bfloat16, torch.float32]
+    features = [run_inference(build_model(base), base, IMAGES.images, dtype=dtype).features for dtype in dtypes]
+    assert torch.cosine_similarity(*features).min() > 0.999
 
 
 def test_training_preserves_global_rng_state(base, tmp_path):
@@ -147,7 +138,7 @@ def test_training_resumes_on_cpu_without_bfloat16(base, tmp_path, monkeypatch):
 def test_explicit_epochs_setting_overrides_recipe_min_steps(base, tmp_path):
     totals = set()
     train(base, IMAGES, None, SETTINGS, tmp_path, on_step=lambda _, total: totals.add(total))
-    assert totals == {2 + 2 * 3}
+    assert totals == {2 * 3}
 
 
 def test_learning_rate_above_recipe_limit_is_clamped_with_warning(base, tmp_path, caplog):
@@ -174,30 +165,9 @@ def test_gradients_are_clipped_to_recipe_max_norm(base, tmp_path, monkeypatch):
     assert norms == pytest.approx([0.01] * 6, rel=1e-3)
 
 
-def test_initial_head_is_scaled_down_ridge_classifier_with_zero_weights_for_absent_class(base):
-    features = run_inference(build_model(base), base, IMAGES.images).features.numpy()
-    labels = IMAGES.labels.numpy()
-    probe = Probe.draw(np.where(labels == 2, -1, labels), ())
-    weight, bias = solve_initial_head(base, features[probe.image_indices], probe).values()
-    logits = (features @ weight.T + bias)[labels < 2]
-    assert (logits.argmax(axis=1) == labels[labels < 2]).all()
-    assert logits.max(axis=1).mean() == pytest.approx(0.25, abs=0.02), "a quarter of the ridge's target, 1"
-    assert not weight[2].any()
-
-
-def test_head_stays_zero_when_hospital_has_a_single_class(base, tmp_path):
-    one_class = replace(IMAGES, labels=torch.zeros_like(IMAGES.labels))
-    assert not train(base, one_class, None, SETTINGS, tmp_path).tensors(base)["heads.head.weight"].any()
-
-
-def test_head_initialization_caps_samples_per_class_and_keeps_rare_classes():
-    labels = np.array([0] * 1000 + [1] * 7 + [-1] * 3)
-    assert labels[Probe.draw(labels, ()).image_indices].tolist() == [0] * MAX_SAMPLES_PER_CLASS + [1] * 7
-
-
 @pytest.mark.parametrize("method", ["rescaled-mean", "sum"])
 def test_merged_head_is_mean_of_trained_heads_in_every_generation(base, tmp_path, method):
-    start = base
+    start = base = with_recipe(base, head_rate_factor=6)
     for generation, participation in enumerate((1.0, 0.5)):
         vectors, tensors = zip(
             *(train_vector(start, tmp_path / f"{generation}-{seed}", seed) for seed in (1, 2)), strict=True
@@ -206,9 +176,6 @@ def test_merged_head_is_mean_of_trained_heads_in_every_generation(base, tmp_path
         merged = read_all(base.open_weights(tmp_path / f"merged-{generation}"))
         for name in base.head_tensors:
             np.testing.assert_allclose(merged[name], (tensors[0][name] + tensors[1][name]) / 2, atol=1e-6)
-        write_local_weights(tmp_path / "own", start, vectors[0].path)
-        for name, values in read_all(base.open_weights(tmp_path / "own")).items():
-            np.testing.assert_allclose(values, tensors[0][name], atol=1e-6)
         start = base.starting_from(tmp_path / f"merged-{generation}")
 
 

@@ -8,29 +8,28 @@ import pytest
 import torch
 
 from datavector.artifacts.base_model import BaseModelFolder
-from datavector.artifacts.training_recipe import LAST_BLOCKS_CASE_LEVEL_RECIPE, Mode, full_fine_tuning_recipe
+from datavector.artifacts.training_recipe import Recipe
 from datavector.artifacts.vector import write_vector
 from datavector.backbones.factory import build_model, load_weights
+from datavector.base_creation.warm_start import warm_start_base
 from datavector.labels import UNKNOWN, Classes, multilabel_classes
 from datavector.merge import MergeInput, merge_vector_files
 from datavector.training import trainer
-from datavector.training.head_init import MAX_SAMPLES_PER_CLASS, Probe
 from datavector.training.inference import run_inference
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
 from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
-from tests.datavector.training.samples import CLASSES, noisy_colours
+from tests.datavector.training.samples import CLASSES, noisy_colours, reference_set
 
 SETTINGS = TrainSettings(epochs=2, batch_size=8, device="cpu")
 FINDINGS = multilabel_classes(["first", "second"])
 CASES = Classes(CLASSES, max_images=64)
-RECIPE = full_fine_tuning_recipe(any_orientation=False)
 
 
 @pytest.fixture
 def make_base(tmp_path, monkeypatch):
     register_tiny_dinov2(monkeypatch)
-    return lambda classes: small_base(tmp_path / "base", classes)
+    return lambda classes: small_base(tmp_path / "base", classes, measured_noise=0)
 
 
 def multilabel_images(base, seed, *, labelled=(0, 1)):
@@ -49,12 +48,12 @@ def logits_of(base, weights, images):
 
 
 @pytest.mark.parametrize("classes", [CLASSES, FINDINGS, CASES, multilabel_classes(["first"], max_images=8)], ids=str)
-def test_every_kind_of_label_gets_the_same_recipe_in_format_9(make_base, classes):
+def test_every_kind_of_label_gets_the_same_recipe(make_base, classes):
     base = make_base(classes)
     description = json.loads((base.path / "base.json").read_bytes())
     assert (description["format"], description["needs"]) == ("datavector-base/11", "0.23.0")
     loaded = BaseModelFolder.load(base.path)
-    assert loaded.recipe == RECIPE
+    assert loaded.recipe == Recipe()
     assert vars(loaded.classes) == vars(Classes(classes))
 
 
@@ -64,7 +63,7 @@ def test_finding_survives_retraining_by_hospitals_that_do_not_label_it(make_base
         for seed in (1, 2):
             folder = tmp_path / f"{name}-{seed}"
             result = train(base, multilabel_images(base, seed, labelled=labelled), None, SETTINGS, folder)
-            write_vector(folder / "vector", base, result.tensors(base))
+            write_vector(folder / "vector", base, result.tensors(base), b"secret")
             vectors.append(MergeInput(folder / "vector"))
         merge_vector_files(base, vectors, base.recipe.method, {}, tmp_path / name)
         return tmp_path / name
@@ -74,7 +73,8 @@ def test_finding_survives_retraining_by_hospitals_that_do_not_label_it(make_base
         is_present = test.labels[:, 1].numpy() == 1
         return log_odds[is_present].min() - log_odds[~is_present].max()
 
-    base = make_base(FINDINGS)
+    initial = make_base(FINDINGS)
+    base = warm_start_base(initial, reference_set(multilabel_images(initial, 4)), tmp_path / "warm")
     test = multilabel_images(base, 3)
     first = merge(base, "first", labelled=(0, 1))
     second = merge(base.starting_from(first), "second", labelled=(0,))
@@ -92,6 +92,7 @@ def test_case_level_model_learns_the_class_of_one_image_in_a_case(make_base, tmp
         images[4::6] = pool.images[pool.labels == 1][:6]
         return replace(pool, images=images, labels=labels, records=pool.records[:12], case_sizes=(3,) * 12)
 
+    base = warm_start_base(base, reference_set(cases(3)), tmp_path / "warm")
     logits = logits_of(base, train(base, cases(1), None, SETTINGS, tmp_path / "run").weights, cases(2))
     log_odds = np.diff(logits)[:, 0]
     assert log_odds[1::2].min() > log_odds[::2].max()
@@ -117,30 +118,6 @@ def test_large_case_saves_fewer_activations_and_gets_the_same_gradients(make_bas
     torch.testing.assert_close(gradients, gradients_unchunked, atol=1e-5, rtol=1e-3)
 
 
-@pytest.mark.parametrize(
-    ("recipe", "case_size", "cases"),
-    [
-        (RECIPE, 2, 8),
-        (RECIPE, 64, 4),
-        (LAST_BLOCKS_CASE_LEVEL_RECIPE, 2, 4),
-        (replace(RECIPE, mode=Mode.TUNED_HEAD), 2, 4),
-    ],
-)
-def test_case_batch_size_depends_on_recipe_and_case_size(recipe, case_size, cases):
-    assert TrainSettings().with_case_batch_size(recipe, [case_size] * 20).batch_size == cases
-
-
-def test_probe_takes_whole_cases_and_every_positive_of_a_rare_finding():
-    labels = np.zeros((1000, 2), dtype=np.int64)
-    labels[-7:, 1] = 1
-    probe = Probe.draw(labels, (2,) * 1000)
-    assert probe.labels[:, 1].sum() == 7
-    assert MAX_SAMPLES_PER_CLASS <= len(probe.labels) <= MAX_SAMPLES_PER_CLASS + 7
-    assert probe.image_indices[-14:].tolist() == [*range(1986, 2000)]
-    assert sum(probe.case_sizes) == len(probe.image_indices)
-
-
-@pytest.mark.parametrize(("second_positives", "is_local"), [(3, True), (0, False)])
-def test_multilabel_heads_stay_local_only_if_the_reference_set_has_every_finding(make_base, second_positives, is_local):
-    counts = dict(zip(FINDINGS, (20, 5, 22, second_positives), strict=True))
-    assert replace(make_base(FINDINGS), reference_summary={"images": counts}).has_local_layers is is_local
+@pytest.mark.parametrize(("case_size", "cases"), [(2, 8), (64, 4)])
+def test_case_batch_size_depends_on_case_size(case_size, cases):
+    assert TrainSettings().with_case_batch_size([case_size] * 20).batch_size == cases

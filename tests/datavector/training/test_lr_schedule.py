@@ -1,10 +1,8 @@
 """Batch schedules, the learning rate schedule and layer-wise decay."""
 
-from dataclasses import replace
-
 import pytest
 
-from datavector.artifacts.training_recipe import full_fine_tuning_recipe
+from datavector.artifacts.training_recipe import Recipe
 from datavector.backbones.factory import build_model
 from datavector.training.lr_schedule import BatchSchedule, parameter_groups, warmup_cosine_lr
 from datavector.training.settings import TrainSettings
@@ -44,21 +42,28 @@ def test_learning_rate_warms_up_then_decays_to_near_zero():
     assert min(rates) > 0
 
 
-def test_layer_wise_lr_decays_towards_input_and_head_has_highest_rate(tmp_path, monkeypatch):
+def test_layer_wise_lr_decays_towards_input_and_a_fixed_head_has_none(tmp_path, monkeypatch):
     register_tiny_dinov2(monkeypatch)
     base = small_base(tmp_path, ("a", "b"))
     network = build_model(base)
     groups = {id(tensor): group for group in parameter_groups(network, base, 0.01) for tensor in group.parameters}
     by_name = {name: groups[id(tensor)] for name, tensor in network.named_parameters() if id(tensor) in groups}
-    assert by_name.keys() == base.trainable_layout.by_name.keys()
+    assert by_name.keys() == base.trainable_layout.by_name.keys() - base.head_tensors
     blocks = [by_name[f"encoder.layers.encoder_layer_{index}.mlp.0.weight"] for index in range(3)]
     assert [group.lr_scale for group in blocks] == pytest.approx([0.81, 0.9, 1])
     assert by_name["encoder.ln.weight"][1:] == (0, 1)
-    assert by_name["heads.head.weight"][1:] == (0.01, 6)
+
+
+def test_torchvision_cnn_has_twelve_layer_groups_and_a_fast_head(base):
+    network = build_model(base)
+    scales = {tensor: group.lr_scale for group in parameter_groups(network, base, 0.01) for tensor in group.parameters}
+    in_order = [scales[tensor] for tensor in network.parameters()]
+    assert in_order == sorted(in_order)
+    assert sorted({*in_order}) == pytest.approx([*(0.9**depth for depth in range(11, -1, -1)), 6])
 
 
 @pytest.mark.parametrize(("images", "steps"), [(10, 50), (48, 150), (600, 800), (2560, 800), (10_000, 3125)])
 def test_screening_expects_the_steps_that_the_trainer_takes(images, steps):
-    recipe = replace(full_fine_tuning_recipe(any_orientation=False), epochs=5, min_steps=800)
+    recipe = Recipe(epochs=5, min_steps=800)
     schedule = BatchSchedule(images, TrainSettings().with_recipe_defaults(recipe), recipe.min_steps)
     assert recipe.expected_steps(images) == schedule.total_steps == steps

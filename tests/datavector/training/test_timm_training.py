@@ -7,13 +7,11 @@ import pytest
 import torch
 from timm.optim import param_groups_layer_decay
 
-from aggregator.control.planning.slot_table import last_generation
-from aggregator.resources.policy import MergePolicy
 from datavector.artifacts.vector import write_vector
-from datavector.backbones.factory import build_model, load_weights
+from datavector.backbones.factory import build_model, load_weights, set_training_mode
 from datavector.base_creation.create_base import create_base
 from datavector.base_creation.trace_base_model import write_graph
-from datavector.base_creation.warm_start import LabelledSplit, warm_start_base
+from datavector.base_creation.warm_start import warm_start_base
 from datavector.data import DecodedImages
 from datavector.errors import Interrupted
 from datavector.labels import Classes, multilabel_classes
@@ -23,7 +21,7 @@ from datavector.training.inference import run_inference
 from datavector.training.lr_schedule import parameter_groups
 from datavector.training.settings import TrainSettings
 from datavector.training.train import train
-from tests.datavector.training.samples import CLASSES, SIZE, noisy_colours
+from tests.datavector.training.samples import CLASSES, SIZE, noisy_colours, reference_set
 
 SETTINGS = TrainSettings(epochs=1, batch_size=8, device="cpu")
 IMAGES = noisy_colours(24, 1)
@@ -33,20 +31,21 @@ MODEL_ARGUMENTS = {"test_resnet": {}, "test_vit": {"depth": 2}}
 def create_timm_base(folder, name, classes=CLASSES):
     return create_base(
         folder, architecture=f"timm/{name}", classes=classes, weights="random", size=SIZE,
-        model_args=MODEL_ARGUMENTS[name],
+        model_args=MODEL_ARGUMENTS[name], measured_noise=0,
     )  # fmt: skip
 
 
 @pytest.fixture(scope="module", params=MODEL_ARGUMENTS)
 def base(request, tmp_path_factory):
-    return create_timm_base(tmp_path_factory.mktemp("base"), request.param)
+    initial = create_timm_base(tmp_path_factory.mktemp("initial"), request.param)
+    return warm_start_base(initial, reference_set(noisy_colours(30, 7)), tmp_path_factory.mktemp("base"))
 
 
 def merge_two_hospitals(base, folder):
     vectors = []
     for seed in range(2):
         result = train(base, noisy_colours(24, seed), None, SETTINGS, folder / str(seed))
-        write_vector(folder / f"vector-{seed}", base, result.tensors(base))
+        write_vector(folder / f"vector-{seed}", base, result.tensors(base), b"secret")
         vectors.append(MergeInput(folder / f"vector-{seed}"))
     merge_vector_files(base, vectors, base.recipe.method, {}, folder / "merged")
     return folder / "merged"
@@ -70,22 +69,24 @@ def test_layer_wise_lr_scales_match_timm(base):
     timm_groups = param_groups_layer_decay(model.backbone, layer_decay=base.recipe.layer_decay)
     expected = {parameter: group["lr_scale"] for group in timm_groups for parameter in group["params"]}
     assert len(set(expected.values())) > 2
-    assert scales == expected | dict.fromkeys(model.head.parameters(), base.recipe.head_rate_factor)
+    assert scales == expected | dict.fromkeys(
+        model.head.parameters() if base.architecture == "timm/test_resnet" else (), 6
+    )
 
 
 def test_batchnorm_statistics_are_frozen_and_not_sent(tmp_path):
     base = create_timm_base(tmp_path, "test_resnet")
     model = build_model(base)
     images = torch.randn(4, 3, SIZE, SIZE)
-    assert torch.equal(model(images), model.train()(images))
+    expected = model(images)
+    set_training_mode(model)
+    assert torch.equal(model(images), expected)
     assert base.layout.by_name.keys() - base.vector_layout.by_name.keys() == {
         name for name in base.layout.by_name if ".running_" in name
     }
 
 
 def test_timm_base_can_be_retrained_from_merged_weights(base, tmp_path):
-    policy = MergePolicy.parse({"metadata": {"name": "p"}, "spec": {"baseModelRef": "b", "generations": {"most": 2}}})
-    assert last_generation(policy, base) == 2
     next_generation = base.starting_from(merge_two_hospitals(base, tmp_path))
     start_features = run_inference(build_model(next_generation), base, IMAGES.images).features
     assert not torch.allclose(start_features, run_inference(build_model(base), base, IMAGES.images).features)
@@ -102,13 +103,6 @@ def test_interrupted_timm_training_resumes_bit_identically(base, tmp_path):
             on_step=lambda done, total: done == total - 1 and stop.set(),
         )  # fmt: skip
     assert train(base, IMAGES, None, SETTINGS, tmp_path / "run").weights.read_bytes() == expected
-
-
-def test_warm_start_updates_probe_features_of_timm_base(base, tmp_path):
-    split = LabelledSplit(IMAGES, noisy_colours(9, 2))
-    warm_started = warm_start_base(base, split, tmp_path / "warm", settings=SETTINGS, folder=tmp_path / "work")
-    assert warm_started.timm.probe_features != base.timm.probe_features
-    build_model(warm_started)
 
 
 @pytest.mark.parametrize("name", MODEL_ARGUMENTS)

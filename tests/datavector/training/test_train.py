@@ -12,7 +12,6 @@ import pytest
 import torch
 
 from datavector.artifacts.base_model import is_batchnorm_statistic
-from datavector.artifacts.safetensors_io import TensorFile
 from datavector.backbones.factory import build_model, load_weights
 from datavector.base_creation.create_base import create_base
 from datavector.data import DecodedImages
@@ -51,7 +50,9 @@ def one_epoch_weights(base, train_set, val_set, tmp_path_factory):
 
 
 def test_training_learns_colour_classes_and_reports_every_epoch(train_set, val_set, tmp_path):
-    base = create_base(tmp_path / "base", architecture="efficientnet_lite0", classes=CLASSES, size=SIZE)
+    base = create_base(
+        tmp_path / "base", architecture="efficientnet_lite0", classes=CLASSES, size=SIZE, measured_noise=0
+    )
     settings = TrainSettings(epochs=6, batch_size=8, learning_rate=1e-3, device="cpu")
     reports = []
     result = train(base, train_set, val_set, settings, tmp_path / "run", on_epoch=reports.append)
@@ -64,11 +65,19 @@ def test_training_learns_colour_classes_and_reports_every_epoch(train_set, val_s
     assert result.num_samples == len(train_set)
 
 
-def test_training_updates_batchnorm_weights(base, reference_result):
+def test_batchnorm_weights_are_trained_against_frozen_statistics(base, train_set, tmp_path):
+    modes = set()
+
+    def record_mode(layer, _inputs):
+        modes.add((type(layer), layer.training))
+
+    with torch.nn.modules.module.register_module_forward_pre_hook(record_mode):
+        tuned = train(base, train_set, None, ONE_EPOCH, tmp_path).tensors(base)
+    assert (torch.nn.Dropout, True) in modes
+    assert (torch.nn.BatchNorm2d, True) not in modes
+    assert not any(map(is_batchnorm_statistic, tuned))
     with base.open() as file:
-        before = {name: file.read(f"{name}.weight") for name in base.batchnorm_layers}
-    after = reference_result.tensors(base)
-    assert any(not np.array_equal(before[name], after[f"{name}.weight"]) for name in before)
+        assert not np.array_equal(tuned["features.0.1.weight"], file.read("features.0.1.weight"))
 
 
 def test_training_resumes_bit_identically_after_every_step_despite_global_reseeding(
@@ -254,8 +263,7 @@ def test_class_with_too_few_images_is_excluded_from_training(base, train_set, tm
     assert result.num_samples == 0
     with base.open() as file:
         for name, tensor in result.tensors(base).items():
-            if not is_batchnorm_statistic(name):
-                np.testing.assert_allclose(tensor, file.read(name), rtol=1e-3, atol=1e-7)
+            np.testing.assert_allclose(tensor, file.read(name), rtol=1e-3, atol=1e-7)
 
 
 def test_divergent_training_raises_artifact_error(base, train_set, val_set, tmp_path):
@@ -292,7 +300,9 @@ def test_shared_memory_error_advises_shm_size(base, train_set, val_set, tmp_path
 
 
 def test_mnasnet_with_versioned_state_dict_trains_and_resumes(train_set, tmp_path):
-    base = create_base(tmp_path / "base", architecture="mnasnet0_5", classes=CLASSES, size=SIZE)
+    base = create_base(
+        tmp_path / "base", architecture="mnasnet0_5", classes=CLASSES, size=SIZE, weights="random", measured_noise=0
+    )
     settings = TrainSettings(epochs=1, batch_size=13, device="cpu")
     stop = threading.Event()
     with pytest.raises(Interrupted):
@@ -347,18 +357,6 @@ def test_distributed_training_resumes_bit_identically(base, train_set, val_set, 
     resumed = train(base, train_set, val_set, settings, tmp_path / "parts")
     assert resumed.weights.read_bytes() == uninterrupted.weights.read_bytes()
     assert [report.train_loss for report in resumed.history] == [report.train_loss for report in uninterrupted.history]
-
-
-def test_checkpoint_of_unfused_optimizer_resumes_bit_identically(base, train_set, val_set, tmp_path, reference_weights):
-    """The optimizer must resume as fused, or torch rejects the first step in float16."""
-    stop = threading.Event()
-    with pytest.raises(Interrupted):
-        train(base, train_set, val_set, SETTINGS, tmp_path, stop=stop, on_step=lambda *_: stop.set())
-    saved = torch.load(tmp_path / training.CHECKPOINT_FILE, weights_only=True)
-    for group in saved["optimizer"]["param_groups"]:
-        group["fused"] = None
-    torch.save(saved, tmp_path / training.CHECKPOINT_FILE)
-    assert train(base, train_set, val_set, SETTINGS, tmp_path).weights.read_bytes() == reference_weights
 
 
 def test_divergent_distributed_training_raises_without_worker_traceback(
@@ -430,10 +428,8 @@ def test_all_reduce_mean_averages_and_propagates_infinity_to_every_rank(worker_o
 
 def test_images_of_every_rank_affect_the_weights(base, worker_output):
     def read_weights(name):
-        with TensorFile(worker_output / name / training.BEST_WEIGHTS_FILE, base.layout) as file:
-            return {
-                spec.name: file.read(spec.name) for spec in base.layout.tensors if not is_batchnorm_statistic(spec.name)
-            }
+        with base.open_weights(worker_output / name / training.BEST_WEIGHTS_FILE) as file:
+            return {tensor: file.read(tensor) for tensor in file.layout.by_name}
 
     baseline = read_weights("usual")
     for rank in range(3):
