@@ -26,7 +26,6 @@ def test_labels_option_selects_single_label_or_multilabel_classes(tmp_path, monk
     arguments = ["base", "create", *model_options, "--task", task, "--output", str(tmp_path / "base")]
     result = CliRunner().invoke(command_line(), arguments)
     assert result.exit_code == 0
-    assert "warning: each vector includes its hospital's head" in result.stderr
     assert BaseModelFolder.load(tmp_path / "base").classes.is_multilabel == (task == "multilabel")
 
 

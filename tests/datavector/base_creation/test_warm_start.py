@@ -19,6 +19,7 @@ from datavector.base_creation.warm_start import read_reference_set, warm_start_b
 from datavector.data import ManifestOptions
 from datavector.errors import BaseModelError, DataError, UsageError
 from datavector.training.inference import run_inference
+from tests.datavector.training.dinov2 import register_tiny_dinov2, small_base
 from tests.datavector.training.samples import CLASSES, SIZE, noisy_colours, reference_set
 
 
@@ -65,8 +66,10 @@ def test_reference_images_are_stored_with_mode_0600_and_not_distributed(warm_bas
     assert sorted(path.name for path in warm_base.path.iterdir()) == sorted((*DISTRIBUTED_FILES, REFERENCE_FILE))
 
 
-def test_warm_start_changes_only_the_head_and_never_sees_held_out_images(base, tmp_path):
-    reference = reference_set(noisy_colours(30, 5))
+def test_warm_start_changes_only_the_head_and_never_sees_held_out_images(tmp_path, monkeypatch):
+    register_tiny_dinov2(monkeypatch)
+    base = small_base(tmp_path / "initial", CLASSES)
+    reference = reference_set(noisy_colours(30, 5, base.input.size))
     other = replace(reference, images=np.where(reference.held_out[:, None, None, None], 0, reference.images))
     first, second = warm_start_base(base, reference, tmp_path / "1"), warm_start_base(base, other, tmp_path / "2")
     assert (first.path / BASE_WEIGHTS_FILE).read_bytes() == (second.path / BASE_WEIGHTS_FILE).read_bytes()

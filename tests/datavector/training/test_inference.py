@@ -2,7 +2,16 @@ import pytest
 import torch
 
 from datavector.backbones.factory import build_model, preprocess
+from datavector.base_creation.create_base import create_base
 from datavector.training.inference import run_inference
+from tests.datavector.training.samples import CLASSES, SIZE
+
+
+@pytest.fixture(scope="module")
+def base(tmp_path_factory):
+    """A shallow network. A deep one with random weights would amplify rounding errors."""
+    folder = tmp_path_factory.mktemp("base")
+    return create_base(folder, architecture="timm/test_resnet", weights="random", classes=CLASSES, size=SIZE)
 
 
 @pytest.fixture(scope="module")
@@ -17,7 +26,7 @@ def test_inference_logits_equal_head_applied_to_features(network, base, train_se
         expected = network(preprocess(train_set.images, base.input))
         torch.testing.assert_close(network.get_submodule(base.head)(outputs.features), outputs.logits)
     assert expected.std(0).min() > 1e-3
-    torch.testing.assert_close(outputs.logits, expected, rtol=0, atol=1e-4)
+    torch.testing.assert_close(outputs.logits, expected, rtol=0, atol=1e-5)
     assert not any(layer._forward_pre_hooks for layer in network.modules())
 
 
